@@ -77,3 +77,6 @@ def test_idle_streams_end_on_every_manager(tmp_path: Path, busybox: str) -> None
         wait_for(lambda: shells() == 1, "the end of the remaining user's shells")
         assert local.communicate("echo alive\n", timeout=20)[0] == "alive\n"
         assert "orch cluster ca --rotate" in playground.orch("node", "demote", "node-2").stderr
+        command = ("service", "create", "-q", "--name", "late", "--constraint", "node.role==worker", "test:1")
+        playground.orch(*command)
+        wait_for(lambda: playground.orch("exec", "late", "echo", "hi", ok=False).stdout, "a shell on the demoted node")

@@ -370,6 +370,10 @@ class Agent:
         """Skips the session's current backoff because a manager has become available."""
         self._session.reconnect_now()
 
+    def replace_session_after(self, delay_s: float) -> None:
+        """Schedules a new session; see `SessionClient.replace_after`."""
+        self._session.replace_after(delay_s)
+
     async def stop_all_tasks(self, reason: objects.NodeStopReason.ValueType, limit_s: float = math.inf) -> list[str]:
         """Takes the node out of service; see `NodeShutdown.run`."""
         return await NodeShutdown(self._worker, self._session, self._reporter, self._network).run(reason, limit_s)

@@ -13,6 +13,8 @@ import subprocess
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import grpc
+
 from orch_agent.daemon.agent import Agent, NodePaths
 from orch_agent.daemon.certificate_renewal import CertificateRenewer
 from orch_agent.daemon.manager_process import ManagerRunner, ManagerSettings, ManagerStartup
@@ -94,13 +96,14 @@ class ClusterNode:
         self._identities = identities
         self._certificates = CertificateRenewer(identities, lambda: self.membership.managers)
         self._channels = ManagerChannels(self._certificates.source)
+        self._session_identity: Identity | None = None
         self.manager: ManagerRunner | None = None
         self.agent = Agent(
             membership,
             options.hostname,
             paths,
             options.metrics_address,
-            dial=self._channels.only,
+            dial=self._dial,
             node=self,
             gateway=options.gateway,
         )
@@ -269,8 +272,18 @@ class ClusterNode:
         self.membership = replace(self.membership, managers=addresses)
         self._state.save(self.membership)
 
+    def _dial(self, address: str) -> grpc.aio.Channel:
+        self._session_identity = self.identity
+        return self._channels.only(address)
+
     async def _on_renewed(self, identity: Identity) -> None:
-        """Starts or stops the manager process to match the role in a new certificate."""
+        """Schedules a session with a new certificate, and starts or stops the manager process to match its role."""
+        if (old := self._session_identity) is not None:
+            # Exec and logs use the session's connection, which keeps the old certificate. A new session ends open
+            # shells, so it waits while managers still accept that certificate.
+            is_demoted = old.role is CertificateRole.MANAGER and identity.role is CertificateRole.WORKER
+            remaining_s = (old.facts.not_after_unix_ms - now_unix_ms()) / 1000
+            self.agent.replace_session_after(0 if is_demoted else remaining_s / 2)
         async with self._role_change:
             if identity.role is CertificateRole.MANAGER and self.manager is None:
                 log.info("node.promoted", node=self.membership.node_id)

@@ -103,6 +103,7 @@ class SessionClient:
         self._period_received = asyncio.Event()
         self._last_message_at_s = 0.0
         self._reconnect_requested = asyncio.Event()
+        self._outdated = asyncio.Event()
         self._stop_reason = objects.NODE_STOP_REASON_NONE
         self._initial_description = objects.NodeDescription()
         self._closing = asyncio.Event()
@@ -116,6 +117,10 @@ class SessionClient:
     def reconnect_now(self) -> None:
         """Skips the current backoff and reconnects immediately."""
         self._reconnect_requested.set()
+
+    def replace_after(self, delay_s: float) -> None:
+        """Replaces the current session, if it lasts that long, with one that uses the node's latest certificate."""
+        asyncio.get_running_loop().call_later(delay_s, self._outdated.set)
 
     def announce_stop(self, reason: objects.NodeStopReason.ValueType) -> None:
         """Notifies this leader, and every later one, that the node is about to stop all its tasks."""
@@ -193,6 +198,7 @@ class SessionClient:
         return self._channel
 
     async def _run_session(self, address: str) -> None:
+        self._outdated = asyncio.Event()
         try:
             channel = self._dial(address)
         except OrchError as error:
@@ -252,6 +258,7 @@ class SessionClient:
                 group.create_task(self._send_descriptions(outgoing)),
                 group.create_task(self._send_applied(outgoing)),
                 group.create_task(self._send_leaving(outgoing)),
+                group.create_task(self._end_when_outdated()),
             ]
             relays: set[asyncio.Task[None]] = set()
             while isinstance(message := await stream.read(), dispatcher.ManagerMessage):
@@ -341,6 +348,10 @@ class SessionClient:
     async def _send_leaving(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         await self._closing.wait()
         await outgoing.put(dispatcher.AgentMessage(leaving=dispatcher.Leaving(reason=self._stop_reason)))
+
+    async def _end_when_outdated(self) -> None:
+        await self._outdated.wait()
+        raise _SessionBroken("the node has a new certificate")
 
     async def _handle_call(self, call: node_calls.NodeCall, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         message = dispatcher.AgentMessage(call_result=await self._calls.handle(call))

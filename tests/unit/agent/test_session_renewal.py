@@ -1,0 +1,80 @@
+"""A session must not outlive the certificate that it was opened with, because exec and logs use its connection."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import grpc
+import pytest
+
+from orch_agent.daemon.cluster_node import ClusterNode
+from orch_agent.session.client import SessionClient
+from orch_agent.session.managers import ManagerQueue
+from orch_proto.dispatcher_pb2 import ManagerMessage
+from orch_proto.dispatcher_pb2_grpc import DispatcherServicer, add_DispatcherServicer_to_server
+from orch_proto.objects_pb2 import NodeDescription
+from orch_rpc.certificates import CertificateRole
+from orch_rpc.channels import unix_channel
+from unit.trust.servers import DAY_MS, TestCluster
+
+
+class Leader(DispatcherServicer):
+    """Keeps every session open."""
+
+    def __init__(self) -> None:
+        self.sessions = asyncio.Queue[None]()
+
+    async def Attach(self, _requests: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802 - named by gRPC
+        await context.read()
+        await context.write(ManagerMessage(opened={"heartbeat_period_ms": 60_000}))
+        self.sessions.put_nowait(None)
+        await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize(("role", "days"), [(CertificateRole.WORKER, 5), (CertificateRole.MANAGER, 0)])
+def test_a_renewal_schedules_a_new_session(role: CertificateRole, days: int) -> None:
+    """Shells survive a renewal. After a demotion, managers refuse the old certificate at once."""
+    cluster = TestCluster()
+    old = cluster.identity("n", role, lifetime_ms=10 * DAY_MS)
+    node = Mock(_session_identity=old, _role_change=AsyncMock(), manager=None)
+    asyncio.run(ClusterNode._on_renewed(node, cluster.worker("n")))
+    (delay_s,) = node.agent.replace_session_after.call_args.args
+    assert delay_s == pytest.approx(days * DAY_MS / 1000, rel=0.01)
+
+
+def test_an_outdated_session_is_replaced(tmp_path: Path) -> None:
+    """The agent dials again, although the leader has not ended the session."""
+
+    async def scenario() -> None:
+        leader, server = Leader(), grpc.aio.server()
+        add_DispatcherServicer_to_server(leader, server)
+        server.add_insecure_port(f"unix:{tmp_path}/s")
+        await server.start()
+        async with unix_channel(tmp_path / "s") as channel, asyncio.timeout(30):
+            client = SessionClient(
+                node_id="n",
+                managers=ManagerQueue(["leader"]),
+                dial=lambda _: channel,
+                describe=NodeDescription,
+                reporter=Mock(next_batch=asyncio.Event().wait),
+                worker=Mock(),
+                calls=Mock(),
+                relay=Mock(),
+                handler=Mock(),
+                applied=asyncio.Queue[str]().get,
+                version="test",
+            )
+            running = asyncio.create_task(client.run())
+            try:
+                await leader.sessions.get()
+                client.replace_after(0)
+                await leader.sessions.get()
+            finally:
+                running.cancel()
+                await asyncio.gather(running, return_exceptions=True)
+                await server.stop(None)
+
+    asyncio.run(scenario())
