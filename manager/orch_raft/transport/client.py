@@ -165,9 +165,13 @@ class GrpcTransport:
     async def _send_snapshot(self, peer: Peer, message: Message, open_snapshot: SnapshotOpener) -> None:
         ok = False
         try:
-            async with contextlib.aclosing(_chunks(message, open_snapshot)) as chunks:
+            # The peer's own channel may be older than a renewal, and present a certificate that has expired.
+            async with (
+                self._open_channel(peer.address) as channel,
+                contextlib.aclosing(_chunks(message, open_snapshot)) as chunks,
+            ):
                 # The type stubs do not cover asynchronous client-streaming calls.
-                call: Any = cast("Any", RaftStub(peer.channel)).Snapshot()
+                call: Any = cast("Any", RaftStub(channel)).Snapshot()
                 try:
                     async for chunk in chunks:
                         # A stalled receiver must not pin the snapshot and this task forever.

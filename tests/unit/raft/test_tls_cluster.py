@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import grpc.aio
 import pytest
@@ -12,9 +13,11 @@ from free_ports import free_ports
 from orch_manager.members.channels import consensus_channels
 from orch_proto import raft_pb2
 from orch_proto.raft_pb2_grpc import RaftStub
+from orch_raft.core.messages import Message, MessageKind
 from orch_raft.engine import Member, MembershipAction, MembershipChange
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import bootstrap_cluster, prepare_joiner
+from orch_raft.transport.client import GrpcTransport
 from orch_rpc.identity import Identity, IdentitySource
 from unit.raft.counting_machine import CountingMachine
 from unit.raft.tls_member import TlsMember
@@ -158,5 +161,22 @@ def test_impersonation_is_denied(tmp_path: Path) -> None:
                     assert code is grpc.StatusCode.PERMISSION_DENIED
         assert cluster.members[1].engine.status().term < 99
         await cluster.stop()
+
+    run(body)
+
+
+def test_each_snapshot_uses_the_current_certificate() -> None:
+    """The connection that carries a peer's messages may be older than a renewal, and its certificate expired."""
+
+    async def body() -> None:
+        dial, receiver = Mock(side_effect=grpc.aio.insecure_channel), Mock()
+        transport = GrpcTransport(dial, "")
+        transport.start(1, receiver)
+        transport.record_address(2, f"127.0.0.1:{free_ports()}")
+        for count in (1, 2):
+            transport.send_snapshot(Message(MessageKind.SNAPSHOT, 1, 2, 1), Mock(side_effect=OSError))
+            await until(lambda: receiver.snapshot_sent.call_count == count, "the attempt has ended")  # noqa: B023
+        await transport.close()
+        assert dial.call_count == 2
 
     run(body)
