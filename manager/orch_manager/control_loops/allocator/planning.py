@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from orch_manager.control_loops.allocator.addresses import Address, AllocationError, check_subnet, choose_subnet
+from orch_manager.state import task_states
 from orch_manager.state.faults import tolerate
 from orch_manager.store.tables import StoreReader
 from orch_model.network import features
@@ -21,7 +22,7 @@ from orch_model.network.published_ports import is_interface_name
 from orch_model.network.routes import Subnet, nodes_by_route
 from orch_model.services.modes import concurrent_tasks
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack
+from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NetworkSpec, ServiceSpec
 from orch_proto.types_pb2 import IpamPool, PortConfig, PortProtocol
 
@@ -297,16 +298,22 @@ def _check_in_network(address: Address, network: NetworkSpec) -> None:
 
 def _check_free(reader: StoreReader, address: str, network_id: str, service_id: str) -> None:
     for other in reader.all(Service):
-        if other.id == service_id:
-            continue
         name = other.spec.annotations.name
         if any(
             vip.network_id == network_id and vip.address.partition("/")[0] == address
             for vip in other.endpoint.virtual_ips
         ):
             raise AllocationError(f"address {address} is the virtual address of service {name}")
-        if any(
-            network.target == network_id and address in (network.ipv4_address, network.ipv6_address)
-            for network in other.spec.task.networks
-        ):
+        attached = [network for network in other.spec.task.networks if network.target == network_id]
+        if other.id == service_id or not attached:
+            continue
+        if any(address in (network.ipv4_address, network.ipv6_address) for network in attached):
             raise AllocationError(f"address {address} is the fixed address of service {name}")
+        if any(
+            network.network_id == network_id and held.partition("/")[0] == address
+            for task in reader.find(Task, service_id=other.id)
+            if task_states.should_run(task) and not task_states.is_terminal(task)
+            for network in task.networks
+            for held in network.addresses
+        ):
+            raise AllocationError(f"address {address} is in use by a task of {name}")
