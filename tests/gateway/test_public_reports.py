@@ -87,3 +87,12 @@ def test_rollback_keeps_the_healthy_task(playground: Playground, api: ApiClient,
         assert [task.id for task in playground.running("steady")] == [before.id]
     finally:
         docker("service", "rm", "steady")
+
+
+def test_a_service_on_the_host_network(docker: DockerCli) -> None:
+    """Docker's client looks the network up in the swarm scope, where Swarm has a copy of it."""
+    docker("service", "create", "-d", "--name", "on-host", "--network", "host", "--replicas", "0", "test:1")
+    template = "{{range .Spec.TaskTemplate.Networks}}{{.Target}}{{end}}"
+    target = docker("service", "inspect", "-f", template, "on-host").stdout.strip()
+    docker("service", "rm", "on-host")
+    assert docker("network", "inspect", "-f", "{{.Name}}", target).stdout == "host\n"

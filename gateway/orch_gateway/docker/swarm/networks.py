@@ -78,7 +78,8 @@ async def inspect_network(request: ApiRequest) -> web.Response:
     backend = request.backend
     network = await find_network(backend, request.reference)
     document = network_document(network)
-    if request.text("scope") not in {"", document["Scope"]}:
+    # Services can join the predefined networks, and Docker's client looks for them in the swarm scope.
+    if request.text("scope") not in {"", document["Scope"], "swarm"}:
         raise NotFound(f"network {request.reference} not found")
     if network in _VIRTUAL:
         return web.json_response(document)
