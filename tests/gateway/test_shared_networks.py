@@ -42,6 +42,9 @@ def test_a_guest_is_reachable_and_captures_no_name(playground: Playground, docke
     try:
         own = resolve("web")
         assert "orch network share public guest" in docker(*deploy, env=env, ok=False).stderr
+        for name in ("typo", "public"):
+            assert "no such object" in docker("inspect", name, env=env, ok=False).stderr.lower()
+        docker("inspect", "node-1", env=env)
         playground.orch("network", "share", "public", "guest")
         playground.orch("network", "share", "public", "rival")
         docker(*deploy, env=env)
@@ -55,8 +58,10 @@ def test_a_guest_is_reachable_and_captures_no_name(playground: Playground, docke
         assert "cannot change network" in docker("network", "rm", "public", env=env, ok=False).stderr
 
         assert "guest_web" in playground.orch("network", "unshare", "public", "guest").stderr
-        assert "public" not in docker("network", "ls", env=env).stdout
         assert (resolve("web"), resolve("later")) == (own, [])
+        assert "orch network share public guest" in docker(*deploy, env=env, ok=False).stderr
+        docker("service", "update", "--detach", "--network-rm", "public", "guest_web", env=env)
+        assert "public" not in docker("network", "ls", env=env).stdout
     finally:
         playground.orch("stack", "rm", "guest", ok=False)
         playground.orch("stack", "rm", "edge")

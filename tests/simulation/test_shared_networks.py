@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.scope import StackScope
 from orch_manager.control.sharing import share_network
 from orch_manager.dispatcher.endpoints import describe
@@ -13,7 +14,8 @@ from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Network, Service, Task
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import OBJECT_KIND_NETWORK
-from orch_rpc.callers import Caller, CallerKind, UserRole
+from orch_rpc.authorization import calling_as
+from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, NotFound, PermissionDenied
 from simulation.cluster import service, stack
 from simulation.test_deploy_changes import Cluster, deployed
@@ -103,6 +105,30 @@ def test_unsharing_leaves_services_running_with_confined_names() -> None:
             await asyncio.sleep(15)
             await share(cluster, "blog", unshare=True)
             assert not cluster.store.find(Network, name=PUBLIC)[0].formerly_shared_with
+
+    run(scenario())
+
+
+def test_an_unshared_network_is_visible_until_the_user_has_left_it() -> None:
+    """`--network-rm` needs its name. Afterwards it looks like a mistyped name, which is not audited as a denial."""
+
+    def look_up(cluster: Cluster, name: str) -> None:
+        calling_as(Caller(CallerKind.USER, "ci", "cluster", UserRole.DEPLOY, "shop"), "Control/Get")
+        try:
+            resolve(cluster.store, Network, name)
+        finally:
+            calling_as(LOCAL, "Control/ApplyStack")
+
+    async def scenario() -> None:
+        async with deployed(proxy(), shop()) as cluster:
+            await share(cluster, "shop")
+            await share(cluster, "shop", unshare=True)
+            look_up(cluster, PUBLIC)
+            await cluster.deploy(stack(service("web", 1)))
+            for name in (PUBLIC, "typo"):
+                with pytest.raises(NotFound, match=f"orch network share {name} shop") as raised:
+                    look_up(cluster, name)
+                assert bool(raised.value.denial) == (name == PUBLIC)
 
     run(scenario())
 

@@ -32,7 +32,6 @@ def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
 
     Raises:
         NotFound: nothing that the caller may see matches.
-        PermissionDenied: likewise, for a network name outside the caller's prefix.
         InvalidArgument: the reference is ambiguous.
     """
     if not reference and kind is Cluster and (clusters := reader.all(Cluster)):
@@ -146,11 +145,11 @@ def _advice(kind: Kind) -> str:
     return f"list them with {_LIST_COMMANDS.get(label_of(kind), f'orch {label_of(kind)} ls')}"
 
 
-def _not_found(kind: Kind, reference: str, denial: Denial | None = None) -> OrchError:
+def _not_found(kind: Kind, reference: str, denial: Denial | None = None) -> NotFound:
     """Returns the same error whether an object is missing or hidden. Only the audit log can tell."""
-    why = f"no {label_of(kind)} has this name or ID"
+    why, advice = f"no {label_of(kind)} has this name or ID", _advice(kind)
     if (prefix := current_call().caller.stack_prefix) and kind not in (Node, Cluster):
         if kind is Network and not prefix_covers(prefix, reference) and not may_be_id(reference):
-            return not_shared(prefix, reference)  # Docker's client would replace the advice of a NotFound
+            advice = not_shared(prefix, reference).advice
         why += f", or it is not part of your stacks ({covered_stacks(prefix)})"
-    return NotFound(f"cannot find {label_of(kind)} '{reference}'", why, _advice(kind), denial=denial)
+    return NotFound(f"cannot find {label_of(kind)} '{reference}'", why, advice, denial=denial)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from orch_manager.state.objects import referenced_ids
 from orch_manager.state.queries import Predicate, name_of, predicate
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
@@ -17,7 +18,7 @@ from orch_model.network.ingress import INGRESS_NAME
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX
 from orch_proto.control_pb2 import Filter
 from orch_proto.node_pb2 import NodeCallResult
-from orch_proto.objects_pb2 import Cluster, Network, Node, Secret, Stack, Task, Volume
+from orch_proto.objects_pb2 import Cluster, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial, PermissionDenied
 
@@ -84,7 +85,13 @@ def not_shared(prefix: str, name: str) -> PermissionDenied:
 def _is_visible(reader: StoreReader, prefix: str, item: StoreObject) -> bool:
     if isinstance(item, Network) and (item.spec.ingress or is_shared(item, prefix)):
         return True
-    return not prefix or isinstance(item, Cluster | Node) or owns(reader, prefix, item)
+    if not prefix or isinstance(item, Cluster | Node) or owns(reader, prefix, item):
+        return True
+    # Clients look up a network that is no longer shared in order to leave it.
+    if isinstance(item, Network) and any(prefix_covers(former, prefix) for former in item.formerly_shared_with):
+        attached = (service for service in reader.all(Service) if item.id in referenced_ids(service.spec.task))
+        return any(owns(reader, prefix, service) for service in attached)
+    return False
 
 
 def visible_matches(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from ipaddress import ip_interface
 from typing import Final
 
@@ -15,6 +14,8 @@ from orch_gateway.backend import Backend
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import find
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_model.access.stack_prefix import prefix_covers
+from orch_model.name_resolution import may_be_id
 from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.objects_pb2 import Network, Service, Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
@@ -38,16 +39,21 @@ async def find_network(backend: Backend, reference: str) -> Network:
 
     Raises:
         NotFound: There is no such network.
-        PermissionDenied: It is not shared with the client.
-        InvalidArgument: The prefix is ambiguous.
+        InvalidArgument: The prefix is ambiguous, or the name is outside the client's stacks.
     """
     networks = {network.id: network for network in await _all_networks(backend)}
     try:
         return find("network", networks, reference, lambda network: network.spec.annotations.name)
     except NotFound:
-        if backend.is_manager:
-            with suppress(NotFound, InvalidArgument):
-                await backend.client.networks.get(reference)  # the manager's refusal says what to ask for
+        prefix = backend.principal.stack_prefix
+        if prefix and backend.is_manager and not prefix_covers(prefix, reference) and not may_be_id(reference):
+            try:
+                await backend.client.networks.get(reference)
+            except NotFound as error:
+                # `docker stack deploy` would replace the advice of a 404. `docker inspect` tries the other kinds of
+                # object only after a 404 or the words "not supported".
+                why = "using a network outside your stacks is not supported unless it is shared with them"
+                raise InvalidArgument(f"cannot find network {reference}", why, error.advice) from error
         raise
 
 
