@@ -56,3 +56,20 @@ def test_a_link_swapped_in_after_the_check_is_not_mounted(playground: Playground
     finally:
         playground.orch("node", "update", "node-1", "--policy-rm", f"bind:{source.parent}")
         playground.orch("stack", "rm", "race")
+
+
+@pytest.mark.long
+def test_a_change_of_policy_names_the_services_that_it_stops(playground: Playground) -> None:
+    """Their tasks keep running, so nothing else would show it until one of them fails."""
+    warning = "service tracer keeps its tasks, but gets no new ones: no node allows cap:SYS_PTRACE"
+    playground.orch("service", "create", "--detach", "--name=tracer", "--replicas=0", "--cap-add=SYS_PTRACE", "test:1")
+    try:
+        for change, undo in (
+            ("--deny=cap:SYS_PTRACE", "--policy-rm=cap:SYS_PTRACE"),
+            ("--strict-policy", "--no-strict-policy"),
+        ):
+            changed, undone = playground.orch("cluster", "update", change), playground.orch("cluster", "update", undo)
+            assert warning in changed.stderr
+            assert "tracer" not in undone.stderr
+    finally:
+        playground.orch("service", "rm", "tracer")

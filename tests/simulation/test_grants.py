@@ -17,7 +17,7 @@ from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.node_pb2 import NodeCall
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
 from orch_rpc.authorization import calling_as, current_call
 from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
@@ -114,13 +114,35 @@ async def test_deny_and_strict_policy_win(cluster: GrantCluster) -> None:
     rules: dict[str, Any]
     for replicas, rules in enumerate(({"deny": ["privileged"]}, {"strict": True}), 2):
         await cluster.set_policy(**rules)
-        with pytest.raises(PolicyRefusal, match="--allow privileged"):
+        undo = "--no-strict-policy`.*--allow privileged" if "strict" in rules else "--policy-rm privileged`$"
+        with pytest.raises(PolicyRefusal, match=f"`orch cluster update {undo}"):
             await cluster.deploy(LOCAL, shop())
         await cluster.scale("shop_agent", replicas)
         await asyncio.sleep(5)
         assert any("privileged not allowed on 2 nodes" in task.status.message for task in cluster.store.all(Task))
         await cluster.set_policy()
         await cluster.converge()
+
+
+@simulated
+async def test_the_advice_names_the_denying_rule_and_its_node(cluster: GrantCluster) -> None:
+    """An administrator is told to remove that rule, which gives deployers nothing, and doing so is enough."""
+
+    async def deny(node: Node, *rules: str) -> None:
+        spec = copy.deepcopy(node.spec)
+        spec.policy.deny[:] = rules
+        request = control.UpdateRequest(kind=types.OBJECT_KIND_NODE, id=node.id)
+        request.spec.node.CopyFrom(spec)
+        await cluster.call(LOCAL, "Update", request)
+
+    nodes = cluster.store.all(Node)
+    for node in nodes:
+        await deny(node, "bind:/srv/agent", "macvlan")
+    advice = f"`orch node update {nodes[0].description.hostname} --policy-rm bind:/srv/agent`"
+    with pytest.raises(PolicyRefusal, match=advice):
+        await cluster.deploy(LOCAL, shop())
+    await deny(nodes[0], "macvlan")
+    await cluster.deploy(LOCAL, shop())
 
 
 @simulated

@@ -17,6 +17,7 @@ from orch_cli.options.nodes import (
     apply_policy_flags,
     has_policy_flags,
     parse_availability,
+    warn_about_refused_services,
 )
 from orch_cli.options.values import parse_filters, parse_pairs
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
@@ -156,6 +157,8 @@ async def _run_update(arguments: argparse.Namespace) -> int:
 
     async with connect(arguments) as cluster:
         result = await cluster.nodes.edit(arguments.reference, edit, force=arguments.force)
+        if has_policy_flags(arguments):
+            await warn_about_refused_services(cluster)
     warn(*result.warnings)
     print(arguments.hostname or arguments.reference)
     return EXIT_OK

@@ -5,8 +5,11 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-from orch_cli.errors import UsageError
-from orch_model.access.privileges import normalize
+import orch
+from orch_cli.errors import UsageError, warn
+from orch_model.access.node_policy import Policy
+from orch_model.access.privileges import normalize, required_by_container
+from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.specs_pb2 import NodeAvailability, PolicyRules
 
 AVAILABILITIES: Final = ("active", "pause", "drain")
@@ -53,8 +56,8 @@ def parse_availability(word: str) -> NodeAvailability.ValueType:
 def add_policy_flags(parser: argparse.ArgumentParser) -> None:
     """Adds --allow, --deny and --policy-rm."""
     for flag, text in (
-        ("--allow", "grant tasks a privilege, such as bind:/PATH, bind-ro:/PATH, macvlan or host-network"),
-        ("--deny", "refuse a privilege to new tasks"),
+        ("--allow", "let all deployers use a privilege, such as bind:/PATH, bind-ro:/PATH, macvlan or host-network"),
+        ("--deny", "refuse a privilege to new tasks, including those of administrators"),
         ("--policy-rm", "remove an earlier --allow or --deny"),
     ):
         parser.add_argument(flag, action="append", default=[], metavar="PRIVILEGE", help=text)
@@ -79,3 +82,16 @@ def apply_policy_flags(arguments: argparse.Namespace, rules: PolicyRules) -> Non
     if has_policy_flags(arguments):
         rules.allow[:] = sorted(set(rules.allow) - remove - deny | allow)
         rules.deny[:] = sorted(set(rules.deny) - remove - allow | deny)
+
+
+async def warn_about_refused_services(cluster: orch.Client) -> None:
+    """Names the services whose privileges no node allows, after a change of the policy."""
+    rules = (await cluster.cluster.get()).spec.policy
+    policies = {Policy.of_node(node, rules) for node in await cluster.nodes.list()}
+    for service in await cluster.services.list():
+        task, annotations = service.spec.task, service.spec.annotations
+        required = sorted({*task.grants, *required_by_container(task.container)})
+        granted = (policy.with_grants(annotations.labels.get(NAMESPACE_LABEL, ""), task.grants) for policy in policies)
+        if refused := min((policy.refused(required) for policy in granted), key=len, default=[]):
+            names = ", ".join(refused)
+            warn(f"service {annotations.name} keeps its tasks, but gets no new ones: no node allows {names}")

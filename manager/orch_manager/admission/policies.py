@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 
 from orch_manager.authorization.protection import NodePolicies, stack_label
 from orch_manager.state.objects import cluster_rules, copy_spec
+from orch_manager.state.queries import name_of
 from orch_manager.state.volume_options import inherit_drivers
 from orch_manager.store.tables import StoreReader
 from orch_model.access import privileges
 from orch_model.access.grants import amounts_to_root, fewest_rules, rule_for
-from orch_model.access.node_policy import DEFAULT_RULES, how_to_allow, how_to_grant
+from orch_model.access.node_policy import DEFAULT_RULES, Rules, how_to_allow, how_to_grant
 from orch_model.images.image_mounts import image_mounts
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import required_features
 from orch_model.volumes.drivers import FileSystem, file_system_of, is_local_driver
 from orch_proto.control_pb2 import Grant
-from orch_proto.objects_pb2 import Network, Service
+from orch_proto.objects_pb2 import Network, Node, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec, TaskSpec, VolumeSpec
 from orch_rpc.access import is_admin
 from orch_rpc.authorization import current_call
@@ -101,12 +103,25 @@ class PolicyCheck:
         granted = (policy.with_grants("", refused) for policy in self._policies.nodes)
         if self._is_strict:
             why, advice = "which no node's policy allows, and the policy is strict", how_to_allow(refused)
+            if is_admin(self._caller):
+                advice = f"to restore your grants, run `orch cluster update --no-strict-policy`; otherwise {advice}"
         elif all(policy.first_refused(refused) for policy in granted):
-            why, advice = "and a --deny rule forbids that (see orch cluster policy)", how_to_allow(refused)
+            why, advice = "and a --deny rule forbids that (see orch cluster policy)", self._how_to_lift(refused)
         else:
             why, advice = "which no node's policy allows", how_to_grant(refused, stack_label(missing[0][0]))
         current_call().privileges = tuple(fewest_rules(refused))
         raise PolicyRefusal(what, f"{needs}, {why}", advice)
+
+    def _how_to_lift(self, refused: list[str]) -> str:
+        """Returns the advice for denied privileges. An administrator needs no rule that allows them to everyone."""
+        levels = [("cluster update", cluster_rules(self._reader))]
+        levels += [(f"node update {name_of(node)}", node.spec.policy) for node in self._reader.all(Node)]
+        for command, rules in levels if is_admin(self._caller) else ():
+            verdicts = {rule: map(Rules(deny=(privileges.normalize(rule),)).verdict, refused) for rule in rules.deny}
+            denying = (rule for rule in rules.deny if False in verdicts[rule])
+            if flags := " ".join(f"--policy-rm {shlex.quote(rule)}" for rule in denying):
+                return f"leave that out, or remove the rule with `orch {command} {flags}`"
+        return how_to_allow(refused)
 
     def _refused(self, spec: ServiceSpec, grants: Iterable[str]) -> list[str]:
         """Returns what is missing on the node that lacks the least."""

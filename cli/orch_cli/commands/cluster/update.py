@@ -5,13 +5,10 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-import orch
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, UsageError, warn
+from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.options.nodes import add_policy_flags, apply_policy_flags, has_policy_flags
-from orch_model.access.node_policy import Policy
-from orch_model.access.privileges import required_by_container
+from orch_cli.options.nodes import add_policy_flags, apply_policy_flags, has_policy_flags, warn_about_refused_services
 from orch_proto.specs_pb2 import ClusterSpec
 from orch_support.units import parse_duration_ms
 
@@ -56,16 +53,6 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
     )
 
 
-async def _warn_about_lost_grants(cluster: orch.Client) -> None:
-    rules = (await cluster.cluster.get()).spec.policy
-    policies = {Policy.of_node(node, rules) for node in await cluster.nodes.list()}
-    for service in await cluster.services.list():
-        required = {*service.spec.task.grants, *required_by_container(service.spec.task.container)}
-        if refused := min((policy.refused(sorted(required)) for policy in policies), key=len, default=[]):
-            name = service.spec.annotations.name
-            warn(f"service {name} keeps its tasks, but no node starts new ones until you allow {', '.join(refused)}")
-
-
 async def _run_update(arguments: argparse.Namespace) -> int:
     settings = (
         arguments.strict_policy,
@@ -92,8 +79,8 @@ async def _run_update(arguments: argparse.Namespace) -> int:
 
     async with connect(arguments) as cluster:
         await cluster.cluster.edit(edit)
-        if arguments.strict_policy:
-            await _warn_about_lost_grants(cluster)
+        if arguments.strict_policy is not None or has_policy_flags(arguments):
+            await warn_about_refused_services(cluster)
     print("Cluster updated.")
     return EXIT_OK
 

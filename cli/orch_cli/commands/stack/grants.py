@@ -8,6 +8,7 @@ from typing import Final
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, warn
 from orch_cli.handler import CommandHandler
+from orch_cli.options.nodes import warn_about_refused_services
 from orch_cli.output.listing import table_lines
 from orch_model.access.grants import amounts_to_root, risk_of
 from orch_model.access.node_policy import DEFAULT_RULES
@@ -62,8 +63,8 @@ def _configure_revoke(parser: argparse.ArgumentParser) -> None:
 async def _run_revoke(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         await cluster.stacks.revoke(arguments.stack, arguments.privileges)
-    print(f"Revoked from stack {arguments.stack}: {', '.join(arguments.privileges) or 'all privileges'}", flush=True)
-    warn("running tasks keep their privileges; services that a deployer wrote with them get no new tasks")
+        await warn_about_refused_services(cluster)
+    print(f"Revoked from stack {arguments.stack}: {', '.join(arguments.privileges) or 'all privileges'}")
     return EXIT_OK
 
 
