@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from orch_model.enums import enum_word
@@ -55,3 +56,9 @@ def call_timeout_s(call: NodeCall) -> float:
     """Returns how long to wait for a node's response. Calls that scan its disk get more time."""
     is_slow = call.WhichOneof("call") in _DISK_CALLS
     return (defaults.DISK_CALL_TIMEOUT_MS if is_slow else defaults.NODE_CALL_TIMEOUT_MS) / 1000
+
+
+def manager_addresses(nodes: Iterable[Node]) -> list[str]:
+    """Returns the managers' addresses, such as "10.0.0.5:2377", with the leader first."""
+    managers = [node.manager for node in nodes if node.HasField("manager") and node.manager.address]
+    return [item.address for item in sorted(managers, key=lambda item: (not item.leader, item.address))]

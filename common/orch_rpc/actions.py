@@ -5,7 +5,7 @@ A description quotes names and counts only. Commands, paths in containers, label
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -181,23 +181,37 @@ def _update(request: control.UpdateRequest, find: Finder) -> AuditAction:
     elif isinstance(item, Cluster) and request.spec.HasField("cluster"):
         settings = _setting_names(_changed_fields(item.spec, request.spec.cluster))
         text = f"change the cluster's {settings}" if settings else "update the cluster"
-        if settings == _setting_names(["policy"]):
-            text = _grant_change(item.spec.policy, request.spec.cluster.policy) or text
+        if settings == "policy":
+            text = _policy_change(item.spec.policy, request.spec.cluster.policy) or text
+        elif settings == "quotas":
+            text = _quota_change(item.spec, request.spec.cluster) or text
     return AuditAction(text or plain.text, plain.subject, plain.object_id)
 
 
-def _grant_change(old: specs.PolicyRules, new: specs.PolicyRules) -> str:
-    before, after = (
-        {(entry.stack, privilege) for entry in rules.stack_grants for privilege in entry.privileges}
-        for rules in (old, new)
-    )
-    parts = [f"grant {privilege} to stack {stack}" for stack, privilege in sorted(after - before)]
-    parts += [f"revoke {privilege} from stack {stack}" for stack, privilege in sorted(before - after)]
+def _policy_change(old: specs.PolicyRules, new: specs.PolicyRules) -> str:
+    def missing(items: Iterable[str], among: Iterable[str]) -> str:
+        return " and ".join(sorted(set(items) - set(among)))
+
+    changes = [
+        ("allow", missing(new.allow, old.allow), ""),
+        ("deny", missing(new.deny, old.deny), ""),
+        ("remove the rule", missing((*old.allow, *old.deny), (*new.allow, *new.deny)), ""),
+    ]
+    before, after = ({entry.stack: entry.privileges for entry in rules.stack_grants} for rules in (old, new))
+    for stack in sorted({*before, *after}):
+        had, has = before.get(stack, ()), after.get(stack, ())
+        changes.append(("grant", missing(has, had), f" to stack {stack}"))
+        changes.append(("revoke", missing(had, has), f" from stack {stack}"))
+    parts = [f"{verb} {names}{where}" for verb, names, where in changes if names]
     if old.strict != new.strict:
         parts.append(f"turn the strict policy {'on' if new.strict else 'off'}")
-    if parts and (old.allow != new.allow or old.deny != new.deny):
-        parts.insert(0, "change the policy's rules")
     return ", ".join(parts)
+
+
+def _quota_change(old: specs.ClusterSpec, new: specs.ClusterSpec) -> str:
+    before, after = ({quota.prefix: quota for quota in spec.quotas} for spec in (old, new))
+    changed = (prefix for prefix in sorted({*before, *after}) if before.get(prefix) != after.get(prefix))
+    return ", ".join(f"{'set' if prefix in after else 'remove'} the quota for {prefix}" for prefix in changed)
 
 
 def _changed_fields(old: Any, new: Any) -> list[str]:
@@ -210,6 +224,8 @@ def _setting_names(fields: list[str]) -> str:
 
 def _node_change(node: Node, spec: specs.NodeSpec) -> str:
     changed = _changed_fields(node.spec, spec)
+    if changed == ["policy"] and (rules := _policy_change(node.spec.policy, spec.policy)):
+        return f"{rules} on {_name(node)}"
     verbs = []
     if "desired_role" in changed and spec.desired_role in _ROLE_VERBS:
         verbs.append(_ROLE_VERBS[spec.desired_role])
@@ -244,7 +260,8 @@ def _scale(request: control.ScaleServicesRequest, find: Finder) -> AuditAction:
 
 def _share(request: control.ShareNetworkRequest, find: Finder) -> AuditAction:
     kind = types.OBJECT_KIND_NETWORK
-    plain = _on_object("unshare" if request.unshare else "share", kind, request.network, find(kind, request.network))
+    verb = "stop sharing" if request.unshare else "share"
+    plain = _on_object(verb, kind, request.network, find(kind, request.network))
     return AuditAction(f"{plain.text} with {request.stack_prefix}", plain.subject, plain.object_id)
 
 
@@ -296,7 +313,7 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Control/Events": "read the events",
     "Control/ObjectEvents": "read the events",
     "Control/AuditLog": "read the audit log",
-    "Control/ReportRefusal": "report a refusal",
+    "Control/ReportRefusal": lambda request, _: AuditAction(request.action or "report a refusal"),
     "Control/ClusterInfo": "show the cluster's status",
     "Control/Backup": "back up the cluster, keys and secrets included",
     "Control/UnlockKey": lambda request, _: AuditAction(_UNLOCK_KEY_ACTIONS.get(request.action, "show the unlock key")),

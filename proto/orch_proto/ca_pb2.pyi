@@ -461,7 +461,7 @@ class RootStatusResponse(_message.Message):
     not_after_unix_ms: _builtins.int
     @_builtins.property
     def nodes_waiting(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The IDs of the remaining nodes."""
+        """The names of the remaining nodes."""
 
     def __init__(
         self,

@@ -31,7 +31,7 @@ _QUOTAS: Final = Listing(
 
 
 def _configure_prefix(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("prefix", metavar="PREFIX", help="stack name prefix, such as shop-")
+    parser.add_argument("prefix", metavar="PREFIX", help="stack prefix, as in orch cluster user add --stack-prefix")
 
 
 def _configure_set(parser: argparse.ArgumentParser) -> None:

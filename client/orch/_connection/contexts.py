@@ -167,7 +167,8 @@ class ContextStore:
         """
         path = self._path(context.name)
         if path.exists() and not replace:
-            raise AlreadyExists(f"the context {context.name!r} already exists", "", "remove it first: orch context rm")
+            advice = f"import it with --replace, or remove it first: orch context rm {context.name}"
+            raise AlreadyExists(f"the context {context.name!r} already exists", "", advice)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_file(path, context.to_json().encode())
 

@@ -25,7 +25,7 @@ from orch_rpc.callers import STACK_PREFIX
 from orch_rpc.errors import Denial, FailedPrecondition, InvalidArgument, PolicyRefusal
 
 _UINT64_MAX: Final = 2**64 - 1
-_SET_A_LIMIT: Final = "deploy it with deploy.resources.limits.memory"
+_SET_A_LIMIT: Final = "set deploy.resources.limits.memory (or --limit-memory)"
 
 
 def check_quotas(reader: StoreReader, changed: Iterable[StoreObject], what: str, *, stack: str = "") -> None:
@@ -80,7 +80,7 @@ def check_new_quotas(reader: StoreReader, quotas: Sequence[Quota], what: str) ->
                 raise InvalidArgument(what, f"{item.first}-{item.last} is not a valid port range", "write 8000-8099")
         services = _covered(reader, quota).values()
         if reason := _missing_limits(quota, services):
-            raise FailedPrecondition(what, reason, f"{_SET_A_LIMIT} first")
+            raise FailedPrecondition(what, reason, f"{_SET_A_LIMIT} for it first")
         if reason := exceeded_reason(quota, Usage(), _requested(reader, services)):
             raise FailedPrecondition(what, reason, "scale down or remove services first, or choose a higher quota")
 

@@ -12,7 +12,6 @@ All nodes accept each other's certificates throughout, so they can reconnect at 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 
 from orch_proto import defaults
@@ -186,9 +185,3 @@ def rotate_tokens(root_ca: RootCa, *, worker: bool, manager: bool) -> None:
         root_ca.join_tokens.worker = new_secret()
     if manager:
         root_ca.join_tokens.manager = new_secret()
-
-
-def manager_addresses(nodes: Iterable[Node]) -> list[str]:
-    """Returns the managers' addresses, such as "10.0.0.5:2377", with the leader first."""
-    managers = [node.manager for node in nodes if node.HasField("manager") and node.manager.address]
-    return [item.address for item in sorted(managers, key=lambda item: (not item.leader, item.address))]

@@ -10,9 +10,11 @@ from orch_manager.ca import roots, users
 from orch_manager.clock import Clock, IdSource
 from orch_manager.errors import translate_errors
 from orch_manager.state.node_names import check_node_name
+from orch_manager.state.queries import name_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.nodes import manager_addresses
 from orch_proto import ca_pb2 as ca
 from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import CAServicer
@@ -105,7 +107,7 @@ class CAService(CAServicer):
         root_ca = self._cluster(self._store).root_ca
         desired = roots.certificate_target(root_ca)
         nodes = self._store.all(Node)
-        waiting = sorted(node.id for node in nodes if not desired.is_met_by(node))
+        waiting = sorted(name_of(node) or node.id for node in nodes if not desired.is_met_by(node))
         authority = roots.signing_authority(root_ca)
         ends = min(item.not_valid_after_utc for item in parse_all(authority.certificate_pem))
         return ca.RootStatusResponse(
@@ -144,7 +146,7 @@ class CAService(CAServicer):
         return ca.JoinTokensResponse(
             worker=roots.token_text(root_ca, root_ca.join_tokens.worker),
             manager=roots.token_text(root_ca, root_ca.join_tokens.manager),
-            manager_addresses=roots.manager_addresses(self._store.all(Node)),
+            manager_addresses=manager_addresses(self._store.all(Node)),
         )
 
     def _role_of_token(self, cluster: Cluster, text: str) -> NodeRole.ValueType:
@@ -199,7 +201,7 @@ class CAService(CAServicer):
             roots_pem=roots.trusted_roots(cluster.root_ca),
             cluster_id=cluster.id,
             not_after_unix_ms=node.certificate.not_after_unix_ms,
-            manager_addresses=roots.manager_addresses(self._store.all(Node)),
+            manager_addresses=manager_addresses(self._store.all(Node)),
         )
 
     def _joining_node(

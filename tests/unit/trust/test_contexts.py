@@ -50,6 +50,8 @@ def test_an_admin_hands_out_a_certificate_that_works_elsewhere(tmp_path: Path) -
         assert "PRIVATE KEY" not in created.out + created.err
         imported = await orch("context", "import", "prod", str(file))
         assert (imported.status, imported.out) == (0, "prod\n"), imported.err
+        assert "--replace" in (await orch("context", "import", "prod", str(file))).err
+        assert "join tokens" not in manager.log.read_text()
         assert (await orch("context", "use", "prod")).status == 0
         nodes = await orch("node", "ls", "-q")
         assert (nodes.status, nodes.out) == (0, "manager1\n"), nodes.err

@@ -12,6 +12,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.output.contexts import check_destination, write_context
 from orch_cli.output.listing import Listing, add_list_options, print_listing
 from orch_cli.output.units import format_time
+from orch_model.nodes import manager_addresses
 from orch_rpc.addresses import parse_address
 from orch_rpc.certificates import new_key, new_request
 from orch_support.units import parse_duration_ms
@@ -61,7 +62,7 @@ async def _run_add(arguments: argparse.Namespace) -> int:
     path, key = arguments.output or f"{name}.orch-context", new_key()
     check_destination(path)
     async with connect(arguments) as cluster:
-        named = arguments.endpoint or (await cluster.cluster.join_tokens()).manager_addresses
+        named = arguments.endpoint or manager_addresses(await cluster.nodes.list())
         if not (endpoints := tuple(str(parse_address(each)) for each in named)):
             raise CliError(
                 "cannot create the context", "no manager advertises an address", "specify one with --endpoint HOST"
