@@ -61,7 +61,7 @@ def replicas_with_templates(stack: StackSpec) -> None:
 
 def replicas_on_many_networks(stack: StackSpec) -> None:
     (service,) = _add(stack, 3, 200)
-    for number in range(64):
+    for number in range(32):
         stack.networks.add().annotations.name = f"shop_{number}"
         service.task.networks.add(target=f"shop_{number}", aliases=[f"a{alias}" for alias in range(20)])
 

@@ -90,7 +90,7 @@ _SERVICES: Final[_Table] = {
     },
     "TaskSpec": {
         "grants": Many(1024, PRIVILEGE),
-        "networks": Many(256),
+        "networks": Many(32),  # as many as the network process connects a task to
         "force_update": SERIAL,
         "disconnect_grace_ms": DURATION,
     },
@@ -132,7 +132,7 @@ _SERVICES: Final[_Table] = {
     "LogDriver": {"name": NAME, "options": OPTIONS},
     "NetworkAttachmentConfig": {
         "target": NAME,
-        "aliases": Many(256, NAME),
+        "aliases": Many(63, NAME),  # the network process takes 64, including the short name
         "driver_options": OPTIONS,
         **_fields(WORD, "ipv4_address ipv6_address interface_name"),
         "priority": Number(-(2**31), 2**31 - 1),

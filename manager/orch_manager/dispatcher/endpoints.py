@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from functools import cache, partial
+from operator import attrgetter
+from typing import Any, NamedTuple
 
 from orch_manager.state import task_states
 from orch_manager.state.faults import tolerate
-from orch_manager.state.objects import find_ingress, is_guest, joined_networks
+from orch_manager.state.objects import is_guest, joined_networks
 from orch_manager.store.tables import StoreReader
 from orch_model.network.addressing import by_family
 from orch_model.network.features import DIRECT_DRIVERS
@@ -39,8 +41,26 @@ def _is_on_network(task: Task) -> bool:
     return task.status.state >= task_states.ASSIGNED and not task_states.is_terminal(task)
 
 
-def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
-    """Returns the current endpoints of a service."""
+class _TaskEntry(NamedTuple):
+    """What one version of a task adds to its service's endpoints, as long as its node stays the same too."""
+
+    task: Task
+    node_id: str
+    node: Node | None
+    order: tuple[int, str]
+    gets_traffic: bool
+    #: By the ID of each of its networks. None if it has no address there.
+    endpoints: dict[str, TaskEndpoint | None]
+
+
+def describe(reader: StoreReader, service: Service, entries: dict[str, _TaskEntry] | None = None) -> ServiceEndpoints:
+    """Returns the current endpoints of a service.
+
+    Args:
+        reader: the cluster state.
+        service: the service.
+        entries: by task ID, updated in place. Passing them again saves the work on the tasks that have not changed.
+    """
     spec = service.spec
     description = ServiceEndpoints(
         service_id=service.id,
@@ -54,7 +74,7 @@ def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
     for vip in service.endpoint.virtual_ips:
         addresses.setdefault(vip.network_id, []).append(vip.address)
     short = alias_in_stack(service, reader.get(Stack, service.stack_id))
-    on_network: dict[str, ServiceOnNetwork] = {}
+    on_network: dict[str, ServiceOnNetwork | None] = {}
     for requested in joined_networks(reader, spec.task):
         network = reader.get(Network, requested.target)
         if network is None or not _concerns_others(network, description):
@@ -66,23 +86,19 @@ def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
         on_network[network.id] = description.networks.add(
             network_id=network.id, virtual_ip=ipv4, virtual_ip6=ipv6, aliases=list(aliases)
         )
-    ingress = find_ingress(reader)
-    unpublished = ingress.id if ingress is not None and not _concerns_others(ingress, description) else ""
-    tasks = reader.find(Task, service_id=service.id)
-    tasks = [task for task in tasks if any(attachment.network_id != unpublished for attachment in task.networks)]
-    for task in sorted(tasks, key=lambda task: (task.slot, task.id)):
-        node = reader.get(Node, task.node_id)
-        # Tasks on an unreachable node may still be running, but traffic sent to them would be lost.
-        if _is_on_network(task) and node is not None and task_states.node_is_up(node):
-            _add_former_networks(reader, task, description, on_network, short)
-            _add_task(task, node, on_network)
+    for entry in _refreshed(reader, service, {} if entries is None else entries):
+        for network_id, endpoint in entry.endpoints.items():
+            if network_id not in on_network:
+                on_network[network_id] = _former_network(reader, network_id, description, short)
+            if endpoint is not None and (listed := on_network[network_id]) is not None:
+                (listed.endpoints if entry.gets_traffic else listed.silent).append(endpoint)
     for on in description.networks:
         on.guest = is_guest(reader, service, reader.get(Network, on.network_id) or Network())
     description.ingress_network_id = _ingress_network(reader, description)
     if routing_mesh_network(description):
         nodes = (node.description.data_path_address for node in reader.all(Node))
         description.mesh_addresses.extend(sorted({address for address in nodes if address}))
-    if any(network.spec.encrypted for item in on_network if (network := reader.get(Network, item)) is not None):
+    if any(network.spec.encrypted for on in description.networks if (network := reader.get(Network, on.network_id))):
         description.data_path_keys.extend(
             DataPathKey(data_path_address=node.description.data_path_address, key=node.description.data_path_key)
             for node in sorted(reader.all(Node), key=lambda node: node.id)
@@ -98,19 +114,17 @@ def _concerns_others(network: Network, description: ServiceEndpoints) -> bool:
     return not network.spec.ingress or bool(description.ports)
 
 
-def _add_former_networks(
-    reader: StoreReader, task: Task, description: ServiceEndpoints, on: dict[str, ServiceOnNetwork], short: str
-) -> None:
-    """Adds networks that the service has left but that an old task is still attached to.
+def _former_network(
+    reader: StoreReader, network_id: str, description: ServiceEndpoints, short: str
+) -> ServiceOnNetwork | None:
+    """Adds a network that the service has left but that an old task is still attached to, if it concerns others.
 
     The service no longer has a virtual IP there, so its names resolve directly to the tasks.
     """
-    for attachment in task.networks:
-        network = None if attachment.network_id in on else reader.get(Network, attachment.network_id)
-        if network is not None and _concerns_others(network, description):
-            on[attachment.network_id] = description.networks.add(
-                network_id=attachment.network_id, aliases=[short] if short else []
-            )
+    network = reader.get(Network, network_id)
+    if network is None or not _concerns_others(network, description):
+        return None
+    return description.networks.add(network_id=network_id, aliases=[short] if short else [])
 
 
 def _ingress_network(reader: StoreReader, description: ServiceEndpoints) -> str:
@@ -131,18 +145,35 @@ def routing_mesh_network(description: ServiceEndpoints) -> str:
     return description.ingress_network_id if is_meshed else ""
 
 
-def _add_task(task: Task, node: Node, on: dict[str, ServiceOnNetwork]) -> None:
+def _refreshed(reader: StoreReader, service: Service, entries: dict[str, _TaskEntry]) -> list[_TaskEntry]:
+    """Brings the entries up to date, and returns them by slot. Stored objects are replaced, never changed."""
+    before, node_of = entries.copy(), cache(partial(reader.get, Node))
+    entries.clear()
+    for task in reader.find(Task, service_id=service.id):
+        entry = before.get(task_id := task.id)
+        if entry is None or entry.task is not task or entry.node is not node_of(entry.node_id):
+            node = node_of(task.node_id)
+            # Tasks on an unreachable node may still be running, but traffic sent to them would be lost.
+            is_reachable = _is_on_network(task) and node is not None and task_states.node_is_up(node)
+            endpoints = _task_endpoints(task, node) if node and is_reachable else {}
+            entry = _TaskEntry(task, task.node_id, node, (task.slot, task_id), gets_traffic(task), endpoints)
+        entries[task_id] = entry
+    return sorted(entries.values(), key=attrgetter("order"))
+
+
+def _task_endpoints(task: Task, node: Node) -> dict[str, TaskEndpoint | None]:
     hostname = task.spec.container.hostname and expand(task.spec.container.hostname, task, NodeFacts.of(node))
     if is_standalone(task):
         hostname = hostname or short_id(task.service_id)
     if hostname and hostname_problem(hostname):
         # The node rejects the task and reports why. The name could be huge, so it is not sent to other nodes.
         hostname = ""
+    endpoints: dict[str, TaskEndpoint | None] = {}
     for attachment in task.networks:
-        entry = on.get(attachment.network_id)
-        if entry is not None and attachment.addresses:
+        endpoints[attachment.network_id] = None
+        if attachment.addresses:
             ipv4, ipv6 = by_family(attachment.addresses)
-            endpoint = TaskEndpoint(
+            endpoints[attachment.network_id] = TaskEndpoint(
                 task_id=task.id,
                 slot=task.slot,
                 address=ipv4,
@@ -152,7 +183,7 @@ def _add_task(task: Task, node: Node, on: dict[str, ServiceOnNetwork]) -> None:
                 data_path_address=node.description.data_path_address,
                 given_hostname=hostname,
             )
-            (entry.endpoints if gets_traffic(task) else entry.silent).append(endpoint)
+    return endpoints
 
 
 class EndpointCache:
@@ -167,6 +198,7 @@ class EndpointCache:
         self.tolerate = tolerate
         self._reader = reader
         self._described: dict[str, ServiceEndpoints | None] = {}
+        self._entries: dict[str, dict[str, _TaskEntry]] = {}
         self._subnets: ClusterSubnets | None = None
 
     def subnets(self) -> ClusterSubnets:
@@ -180,16 +212,22 @@ class EndpointCache:
         """Returns a service's endpoints, or None if it does not exist or they cannot be built."""
         if service_id not in self._described:
             service = self._reader.get(Service, service_id)
-            self._described[service_id] = service and self.tolerate(service, describe, self._reader, service)
+            if service is None:
+                return None
+            entries = self._entries.setdefault(service_id, {})
+            self._described[service_id] = self.tolerate(service, describe, self._reader, service, entries)
         return self._described[service_id]
 
     def forget(self, service_id: str) -> None:
         """Invalidates one service."""
         self._described.pop(service_id, None)
+        if self._reader.get(Service, service_id) is None:
+            self._entries.pop(service_id, None)
 
     def clear(self) -> None:
         """Invalidates everything."""
         self._described.clear()
+        self._entries = {key: entries for key, entries in self._entries.items() if self._reader.get(Service, key)}
         self._subnets = None
 
 
