@@ -41,7 +41,7 @@ EXIT_LOCKED = 4
 EXIT_REMOVED = 5
 _PR_SET_PDEATHSIG = 1  # include/uapi/linux/prctl.h
 # Allocations between garbage collections. A deploy creates thousands of objects that reference counting frees.
-_GC_THRESHOLD = 10_000
+GC_THRESHOLD = 10_000
 #: While a thread works on a request, the event loop waits this long for the GIL after each system call.
 _SWITCH_INTERVAL_S = 0.0005
 
@@ -136,7 +136,7 @@ def main() -> None:
     # Imported modules live forever and store objects rarely form cycles, so the collector can run less often.
     gc.collect()
     gc.freeze()
-    gc.set_threshold(_GC_THRESHOLD)
+    gc.set_threshold(GC_THRESHOLD)
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

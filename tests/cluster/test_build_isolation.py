@@ -6,6 +6,7 @@ import os
 import select
 import subprocess
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -115,9 +116,18 @@ def test_git_cannot_reach_the_nodes_loopback(trio: Playground, tmp_path: Path, s
     assert "not found" in build(trio.orch, tmp_path, f"ADD {servers[1]}.git /r", ok=False)
 
 
-def test_host_network_needs_the_nodes_policy(clean: Playground, tmp_path: Path) -> None:
-    """This holds for admins too, and the failed build leaves no network behind."""
-    assert "host-network" in build(clean.orch, tmp_path, "RUN true\nRUN --network=host true", ok=False)
+def test_host_network_is_granted_only_to_admins(
+    clean: Playground, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """A deployer needs the node's policy, and the failed build leaves no network behind."""
+    dockerfile = "RUN true\nRUN --network=host true"
+    directory = tmp_path_factory.mktemp("deployer")
+    env, file = {"ORCH_CONFIG": str(directory)}, str(directory / "context")
+    clean.orch("cluster", "user", "add", "builder", "--role", "deploy", "-o", file)
+    clean.orch("context", "import", "builder", file, env=env)
+    deployer = partial(clean.orch, "--host", "builder", env=env)
+    assert "host-network" in build(deployer, tmp_path, dockerfile, ok=False)
+    build(clean.orch, tmp_path, dockerfile)
 
 
 def test_policy_changes_apply_to_builds(trio: Playground, tmp_path: Path) -> None:

@@ -113,6 +113,8 @@ def test_opting_out_of_the_node_default_is_a_privilege(clean: Playground) -> Non
         restart_with_default(clean, userns=True)
         clean.deploy("ns", stack)
         assert shell(clean, "web", "cat /proc/self/uid_map")[2] == "65536"
+        clean.orch("cluster", "update", "--strict-policy")
         assert "host-userns" in clean.deploy("ns", stack + "    userns: false\n", ok=False).stderr
     finally:
+        clean.orch("cluster", "update", "--no-strict-policy")
         restart_with_default(clean, userns=False)

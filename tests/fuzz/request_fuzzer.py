@@ -26,6 +26,7 @@ from fuzz.extreme_values import Change, changes
 from fuzz.large_stacks import LARGE_STACKS
 from fuzz.request_world import ROLES, World
 from fuzz.stall_meter import MeteredLoop, not_counted
+from orch_manager.__main__ import GC_THRESHOLD
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import NodeCall
 from orch_proto.types_pb2 import ObjectKind
@@ -227,6 +228,7 @@ def main() -> None:
     parser.add_argument("--every-role", action="store_true", help="instead of two roles for each value")
     loggers.configure(stream=_LOG)
     gc.freeze()  # as in a manager
+    gc.set_threshold(GC_THRESHOLD)
     with asyncio.Runner(loop_factory=MeteredLoop) as runner:
         sys.exit(bool(runner.run(fuzz(parser.parse_args()))))
 

@@ -72,6 +72,13 @@ ROWS = QUICK | {
         "-m 64m --cpus 0.5",
         "task { resources { limits { memory_bytes: 67108864 nano_cpus: 500000000 } } }",
     ),
+    "restart and placement": Row(
+        "deploy: {restart_policy: {condition: on-failure, delay: 2s}, placement: {constraints: [node.role==manager]}}",
+        "--restart-condition on-failure --restart-delay 2s --constraint node.role==manager",
+        None,
+        "task { restart { condition: RESTART_CONDITION_ON_FAILURE delay_ms: 2000 }"
+        " placement { constraints: 'node.role==manager' } }",
+    ),
     "tmpfs": Row(
         "volumes: [{type: tmpfs, target: /t}]",
         "--mount type=tmpfs,dst=/t",
@@ -214,12 +221,13 @@ def stored_service(playground: Playground, name: str) -> Service | None:
 
 
 def comparable(stored: ServiceSpec) -> ServiceSpec:
-    """Returns a spec without what depends on the kind of command: its name, labels, networks and restart policy."""
+    """Returns a spec without what depends on the kind of command: names, labels, and how containers differ."""
     spec = ServiceSpec(task=stored.task, endpoint=stored.endpoint, mode=stored.mode)
-    for field in ("networks", "standalone", "restart", "placement", "force_update"):
-        spec.task.ClearField(field)
+    spec.task.ClearField("networks")  # stacks and containers have a default network
     spec.task.container.ClearField("labels")
-    if stored.task.HasField("standalone"):  # no load balancer is in front of it
+    if stored.task.HasField("standalone"):  # it stays on its node, does not restart and has no load balancer
+        for field in ("standalone", "restart", "placement", "force_update"):
+            spec.task.ClearField(field)
         spec.task.container.ClearField("stop_delay_ms")
         spec.endpoint.ClearField("mode")
     return spec

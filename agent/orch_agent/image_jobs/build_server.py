@@ -71,9 +71,9 @@ class BuildServer:
         }
         self._socket = path
 
-    @property
-    def _build_settings(self) -> dict[str, str]:
-        policy = self._policy()
+    def _build_settings(self, *, for_admin: bool) -> dict[str, str]:
+        # A privileged step is not granted, because a deploy builds before it asks for a confirmation.
+        policy = self._policy().with_grants("", [privileges.HOST_NETWORK] if for_admin else [])
         return {
             **self._static_settings,
             "overlay_port": str(self._overlay_port() or defaults.DATA_PATH_PORT),
@@ -97,13 +97,14 @@ class BuildServer:
         log.info("build.requested", uid=uid)
         connection.setblocking(True)  # noqa: FBT003 -- positional-only parameter
         try:
-            await self._workers.hand_over(connection, {**self._build_settings, "local_uid": str(uid)})
+            await self._workers.hand_over(connection, {**self._build_settings(for_admin=True), "local_uid": str(uid)})
         except OSError as error:
             log.warning("build.refused", reason=str(error))  # the client sees its connection close
 
-    async def serve(self, stream: Stream, scope: Mapping[str, str]) -> None:
+    async def serve(self, stream: Stream, scope: Mapping[str, str], *, for_admin: bool) -> None:
         """Forwards a build session between a relay and a build process."""
-        settings = {**self._build_settings, **scope, "quota_group": self._quota_group(scope["stack_prefix"])}
+        settings = {**self._build_settings(for_admin=for_admin), **scope}
+        settings["quota_group"] = self._quota_group(scope["stack_prefix"])
         async with self._workers.worker(settings) as worker:
 
             async def forward_input() -> None:

@@ -171,7 +171,7 @@ class RelayServer:
                 }
                 await self._serve_image_job(stream, {**job, **scope})
             case "image_build":
-                await self._builds.serve(stream, scope)
+                await self._builds.serve(stream, scope, for_admin=not call.client)
             case kind if kind in KINDS:
                 await self._containers.serve(call, stream)
             case kind:
