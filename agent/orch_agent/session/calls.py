@@ -55,9 +55,7 @@ def image_summary(image: ImageInfo, node: NodeFacts, unique_bytes: int = 0) -> c
         created_at_unix_ms=unix_ms(image.created),
         size_bytes=image.size_bytes,
         unique_bytes=unique_bytes,
-        platform=types.Platform(
-            os=image.config.os, architecture=image.config.architecture, variant=image.config.variant
-        ),
+        platform=_platform(image.config.os, image.config.architecture, image.config.variant),
         node_id=node.id,
         node_hostname=node.hostname,
         labels=dict(image.config.labels),
@@ -238,8 +236,10 @@ def _resolve(call: calls.ImageResolveCall) -> calls.ImageResolveResult:
         manifest=calls.ManifestDescriptor(
             digest=found.digest, size_bytes=found.size_bytes, media_type=found.media_type
         ),
-        platforms=[
-            types.Platform(os=platform.os, architecture=platform.architecture, variant=platform.variant)
-            for platform in platforms
-        ],
+        platforms=[_platform(platform.os, platform.architecture, platform.variant) for platform in platforms],
     )
+
+
+def _platform(system: str, architecture: str, variant: str) -> types.Platform:
+    """Returns an image's platform, shortened to fit the limit of its fields. The image may be hostile."""
+    return types.Platform(os=system[:64], architecture=architecture[:64], variant=variant[:64])

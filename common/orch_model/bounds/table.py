@@ -108,7 +108,7 @@ _SERVICES: Final[_Table] = {
         "image_architecture": NAME,
     },
     "PlacementPreference": {"spread_descriptor": REFERENCE},
-    "Platform": _fields(QUOTED, "os architecture variant"),
+    "Platform": _fields(Data(KIB), "os architecture variant"),  # nodes shorten those of images
     "Resources": {"nano_cpus": CPUS, "memory_bytes": MEMORY, "generic": Many(1024)},
     "GenericResource": {**_fields(NAME, "kind named"), "discrete": SERIAL},
     "Limits": {

@@ -7,13 +7,12 @@ import pytest
 from orch_manager.admission import validation
 from orch_manager.authorization.scope import StackScope
 from orch_manager.control_loops.cleanup.volume_claims import VolumeClaimRecorder
-from orch_manager.dispatcher.endpoints import _add_task
+from orch_manager.dispatcher.endpoints import _task_endpoints
 from orch_manager.store.tables import State
 from orch_model.bounds.check import violations
 from orch_model.templates.placeholders import fill_in
 from orch_proto import defaults
 from orch_proto.control_pb2 import UpdateRequest
-from orch_proto.dispatcher_pb2 import ServiceOnNetwork
 from orch_proto.objects_pb2 import Node, Task, Volume, VolumeClaim
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_VOLUME, TASK_STATE_RUNNING
@@ -90,12 +89,12 @@ def test_templates_do_not_depend_on_the_call_stack() -> None:
 
 def test_a_huge_host_name_is_not_sent_to_other_nodes() -> None:
     """A few such endpoints would exceed the message that carries the assignments of every stack."""
-    task, entry = Task(service_labels={"a": "x" * 10_000}), ServiceOnNetwork()
+    task = Task(service_labels={"a": "x" * 10_000})
     task.spec.container.hostname = "{{.Service.Labels.a}}" * 200
     task.networks.add(network_id="n", addresses=["10.0.0.2/24"])
-    _add_task(task, Node(), {"n": entry})
-    size_bytes = entry.ByteSize()
-    assert 0 < size_bytes < 1000
+    endpoint = _task_endpoints(task, Node())["n"]
+    assert endpoint is not None
+    assert 0 < endpoint.ByteSize() < 1000
 
 
 def test_a_huge_hostname_template_is_refused() -> None:
