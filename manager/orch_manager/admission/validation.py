@@ -188,12 +188,12 @@ def _proxy_protocol(endpoint: EndpointSpec) -> Problems:
 
 
 def _is_address(text: str, version: int = 0) -> bool:
-    """Returns whether the text is a canonical IP address, optionally of a specific version."""
+    """Returns whether the text is a canonical IP address without a zone, optionally of a specific version."""
     try:
         address = ipaddress.ip_address(text)
     except ValueError:
         return False
-    return str(address) == text and version in (0, address.version)
+    return str(address) == text and "%" not in text and version in (0, address.version)
 
 
 def _task(task: TaskSpec) -> Problems:

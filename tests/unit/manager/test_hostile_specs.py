@@ -102,3 +102,10 @@ def test_a_huge_hostname_template_is_refused() -> None:
     spec = ServiceSpec()
     spec.task.container.hostname = "{{if .Node.ID}}{{end}}" * 1000 + "web"
     assert [violation.key for violation in violations(spec)] == ["hostname"]
+
+
+def test_a_port_cannot_be_published_on_an_address_with_a_zone() -> None:
+    """The network process would refuse the node's whole list of ports, and so keep ports that were removed."""
+    spec = ServiceSpec()
+    spec.endpoint.ports.add(target_port=80, published_port=8080, host_ip="fe80::1%eth0")
+    assert any("neither an address" in problem for problem in validation.service(spec))
