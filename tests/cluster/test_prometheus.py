@@ -147,8 +147,8 @@ def unknown_series(prometheus: Prometheus) -> set[str]:
         known = prometheus.get("/api/v1/label/__name__/values")
         assert isinstance(known, list)
         missing = expected - set(known)
-        # This series appears only after a repair.
-        missing -= {"orch_agent_reconcile_drift_total"}
+        # These series appear only after a repair or a fault.
+        missing -= {"orch_agent_reconcile_drift_total", "orch_object_faulted"}
         if not missing or time.monotonic() > deadline:
             return missing
         time.sleep(0.5)
