@@ -149,6 +149,11 @@ class NodeAssignments:
         """Whether any service changes are still unsent."""
         return bool(self._dirty_services)
 
+    async def prepare(self, *, with_services: bool) -> None:
+        """Does the costly part of `changes` ahead, in several turns of the event loop. It takes the same argument."""
+        if with_services or self._dirty_tasks:
+            await self._endpoints.fill(list(self._dirty_services))
+
     def _interested(self, endpoints: ServiceEndpoints) -> bool:
         return bool(endpoints.ports) or any(
             self._users[(Network, on_network.network_id)] > 0 for on_network in endpoints.networks

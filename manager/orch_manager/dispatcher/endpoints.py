@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Iterable
 from functools import cache, partial
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from orch_manager.state import task_states
 from orch_manager.state.faults import tolerate
@@ -19,6 +20,10 @@ from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ClusterSubnets, DataPathKey, ServiceEndpoints, ServiceOnNetwork, TaskEndpoint
 from orch_proto.objects_pb2 import Network, Node, Service, Stack, Task
 from orch_proto.types_pb2 import EndpointMode, HealthState, PublishMode
+
+_TASKS_PER_TURN: Final = 1000
+#: Describing a service costs about as much as this many of its tasks.
+_SERVICE_COST: Final = 5
 
 
 def alias_in_stack(service: Service, stack: Stack | None) -> str:
@@ -217,6 +222,16 @@ class EndpointCache:
             entries = self._entries.setdefault(service_id, {})
             self._described[service_id] = self.tolerate(service, describe, self._reader, service, entries)
         return self._described[service_id]
+
+    async def fill(self, service_ids: Iterable[str]) -> None:
+        """Builds the missing endpoints of these services, and lets other work run in between."""
+        work = 0
+        for service_id in service_ids:
+            if service_id not in self._described and self.get(service_id):
+                work += _SERVICE_COST + len(self._entries[service_id])
+            if work >= _TASKS_PER_TURN:
+                work = 0
+                await asyncio.sleep(0)
 
     def forget(self, service_id: str) -> None:
         """Invalidates one service."""

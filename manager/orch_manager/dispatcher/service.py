@@ -214,6 +214,8 @@ class _Stream:
 
     async def _send_assignments(self) -> None:
         complete = not self._last_set_id
+        is_due = complete or asyncio.get_running_loop().time() >= self._services_due_s
+        await self._session.assignments.prepare(with_services=is_due)
         changes = self._changes(complete=complete)
         all_sent = not self._session.assignments.has_pending_services
         confirm = all_sent and self._registry.drains.mark_sent(self._session.node_id, self._number + 1)
