@@ -154,7 +154,7 @@ def _oci_images(members: "_Members") -> Iterator[_ArchivedImage]:
     by_name: dict[tuple[reference.Reference, ...], list[manifests.Descriptor]] = {}
     for descriptor in _sequence(index.get("manifests"), "index.json: manifests"):
         if entry := manifests.index_entry(descriptor):
-            by_name.setdefault(_names_of(descriptor), []).append(entry)
+            by_name.setdefault(_names_of(descriptor, entry.digest), []).append(entry)
     found = False
     for names, entries in by_name.items():
         # Entries with the same name are the platforms of one image. Unnamed entries are separate images.
@@ -191,12 +191,12 @@ def _oci_image(
     return foreign
 
 
-def _names_of(descriptor: Mapping[str, Any]) -> tuple[reference.Reference, ...]:
+def _names_of(descriptor: Mapping[str, Any], digest: str) -> tuple[reference.Reference, ...]:
     """Returns the image name from the annotations. A bare tag is ignored, because it has no repository."""
     annotations = _mapping(descriptor.get("annotations"), "annotations")
     full = annotations.get(_FULL_NAME) or annotations.get(_REF_NAME) or ""
     text = _text(full, "annotations")
-    return (_reference(text),) if ":" in text or "/" in text else ()
+    return (_reference(text, digest),) if ":" in text or "/" in text else ()
 
 
 # ---- the tar ----------------------------------------------------------------------------------------
@@ -321,11 +321,15 @@ def _joined(name: str, target: str) -> str:
     return "/".join(parts)
 
 
-def _reference(text: str) -> reference.Reference:
+def _reference(text: str, digest: str | None = None) -> reference.Reference:
+    """Parses the name of an image. It may contain only `digest`, because nodes trust the digests in their store."""
     try:
-        return reference.parse(text)
+        name = reference.parse(text)
     except InvalidReference as error:
         raise _malformed(f"it contains the invalid image name {text[:200]!r} ({error})") from error
+    if name.digest not in (None, digest):
+        raise DigestMismatch(f"the archive's image {name.familiar} does not have that digest; save it under a tag")
+    return name
 
 
 def _json(raw: bytes, name: str) -> Any:

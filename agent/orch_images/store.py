@@ -204,11 +204,16 @@ class ImageStore:
 
     # ---- adding ---------------------------------------------------------------------------------
 
-    def permitted(self, names: tuple[reference.Reference, ...]) -> tuple[reference.Reference, ...]:
-        """Returns the names, or raises `NotPermitted` if one is outside the store's scope."""
+    def permitted(
+        self, names: tuple[reference.Reference, ...], *, is_verified: bool = False
+    ) -> tuple[reference.Reference, ...]:
+        """Returns the names, or raises `NotPermitted` if one is out of scope or has a digest that is not verified."""
         for name in names:
             if refusal := self.scope.refusal(name.familiar):
                 raise NotPermitted("{}: {}; {}".format(*refusal))
+            if name.digest and not is_verified:
+                why = "only a registry can assign a digest"
+                raise NotPermitted(f"cannot name an image {name.familiar}: {why}; leave out the @ part")
         return names
 
     def load(self, source: BinaryIO | Path) -> tuple[ImageInfo, ...]:
@@ -223,7 +228,9 @@ class ImageStore:
             found = archive.load(source, self.layers, self._staging, self._archive_limits, self._unpack_limits)
             infos = tuple(
                 self.register(
-                    image.config_raw, references=self.permitted(image.references), manifest_raw=image.manifest_raw
+                    image.config_raw,
+                    references=self.permitted(image.references, is_verified=True),
+                    manifest_raw=image.manifest_raw,
                 )
                 for image in found
             )

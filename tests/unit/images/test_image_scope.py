@@ -13,13 +13,13 @@ import pytest
 import zstandard
 
 from orch_images.digests import chain_ids, of_bytes
-from orch_images.errors import ArchiveRefused, LimitExceeded
+from orch_images.errors import ArchiveRefused, ImageError, LimitExceeded
 from orch_images.limits import UnpackLimits
 from orch_images.registry.pull import name_to_pull, pull
 from orch_images.store import ImageStore
 from orch_images.tar import compression
 from orch_model.access.image_scope import ImageScope
-from unit.images.archives import config_of, directory_entry, docker_save, entry, tar
+from unit.images.archives import config_of, directory_entry, docker_save, entry, oci_layout, tar
 from unit.images.registries import FaultyRegistry, image
 
 
@@ -107,3 +107,20 @@ def test_configuration_is_limited(store: ImageStore, settings: dict[str, object]
     """No pull, load or build stores an image that would break the node's list of images or flood it with volumes."""
     with pytest.raises(LimitExceeded, match="the image has"):
         store.register(config_of([], **settings))
+
+
+@pytest.mark.parametrize("repository", ["web", "web:1"])
+def test_no_image_takes_the_digest_of_another(store: ImageStore, repository: str) -> None:
+    """A service that is pinned to a digest would run that image instead of pulling the real one."""
+    layer = tar(entry("a", b"forged"))
+    name = f"{repository}@sha256:{'0' * 64}"
+    for archive in (docker_save(([layer], [name])), oci_layout([layer], name), oci_layout([layer], name, nested=True)):
+        with pytest.raises(ImageError, match="digest"):
+            store.load(io.BytesIO(archive))
+    with pytest.raises(ImageError, match="digest"):
+        store.import_rootfs(io.BytesIO(layer), name)
+    assert not store.list()
+    (loaded,) = store.load(io.BytesIO(oci_layout([layer], "other:1")))
+    genuine = f"{repository}@{loaded.manifest_digest}"
+    store.load(io.BytesIO(oci_layout([layer], genuine)))
+    assert store.resolve(genuine).id == loaded.id
