@@ -398,3 +398,18 @@ async def test_a_write_without_shared_data_judges_only_its_own_service(cluster: 
         await cluster.update(DEPLOYER, "shop_web", spec={"service": cluster.stored("shop_web")})
         await cluster.update(DEPLOYER, "shop_web", restart=True)
     assert {call.args[0].spec.annotations.name for call in judged.call_args_list} == {"shop_web"}
+
+
+@simulated
+async def test_a_deployer_cannot_hide_an_image_behind_a_name(cluster: GrantCluster) -> None:
+    """An administrator's deploy may keep the pins, so they must be what the names resolve to."""
+    await cluster.deploy(LIMITED, stack(mounting("other")))
+    spec = mounting("web")
+    container = spec.task.container
+    mount = container.mounts.add(type=types.MOUNT_TYPE_IMAGE, source="tools:1", target="/tools")
+    container.image_digest, mount.image.digest = "sha256:" + "e" * 64, "evil.example/tools@sha256:" + "e" * 64
+    await cluster.call(LIMITED, "Create", control.CreateRequest(spec={"service": spec}))
+    container.image_digest = mount.image.digest = ""
+    container.privileges.privileged = True
+    await cluster.deploy(LOCAL, stack(spec), resolve_image="changed")
+    assert "e" * 64 not in str(cluster.stored("shop_web"))

@@ -20,7 +20,7 @@ from orch_model.access.image_scope import repository_of, tagged_name
 from orch_model.access.node_policy import Policy, how_to_grant
 from orch_model.access.privileges import ADMIN_SOCKET, required_by_task
 from orch_model.access.shared_data import SharedData
-from orch_model.images.image_mounts import all_images
+from orch_model.images.image_mounts import all_images, image_mounts
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX, is_local_driver
 from orch_proto.node_pb2 import NodeCall
@@ -212,10 +212,18 @@ class Protection:
                 raise self._denial(f"cannot {verb} image {reference}", owner)
 
     def check_pins(self, container: ContainerSpec, stored: ContainerSpec) -> None:
-        """Checks the pins that a client chose. A node that fetches a pinned image gives it the name in the spec."""
+        """Checks the pins that a deployer chose, and drops them, so that the names in the spec are resolved.
+
+        Otherwise a name could hide any image, and an administrator's deploy that keeps the pins would run it.
+        """
         chosen = _local_pins(all_images(container)) - _local_pins(all_images(stored))
         for name, _ in sorted(chosen and chosen - _local_pins(image for image, _ in self._images)):
             self.check_image(name, "replace")
+        if self._applies and (tagged_name(container.image), container.image_digest) in chosen:
+            container.image_digest = ""
+        for mount in image_mounts(container) if self._applies else ():
+            if (tagged_name(mount.source), mount.image.digest) in chosen:
+                mount.image.digest = ""
 
     def _check_volume(self, name: str, verb: str) -> None:
         if owner := self._data.volume_owner(name):

@@ -10,12 +10,13 @@ from orch_manager.authorization.protection import NodePolicies
 from orch_manager.state import task_states
 from orch_manager.state.queries import kind_of, name_of
 from orch_manager.store.tables import StoreReader
-from orch_model.access.task_access import socket_access
+from orch_model.access.task_access import ROLE_LABEL, socket_access
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.access import require_socket_access
-from orch_rpc.callers import Caller
+from orch_rpc.callers import Caller, UserRole
+from orch_rpc.errors import Denial, PermissionDenied
 
 
 def check_socket_access(reader: StoreReader, caller: Caller, request: Any) -> None:
@@ -24,15 +25,22 @@ def check_socket_access(reader: StoreReader, caller: Caller, request: Any) -> No
     Raises:
         PermissionDenied: one of them has a higher role or a wider prefix than the caller.
     """
-    if specs := [spec for spec in _deployed_services(reader, request) if socket_access(spec.task.container)]:
-        policies = NodePolicies(reader)
-        for spec in specs:
-            # A deploy can only leave a protected service as it is.
-            if not (
-                isinstance(request, control.ApplyStackRequest)
-                and policies.missing_grants(caller, spec.annotations.name)
-            ):
-                require_socket_access(caller, spec.task.container, f"cannot deploy service {spec.annotations.name}")
+    policies = NodePolicies(reader)
+    for spec in _deployed_services(reader, request) if caller.user_role is UserRole.DEPLOY else ():
+        container, name = spec.task.container, spec.annotations.name
+        access = socket_access(container)
+        # An administrator who adds the socket later would grant such a role without knowing.
+        unused = {container.docker_api, container.labels.get(ROLE_LABEL, "")} - {"", "read", access and access.role}
+        if not access and not unused:
+            continue
+        # A deploy can only leave a protected service as it is.
+        if isinstance(request, control.ApplyStackRequest) and policies.missing_grants(caller, name):
+            continue
+        require_socket_access(caller, container, what := f"cannot deploy service {name}")
+        if unused:
+            why = f"it asks for the role {min(unused)}, but has no Docker socket with that role"
+            advice = f"remove x-orch.docker_api or the container label {ROLE_LABEL}"
+            raise PermissionDenied(what, why, advice, denial=Denial.PRIVILEGES)
     if isinstance(request, control.ExecRequest) and request.HasField("start"):
         for task in find_target(reader, request.start.target)[1]:
             if task.status.state <= task_states.RUNNING or task_states.should_run(task):

@@ -50,3 +50,18 @@ def test_every_way_into_a_container(own_prefix: str, role: str, prefix: str, *, 
         with nullcontext() if allowed else pytest.raises(PermissionDenied):
             check_socket_access(state, caller, request)
     StackScope(state)(LIMITED, "Control/ApplyStack", apply_request("shop", spec))
+
+
+@pytest.mark.parametrize("role", ["deploy", "admin"])
+@pytest.mark.parametrize(("by_label", "has_socket"), [(False, False), (True, False), (True, True)])
+def test_no_role_waits_for_a_socket(role: str, *, by_label: bool, has_socket: bool) -> None:
+    """An administrator who adds the socket later would grant the role without knowing."""
+    spec = service()
+    container = spec.task.container
+    container.docker_api_prefix = "shop"
+    if has_socket:
+        container.mounts.add(type=MOUNT_TYPE_BIND, source="/var/run/docker.sock", target="/socket")
+    container.docker_api = "read" if by_label else role
+    container.labels["orch.docker_api"] = role if by_label else "read"
+    with pytest.raises(PermissionDenied, match=f"the role {role}"):
+        check_socket_access(state_with(), LIMITED, control.CreateRequest(spec={"service": spec}))
