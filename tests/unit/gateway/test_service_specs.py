@@ -172,3 +172,14 @@ def test_hidden_hooks_get_no_new_privileges() -> None:
             check_hidden_hooks(send({"TaskTemplate": task}, hooked), hooked, {"lan": lan})
         check_hidden_hooks(send({"TaskTemplate": task}, plain), plain, {"lan": lan})
     check_hidden_hooks(hooked, hooked, {})
+
+
+def test_hidden_hooks_get_no_wider_socket() -> None:
+    """An administrator's file can drop the label that limits the socket to a deployer's stacks."""
+    hooked = services()[0]
+    hooked.task.container.labels["orch.docker_api_prefix"] = "s"
+    hooked.task.container.mounts.add(type="MOUNT_TYPE_BIND", source="/var/run/docker.sock", target="/socket")
+    document = service_spec_document(hooked, insert_defaults=False)
+    document["TaskTemplate"]["ContainerSpec"]["Labels"] = {}
+    with pytest.raises(FailedPrecondition, match="a Docker socket for all stacks"):
+        check_hidden_hooks(send(document, hooked), hooked, {})

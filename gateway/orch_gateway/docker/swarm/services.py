@@ -18,6 +18,7 @@ from orch_gateway.docker.registry_auth import header_login
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.mirror import MirroredState
 from orch_model.access.privileges import required_by_container
+from orch_model.access.task_access import socket_access
 from orch_model.network.features import required_features
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Network, Service
@@ -107,7 +108,11 @@ def check_hidden_hooks(spec: ServiceSpec, stored: ServiceSpec, networks: Mapping
 
     def required(task: TaskSpec) -> set[str]:
         attached = (networks[item.target].spec for item in task.networks if item.target in networks)
-        return set(required_by_container(task.container, (need for net in attached for need in required_features(net))))
+        needs = (need for network in attached for need in required_features(network))
+        found = set(required_by_container(task.container, needs))
+        if access := socket_access(task.container):
+            found.add(f"a Docker socket for {access.stack_prefix or 'all stacks'}")
+        return found
 
     container = spec.task.container
     if (container.post_start or container.pre_stop) and (added := required(spec.task) - required(stored.task)):
