@@ -12,7 +12,7 @@ from orch_manager.dispatcher import statuses
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_model.ids import ID_LENGTH
-from orch_proto.dispatcher_pb2 import Replacement, StatusBatch
+from orch_proto.dispatcher_pb2 import Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.objects_pb2 import Node, NodeDescription, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 from orch_rpc.errors import FailedPrecondition
@@ -117,6 +117,22 @@ def test_an_evicted_worker_cannot_take_a_slot_back(eviction: str) -> None:
         await asyncio.sleep(30)
         forged = Replacement(task_id="n" * ID_LENGTH, replaces=task.id, desired_state=task_states.RUNNING)
         take = partial(statuses.apply_report, node_id="node0", replacements=[forged], updates=[], term=1)
+        taken = await cluster.store.update(take, reason="statuses")
+        await cluster.finish()
+        assert taken.refused == [forged.task_id]
+
+    run(scenario())
+
+
+def test_replacement_needs_an_ascii_id() -> None:
+    """The ID goes to other nodes, which would refuse all endpoints of its service."""
+
+    async def scenario() -> None:
+        cluster = await running_cluster()
+        task = cluster.store.all(Task)[0]
+        forged = Replacement(task_id="\u00e9" * ID_LENGTH, replaces=task.id, desired_state=task_states.RUNNING)
+        ended = TaskStatusUpdate(task_id=task.id, status={"state": task_states.FAILED})
+        take = partial(statuses.apply_report, node_id=task.node_id, replacements=[forged], updates=[ended], term=1)
         taken = await cluster.store.update(take, reason="statuses")
         await cluster.finish()
         assert taken.refused == [forged.task_id]

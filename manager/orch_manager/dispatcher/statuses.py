@@ -97,7 +97,8 @@ def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUp
 def adoption_problem(transaction: Transaction, node_id: str, replacement: Replacement) -> str:
     """Returns why an agent's replacement task cannot be adopted, or an empty string."""
     task_id = replacement.task_id
-    if len(task_id) != ID_LENGTH or not task_id.isalnum() or transaction.get(Task, task_id) is not None:
+    is_valid = len(task_id) == ID_LENGTH and task_id.isascii() and task_id.isalnum()
+    if not is_valid or transaction.get(Task, task_id) is not None:
         return "its ID is invalid or in use"
     old = transaction.get(Task, replacement.replaces)
     if old is None or old.node_id != node_id:
