@@ -413,3 +413,19 @@ async def test_a_deployer_cannot_hide_an_image_behind_a_name(cluster: GrantClust
     container.privileges.privileged = True
     await cluster.deploy(LOCAL, stack(spec), resolve_image="changed")
     assert "e" * 64 not in str(cluster.stored("shop_web"))
+
+
+@simulated
+async def test_a_deployer_cannot_hide_an_image_behind_a_digest(cluster: GrantCluster) -> None:
+    """Neither a new pin in the same repository nor the stored pin of another name overrides the digest in a name."""
+    await cluster.deploy(DEPLOYER, stack(mounting("other")))
+    evil, spec = "web@sha256:" + "e" * 64, mounting("web")
+    container = spec.task.container
+    container.image, container.image_digest = "web", evil
+    await cluster.call(DEPLOYER, "Create", control.CreateRequest(spec={"service": spec}))
+    assert cluster.stored("shop_web").task.container.image_digest == evil  # as Docker's client pins a tag
+    container.image = "web@sha256:" + "a" * 64
+    container.mounts.add(type=types.MOUNT_TYPE_IMAGE, source="tools@sha256:" + "a" * 64, target="/tools")
+    container.mounts[0].image.digest = "tools@sha256:" + "e" * 64
+    await cluster.update(DEPLOYER, "shop_web", spec={"service": spec})
+    assert "e" * 64 not in str(cluster.stored("shop_web"))

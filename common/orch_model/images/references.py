@@ -19,3 +19,8 @@ def image_reference_problem(text: str) -> str:
     if text.endswith(":"):
         return "the tag after the colon is missing"
     return "expected [registry/]name[:tag][@digest]"
+
+
+def without_short_id(text: str) -> str:
+    """Tags a name such as ``cafe``, so that it cannot match the ID of an image that was built to start with it."""
+    return f"{text}:latest" if re.fullmatch(r"[0-9a-f]{4,11}", text) else text

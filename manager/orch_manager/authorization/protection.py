@@ -219,10 +219,10 @@ class Protection:
         chosen = _local_pins(all_images(container)) - _local_pins(all_images(stored))
         for name, _ in sorted(chosen and chosen - _local_pins(image for image, _ in self._images)):
             self.check_image(name, "replace")
-        if self._applies and (tagged_name(container.image), container.image_digest) in chosen:
+        if self._applies and (_full_name(container.image), container.image_digest) in chosen:
             container.image_digest = ""
         for mount in image_mounts(container) if self._applies else ():
-            if (tagged_name(mount.source), mount.image.digest) in chosen:
+            if (_full_name(mount.source), mount.image.digest) in chosen:
                 mount.image.digest = ""
 
     def _check_volume(self, name: str, verb: str) -> None:
@@ -244,12 +244,22 @@ class Protection:
 
 
 def _local_pins(images: Iterable[ContainerSpec]) -> set[tuple[str, str]]:
-    """Returns the tag and the pin of each pinned image, unless the pin refers to the image's own registry."""
+    """Returns the name and the pin of each pinned image, unless the image's own registry could have given that pin."""
     return {
-        (tagged_name(item.image), pin)
+        (_full_name(item.image), pin)
         for item in images
-        if (pin := item.image_digest) and not ("@" in pin and repository_of(pin) == repository_of(item.image))
+        if (pin := item.image_digest)
+        and not (
+            "@" in pin
+            and repository_of(pin) == repository_of(item.image)
+            and item.image.partition("@")[2] in ("", pin.partition("@")[2])
+        )
     }
+
+
+def _full_name(reference: str) -> str:
+    """Returns the short form of a reference with its tag, and with its digest if it has one."""
+    return tagged_name(reference) + "".join(reference.partition("@")[1:])
 
 
 def _protected_part(item: Any) -> object:

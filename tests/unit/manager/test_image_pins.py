@@ -21,6 +21,7 @@ class Nodes:
 
     def __init__(self, *images: ImageSummary) -> None:
         self._images = images
+        self.inspected: list[str] = []
 
     def ready_nodes(self) -> list[Node]:
         return [Node(id=str(number)) for number, _ in enumerate(self._images)]
@@ -33,7 +34,8 @@ class Nodes:
         result.image_resolve.pinned_reference = INDEX
         return result
 
-    async def call_all(self, nodes: list[Node], _call: NodeCall) -> list[NodeResponse]:
+    async def call_all(self, nodes: list[Node], call: NodeCall) -> list[NodeResponse]:
+        self.inspected.append(call.image_inspect.reference)
         return [
             NodeResponse(
                 node_id=node.id,
@@ -47,9 +49,9 @@ def image(identifier: str, *names: str, created: int = 1) -> ImageSummary:
     return ImageSummary(id=identifier, references=names, created_at_unix_ms=created)
 
 
-def found(*images: ImageSummary) -> ResolvedImages:
+def found(*images: ImageSummary, name: str = "r.example/web:1") -> ResolvedImages:
     calls: Any = cast("NodeCallClient", Nodes(*images))
-    return asyncio.run(resolve_images(calls, {"r.example/web:1": ""}, what="cannot deploy", existing={}))
+    return asyncio.run(resolve_images(calls, {name: ""}, what="cannot deploy", existing={}))
 
 
 def test_architectures_share_an_index() -> None:
@@ -102,3 +104,16 @@ def test_worker_cannot_claim_a_name() -> None:
     assert found(claim("r*", "other"), image("sha256:a")).pins == {"r.example/web:1": Pin("sha256:a")}
     assert found(claim()).pins == {"r.example/web:1": Pin(INDEX)}
     assert found(claim("r.example/web"), image("sha256:a")).pins == {"r.example/web:1": Pin("sha256:claimed")}
+
+
+def test_a_digest_is_its_own_pin() -> None:
+    """A deployer can load an index that lists the image, and that stands for another image on other nodes."""
+    assert found(image("sha256:a", INDEX, MANIFEST), name=MANIFEST).pins == {MANIFEST: Pin(MANIFEST)}
+
+
+def test_a_short_hexadecimal_name_is_not_an_id() -> None:
+    """Anyone who may build can give an image an ID that starts with a few chosen digits."""
+    nodes: Any = Nodes(image("sha256:a"))
+    names = dict.fromkeys(("0123456789ab", "cafe", "sha256:cafe", "web"), "")
+    asyncio.run(resolve_images(nodes, names, what="cannot deploy", existing={}))
+    assert nodes.inspected == ["0123456789ab", "cafe:latest", "sha256:cafe", "web"]

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_model.images.image_mounts import image_mounts
+from orch_model.images.references import without_short_id
 from orch_proto.node_pb2 import ImageInspectCall, ImageResolveCall, ImageSummary, NodeCall, RegistryLogin
 from orch_proto.specs_pb2 import NodeRole, TaskSpec
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
@@ -187,9 +188,11 @@ def _pin(reference: str, image: ImageSummary) -> str:
     repository = reference.partition("@")[0]
     if ":" in repository.rpartition("/")[2]:
         repository = repository.rpartition(":")[0]
-    if image.unconfirmed and "@" in reference:
-        return f"{repository}@{reference.partition('@')[2]}"  # each node verifies the digest itself
-    return next((name for name in image.references if name.startswith(f"{repository}@")), image.id)
+    pin = next((name for name in image.references if name.startswith(f"{repository}@")), image.id)
+    if "@" in reference and (image.unconfirmed or "@" in pin):
+        # Each node verifies the digest itself. Another index that lists the image may list others too.
+        return f"{repository}@{reference.partition('@')[2]}"
+    return pin
 
 
 async def _resolve_in_registry(calls: NodeCallClient, reference: str, what: str, login: RegistryLogin | None) -> str:
@@ -230,7 +233,7 @@ async def _wait_for_nodes(calls: NodeCallClient, what: str) -> None:
 
 async def _find(calls: NodeCallClient, reference: str, running: Mapping[str, Pin]) -> list[ImageSummary]:
     """Returns the images that trusted nodes have under a name, or else those that the other nodes claim to have."""
-    call = NodeCall(image_inspect=ImageInspectCall(reference=reference))
+    call = NodeCall(image_inspect=ImageInspectCall(reference=without_short_id(reference)))
     responses = await calls.call_all(calls.ready_nodes(), call)
     images = [
         response.result.image_inspect.image
