@@ -226,8 +226,9 @@ def comparable(stored: ServiceSpec) -> ServiceSpec:
     spec.task.ClearField("networks")  # stacks and containers have a default network
     spec.task.container.ClearField("labels")
     if stored.task.HasField("standalone"):  # it stays on its node, does not restart and has no load balancer
-        for field in ("standalone", "restart", "placement", "force_update"):
+        for field in ("standalone", "restart", "force_update"):
             spec.task.ClearField(field)
+        spec.task.placement.ClearField("constraints")
         spec.task.container.ClearField("stop_delay_ms")
         spec.endpoint.ClearField("mode")
     return spec
