@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from orch_manager.dispatcher import statuses
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import TaskStatusUpdate
 from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import TASK_STATE_FAILED
+from orch_proto.types_pb2 import TASK_STATE_FAILED, PortStatus, TaskStatus
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import run
 
@@ -31,6 +32,29 @@ def test_repeated_statuses_are_throttled() -> None:
         update.status.state = TASK_STATE_FAILED
         await budget.admit_statuses(task.node_id, [], [update])
         assert now_s() == throttled_s
+        await cluster.finish()
+
+    run(scenario())
+
+
+def test_a_stored_status_is_small() -> None:
+    """Progress is free, so a node must not be able to fill the store with it."""
+
+    async def scenario() -> None:
+        cluster = SimulatedCluster(7, nodes=1)
+        await cluster.start()
+        await cluster.apply(stack(service("web", 1)))
+        await cluster.converge()
+        (task,) = cluster.store.all(Task)
+        text = "é" * 50_000
+        status = TaskStatus(state=TASK_STATE_FAILED, message=text, error=text, notice=text)
+        status.health.last_output = status.limits.error = text
+        status.ports.extend([PortStatus(host_ip="x" * 128)] * 1000)
+        updates = [TaskStatusUpdate(task_id=task.id, status=status)]
+        await cluster.store.update(lambda change: statuses.apply(change, task.node_id, updates, 1), reason="test")
+        stored = (cluster.store.get(Task, task.id) or task).status
+        assert stored.error.startswith("é")
+        assert stored.ByteSize() < 32 * 1024
         await cluster.finish()
 
     run(scenario())

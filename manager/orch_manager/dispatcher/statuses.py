@@ -46,6 +46,16 @@ def _convert_times(status: TaskStatus, convert: Callable[[int], int]) -> None:
         status.container.finished_at_unix_ms = convert(status.container.finished_at_unix_ms)
 
 
+def _shorten_status(task: Task) -> None:
+    """Keeps a node from filling the store with the statuses of its tasks."""
+    status = task.status
+    del status.ports[len(task.endpoint.ports) :]
+    texts = ((status, "message"), (status, "error"), (status, "notice"))
+    for part, name in (*texts, (status.health, "last_output"), (status.limits, "error")):
+        if len(data := getattr(part, name).encode()) > defaults.HEALTH_OUTPUT_BYTES:
+            setattr(part, name, data[: defaults.HEALTH_OUTPUT_BYTES].decode(errors="ignore"))
+
+
 def drop_reason(task: Task | None, update: TaskStatusUpdate, node_id: str) -> str:
     """Returns why a status is dropped, as a metric label, or an empty string if it is accepted."""
     if task is None:
@@ -78,6 +88,7 @@ def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUp
             edited[update.task_id] = current = transaction.edit(Task, update.task_id)
         started_ms = current.status.container.started_at_unix_ms
         current.status.CopyFrom(update.status)
+        _shorten_status(current)
         if current.status.reason not in FailureReason.values():
             current.status.ClearField("reason")
         # The node's clock may have stepped since these events, so clamp future times and keep any known start time. The
