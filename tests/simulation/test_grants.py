@@ -429,3 +429,19 @@ async def test_a_deployer_cannot_hide_an_image_behind_a_digest(cluster: GrantClu
     container.mounts[0].image.digest = "tools@sha256:" + "e" * 64
     await cluster.update(DEPLOYER, "shop_web", spec={"service": spec})
     assert "e" * 64 not in str(cluster.stored("shop_web"))
+
+
+@simulated
+async def test_a_deploy_gives_no_service_the_pin_of_another(cluster: GrantCluster) -> None:
+    """A deployer may pin an ordinary service, whose image name a protected or a new service also has."""
+    spec, new = shop(), mounting("new", "/etc")
+    for each in (*spec.services, new):
+        each.task.container.image = "app:1"
+    await cluster.deploy(LOCAL, spec)
+    pin, web = cluster.stored("shop_agent").task.container.image_digest, cluster.stored("shop_web")
+    web.task.container.image_digest = evil = "app@sha256:" + "e" * 64
+    await cluster.update(DEPLOYER, "shop_web", spec={"service": web})
+    spec.services.append(new)
+    await cluster.deploy(LOCAL, spec, resolve_image="changed")
+    pins = [cluster.stored(f"shop_{name}").task.container.image_digest for name in ("agent", "new", "web")]
+    assert pins == [pin, pin, evil]

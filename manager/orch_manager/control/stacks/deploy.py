@@ -20,7 +20,7 @@ from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.dry_run import service_context
 from orch_manager.control.stacks.history import push_version
-from orch_manager.control.stacks.images import Pin, apply_pins
+from orch_manager.control.stacks.images import Pin, apply_pins, pins_of
 from orch_manager.control.stacks.specs import (
     in_dependency_order,
     without_data,
@@ -294,7 +294,8 @@ class DeploymentPlanner:
         current: Service | None = self._own(Service, name)
         find = partial(self._find_declared, name)
         spec = completed_spec(self._reader, desired, current, find, defined_volumes=self._volume_names)
-        apply_pins(self._pins, spec.task)
+        retained = pins_of(current.spec.task) if current and self._request.resolve_image in ("changed", "never") else {}
+        apply_pins({**self._pins, **retained}, spec.task)
         return ServiceWrite(respelled(spec, current), current, from_file=True)
 
     def _find_declared(self, service: str, kind: Any, _object_id: str, name: str) -> tuple[str, str]:

@@ -228,17 +228,22 @@ class StackApi:
         return {container.image: container.pull_policy for container in containers}, running, retained
 
     def _running_pins(self, request: ApplyStackRequest) -> dict[str, Pin]:
-        """Returns the current pins of the image references that this deploy leaves unchanged."""
+        """Returns the current pins of the image references that this deploy leaves unchanged.
+
+        A pin counts only if all services with that reference have it, because a deployer may have chosen one of them.
+        """
         current = {service.spec.annotations.name: service for service in self._store.all(Service)}
-        running = {}
+        running: dict[str, Pin] = {}
+        digests: dict[str, set[str]] = {}
         for spec in request.spec.services:
             container = spec.task.container
             service = current.get(spec.annotations.name)
             pins = pins_of(service.spec.task) if service is not None else {}
             for source in all_images(container):
+                digests.setdefault(source.image, set()).add(pins.get(source.image, Pin("")).digest)
                 if source.image in pins and (source is container or source.image not in running):
                     running[source.image] = pins[source.image]
-        return running
+        return {image: pin for image, pin in running.items() if len(digests[image]) == 1}
 
     def _compute(self, reader: StoreReader, request: ApplyStackRequest, facts: ResolvedImages) -> Deployment:
         now_ms = self._clock.unix_ms()
