@@ -36,20 +36,18 @@ def referring_documents(image_id: str, documents: Collection[bytes]) -> tuple[by
 
 
 def names(name: Reference, documents: Collection[bytes]) -> tuple[Reference, ...]:
-    """Returns an image's digest references, given the documents from `referring_documents`.
+    """Returns the digest reference in `name`, if any, given the documents from `referring_documents`.
+
+    The other documents give no names: anyone can write an index that lists this image next to their own.
 
     Raises:
         DigestMismatch: the digest in `name` matches none of the documents.
     """
-    known = [digests.of_bytes(raw) for raw in documents]
-    if name.digest and name.digest not in known:
+    if name.digest and name.digest not in map(digests.of_bytes, documents):
         raise DigestMismatch(
             f"the image received for {name.familiar} does not match its digest; check the node that sent it"
         )
-    # Only the outermost index is valid for all platforms.
-    listed = {digest for raw in documents for digest in _listed(raw)}
-    named = [digest for digest in known if digest not in listed or (digest == name.digest != known[0])]
-    return tuple(replace(name, tag=None, digest=digest) for digest in named)
+    return (replace(name, tag=None),) if name.digest else ()
 
 
 def nested_indexes(roots: Collection[str], find_blob: Callable[[str], bytes | None]) -> set[str]:

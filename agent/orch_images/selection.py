@@ -42,6 +42,8 @@ def select(store: ImageStore, name: str, platform: str = "", *, best_only: bool 
 
 
 def _indexes(store: ImageStore, name: str, image: ImageInfo) -> Iterator[manifests.ImageIndex]:
+    if name.startswith("sha256:") and image.id.startswith(name):
+        return  # an ID, which also reads as a tag of the repository "sha256"
     try:
         requested = reference.parse(name)
     except InvalidReference:

@@ -240,7 +240,7 @@ class ImageStore:
     def accept(self, source: BinaryIO | Path, requested: str, name: str, tagged_at_unix_ms: int = 0) -> ImageInfo:
         """Loads one requested image from another node's archive, which may omit layers that this node has.
 
-        Names in the archive are ignored. The image gets only `name` and its verified digest references.
+        Names in the archive are ignored. The image gets only `name` and the requested digest, once verified.
 
         Args:
             source: the archive.

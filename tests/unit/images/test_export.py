@@ -186,12 +186,13 @@ def test_pulled_image_keeps_its_digests(store: ImageStore, tmp_path: Path, monke
     assert other.resolve(name).id == pulled.id
     sent = tmp_path / "sent.tar"
     sent.write_bytes(saved(store, pinned, with_origins=True))
-    for expected in (pinned, pulled.id):
-        fresh = other_store(tmp_path / str(len(expected)))
-        assert fresh.accept(sent, expected, name).manifest_digest == digest(content.manifest)
-        assert fresh.resolve(pinned).id == fresh.resolve(name).id == pulled.id
-        fresh.collect_garbage()
-        assert saved(fresh, pinned, with_origins=True) == sent.read_bytes()
+    fresh = other_store(tmp_path / "fresh")
+    for expected, references in ((pulled.id, {name}), (pinned, {name, pinned})):
+        accepted = fresh.accept(sent, expected, name)
+        assert (accepted.manifest_digest, set(accepted.references)) == (digest(content.manifest), references)
+    assert fresh.resolve(pinned).id == fresh.resolve(name).id == pulled.id
+    fresh.collect_garbage()
+    assert saved(fresh, pinned, with_origins=True) == sent.read_bytes()
     forged = f"{pinned.partition('@')[0]}@sha256:{'0' * 64}"
     with pytest.raises(DigestMismatch, match="does not match its digest"):
         other_store(tmp_path / "lied-to").accept(sent, forged, name)

@@ -119,3 +119,29 @@ def test_32_bit_images_run_on_their_64_bit_architecture() -> None:
     assert [can_run("x86_64", name) for name in ("amd64", "i386", "arm", "")] == [True, True, False, True]
     assert not can_run("386", "amd64")
     assert ImagePlatform.parse("linux/arm/7") in host_platform.detect("aarch64", "").runnable()
+
+
+def test_an_index_never_replaces_an_image_id(store: ImageStore, registry: FaultyRegistry) -> None:
+    """An ID also reads as a tag of the repository sha256, where a deployer can load an index that lists its image."""
+    top = publish(registry, ["amd64", "386"])
+    other, pinned = pulled(store, registry), pulled(store, registry, "linux/386")
+    top["annotations"] = {"io.containerd.image.name": f"sha256@{top['digest']}"}
+    blobs = {*registry.blobs.values(), *(raw for raw, _ in registry.manifests.values())}
+    members = [entry(f"blobs/sha256/{digest(raw)[7:]}", raw) for raw in blobs if digest(raw) != other.id]
+    (loaded,) = store.load(io.BytesIO(tar(entry("index.json", json.dumps({"manifests": [top]}).encode()), *members)))
+    assert (loaded.id, f"sha256@{top['digest']}" in loaded.references) == (pinned.id, True)
+    assert select(store, pinned.id).id == pinned.id
+
+
+@pytest.mark.parametrize("by_digest", [False, True])
+def test_a_peer_adds_no_index_to_a_name(
+    store: ImageStore, registry: FaultyRegistry, tmp_path: Path, *, by_digest: bool
+) -> None:
+    """Anyone can write an index that lists an image next to their own. The next deploy would pin it."""
+    publish(registry, ["amd64", "386"])
+    sent = pulled(store, registry, "linux/386")
+    with (tmp_path / "archive").open("wb") as archive:
+        ArchiveWriter(store, archive.write, with_origins=True).save([sent.id])
+    name = f"victim@{sent.manifest_digest}" if by_digest else "victim:1"
+    peer = ImageStore(tmp_path / "peer", durable=False)
+    assert peer.accept(tmp_path / "archive", name if by_digest else sent.id, name).references == (name,)

@@ -117,3 +117,10 @@ def test_a_short_hexadecimal_name_is_not_an_id() -> None:
     names = dict.fromkeys(("0123456789ab", "cafe", "sha256:cafe", "web"), "")
     asyncio.run(resolve_images(nodes, names, what="cannot deploy", existing={}))
     assert nodes.inspected == ["0123456789ab", "cafe:latest", "sha256:cafe", "web"]
+
+
+def test_an_image_that_is_never_pulled_is_pinned_by_what_all_nodes_have() -> None:
+    """A node that received a tag from a peer does not know its registry digest."""
+    nodes: Any = Nodes(image("sha256:a", INDEX), image("sha256:a"))
+    facts = asyncio.run(resolve_images(nodes, {"r.example/web:1": "never"}, what="cannot deploy", existing={}))
+    assert facts.pins == {"r.example/web:1": Pin("sha256:a")}

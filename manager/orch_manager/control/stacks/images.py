@@ -144,7 +144,7 @@ async def resolve_images(
             raise response
     for reference, images in zip(desired, found, strict=True):
         if reference not in facts.pins:
-            _pin_latest(facts, reference, images)
+            _pin_latest(facts, reference, images, may_pull=policies[reference] != "never")
     if not all_attached and len(requested) < len(desired):
         facts.warnings.append("some nodes are not connected, so newer images on them were not considered")
     return facts
@@ -161,12 +161,14 @@ async def _in_batches(
     return results
 
 
-def _pin_latest(facts: ResolvedImages, reference: str, images: list[ImageSummary]) -> None:
+def _pin_latest(facts: ResolvedImages, reference: str, images: list[ImageSummary], *, may_pull: bool) -> None:
     """Pins the most recently tagged image."""
     # Builds inherit their creation time from the cache, so it only breaks ties.
     latest = max(images, key=lambda image: (image.tagged_at_unix_ms, image.created_at_unix_ms, image.id))
     # A registry digest is preferred to the ID, because it also works on other platforms.
-    pin = max((_pin(reference, image) for image in images if image.id == latest.id), key=lambda pin: "@" in pin)
+    # A node that received the image from a peer has only its ID, and must be able to pull the digest.
+    pins = (_pin(reference, image) for image in images if image.id == latest.id)
+    pin = max(pins, key=lambda pin: ("@" in pin) == may_pull)
     facts.pins[reference] = Pin(pin, "" if "@" in pin else latest.platform.architecture)
     if any(image.id != latest.id and _pin(reference, image) != pin for image in images):
         facts.warnings.append(
