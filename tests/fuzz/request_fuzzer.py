@@ -36,7 +36,6 @@ from orch_support import loggers
 from request_fields import FieldPath, field_paths, holder_of, request_types
 from simulation.memory_engine import SharedLog
 
-STALL_S = 0.1
 #: A stall must repeat. On a busy machine, even CPU time varies.
 _STALL_ATTEMPTS = 3
 #: They share one admission, so each gets the bounds of a service's fields but only a share of the odd texts.
@@ -82,7 +81,8 @@ def _is_in_service(path: FieldPath) -> bool:
 class Fuzzer:
     """Runs cases. The world is replaced only after a case has changed it."""
 
-    def __init__(self) -> None:
+    def __init__(self, stall_s: float) -> None:
+        self._stall_s = stall_s
         self.outcomes: Counter[str] = Counter()
         self._start: SharedLog | None = None
         self._world: World | None = None
@@ -118,7 +118,7 @@ class Fuzzer:
                     await world.stop()
             errors = [line[:600] for line in _LOG.getvalue().splitlines() if " ERROR " in line[:40]]
             problems, world.problems = [*world.problems, *errors[:1]], []
-            if problems or loop.longest_stall_s <= STALL_S:
+            if problems or loop.longest_stall_s <= self._stall_s:
                 return problems
         return [f"the event loop stalled for {loop.longest_stall_s * 1000:.0f} ms"]
 
@@ -209,7 +209,7 @@ def roles_for(case: Case, *, every_role: bool) -> list[Callers]:
 
 
 async def fuzz(arguments: argparse.Namespace) -> int:
-    fuzzer, failures = Fuzzer(), 0
+    fuzzer, failures = Fuzzer(arguments.stall_ms / 1000), 0
     for case in all_cases():
         if zlib.crc32(str(case).encode()) % arguments.parts == arguments.part and re.search(arguments.only, str(case)):
             for role in roles_for(case, every_role=arguments.every_role):
@@ -225,6 +225,7 @@ def main() -> None:
     parser.add_argument("--only", default="", help="a regular expression for the names of cases")
     parser.add_argument("--parts", type=int, default=1, help="divide the cases into this many parts")
     parser.add_argument("--part", type=int, default=0, help="the part to run, from 0")
+    parser.add_argument("--stall-ms", type=int, default=100, help="the CPU time that counts as a stall")
     parser.add_argument("--every-role", action="store_true", help="instead of two roles for each value")
     loggers.configure(stream=_LOG)
     gc.freeze()  # as in a manager

@@ -27,7 +27,7 @@ from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_manager.store.watch import EVENTS_PER_TURN, Resync, Watch
+from orch_manager.store.watch import Resync, Watch
 from orch_proto.objects_pb2 import Service
 from orch_raft.errors import ProposalOutcomeUnknown, ProposalQueueFull
 from orch_support import loggers
@@ -41,6 +41,8 @@ _LONGEST_RETRY_S: Final = 2.0
 #: The minimum interval between steps. During a deploy, every status batch would otherwise rescan all tasks of the same
 #: services. The first change after an idle period is handled immediately.
 _STEP_INTERVAL_S: Final = 0.02
+#: A task whose mounts are full of placeholders takes 2 ms to observe.
+_EVENTS_PER_TURN: Final = 20
 _WRITE_ERRORS: Final = (TransactionError, StoreBusy, ProposalOutcomeUnknown, ProposalQueueFull)
 
 
@@ -178,8 +180,8 @@ class LoopRunner:
 
     async def _step_if_due(self, watch: Watch) -> bool:
         """Runs a step if one is due, and returns whether it did."""
-        while watch.queued > EVENTS_PER_TURN:
-            self._catch_up(watch, EVENTS_PER_TURN)
+        while watch.queued > _EVENTS_PER_TURN:
+            self._catch_up(watch, _EVENTS_PER_TURN)
             await asyncio.sleep(0)
         self._catch_up(watch)
         if self._faults.review(is_idle=not self._has_work()):

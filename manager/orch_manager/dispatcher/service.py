@@ -40,6 +40,8 @@ _log = loggers.get("dispatcher")
 _Context = Any
 #: The number of uncommitted status batches at which the manager stops reading the stream.
 _WAITING_BATCHES: Final = 16
+#: More statuses than this are written in a thread.
+_STATUSES_PER_TURN: Final = 100
 #: The minimum interval between endpoint updates. During a deploy, every started task would otherwise resend all
 #: endpoints of its service. Task changes, and the first change after an idle period, are sent immediately.
 _SERVICES_INTERVAL_S: Final = 0.05
@@ -162,7 +164,7 @@ class _Stream:
                 statuses.apply_report, node_id=node_id, replacements=replacements, updates=updates, term=store.term
             )
             try:
-                result = await store.update(write, reason="task statuses")
+                result = await store.update(write, reason="task statuses", in_thread=len(updates) > _STATUSES_PER_TURN)
             except (StoreBusy, RaftError):
                 raise
             except Exception as error:
