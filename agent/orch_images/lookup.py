@@ -52,7 +52,7 @@ def stored_name(table: Index, name: str) -> str | None:
         return None
     for canonical, image_id in table.references.items():
         same_name = reference.parse(canonical).name == parsed.name
-        if same_name and parsed.digest in (image_id, table.images[image_id].manifest_digest):
+        if same_name and parsed.digest == table.images[image_id].manifest_digest:
             return canonical
     return None
 

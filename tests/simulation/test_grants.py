@@ -445,3 +445,13 @@ async def test_a_deploy_gives_no_service_the_pin_of_another(cluster: GrantCluste
     await cluster.deploy(LOCAL, spec, resolve_image="changed")
     pins = [cluster.stored(f"shop_{name}").task.container.image_digest for name in ("agent", "new", "web")]
     assert pins == [pin, pin, evil]
+
+
+@simulated
+async def test_a_deployer_cannot_hide_an_image_behind_an_id(cluster: GrantCluster) -> None:
+    """An ID also reads as a name, but no digest in that repository can be its pin."""
+    await cluster.deploy(DEPLOYER, stack(mounting("other")))
+    spec = mounting("web")
+    spec.task.container.image, spec.task.container.image_digest = "sha256:1", "sha256@sha256:" + "e" * 64
+    await cluster.call(DEPLOYER, "Create", control.CreateRequest(spec={"service": spec}))
+    assert cluster.stored("shop_web").task.container.image_digest == "sha256:1"

@@ -27,7 +27,7 @@ from orch_images.selection import select
 from orch_images.step_cache import CachedStep
 from orch_images.store import ImageStore
 from orch_model.builds.expand import ExpansionError, expand
-from orch_model.images.references import without_short_id
+from orch_model.images.references import unambiguous
 
 #: Pulls an image by name and platform, or raises ImageError. May return a different local name.
 FetchImage = Callable[[str, str], str | None]
@@ -112,7 +112,7 @@ class Job:
             ImageNotFound: the image is missing and this build cannot pull.
             ImageError: the pull failed.
         """
-        name, platform = without_short_id(name), platform or self.platform or PORTABLE
+        name, platform = unambiguous(name), platform or self.platform or PORTABLE
         with self._fetching:
             if self.fetch_image is None:
                 try:

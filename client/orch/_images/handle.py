@@ -16,7 +16,7 @@ from orch._images.transfer import OnProgress, TransferProgress, outputs, transfe
 from orch._node_calls import NodeResult, ask_nodes, call_nodes
 from orch_model.builds.events import BuildEvent
 from orch_model.builds.spec import Build, sort_builds
-from orch_model.images.references import without_short_id
+from orch_model.images.references import unambiguous
 from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, RelayCall
@@ -333,7 +333,7 @@ class Images:
 
     async def _exists(self, image: str) -> bool:
         """Returns whether the image exists on a ready node that is a trusted source for its name."""
-        call = inspect_call(without_short_id(image))
+        call = inspect_call(unambiguous(image))
         responses = await ask_nodes(self._connection, call, f"look for the image {image}")
         results = (each.result for each in responses)
         return any(each.HasField("image_inspect") and not each.image_inspect.image.unconfirmed for each in results)

@@ -8,6 +8,7 @@ _REFERENCE: Final = re.compile(
     r"[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*(?:/[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*)*"
     r"(?::[A-Za-z0-9_][A-Za-z0-9_.-]{0,127})?(?:@sha256:[0-9a-f]{64})?"
 )
+_ID: Final = re.compile(r"sha256:[0-9a-f]{1,64}")
 
 
 def image_reference_problem(text: str) -> str:
@@ -21,6 +22,17 @@ def image_reference_problem(text: str) -> str:
     return "expected [registry/]name[:tag][@digest]"
 
 
-def without_short_id(text: str) -> str:
-    """Tags a name such as ``cafe``, so that it cannot match the ID of an image that was built to start with it."""
+def unambiguous(text: str) -> str:
+    """Spells a reference so that no ID can shadow a name such as ``cafe``, and no name an ID of 12 or more digits."""
+    if re.fullmatch(r"[0-9a-f]{12,64}", text):
+        return f"sha256:{text}"
     return f"{text}:latest" if re.fullmatch(r"[0-9a-f]{4,11}", text) else text
+
+
+def can_pin(reference: str, pin: str) -> bool:
+    """Returns whether a pin agrees with the digest or the ID in a reference. A tag can stand for any image."""
+    if "@" in reference:
+        return pin.partition("@")[2] == reference.partition("@")[2]
+    if _ID.fullmatch(start := unambiguous(reference)):
+        return bool(_ID.fullmatch(pin)) and pin.startswith(start)
+    return True

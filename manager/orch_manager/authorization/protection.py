@@ -21,6 +21,7 @@ from orch_model.access.node_policy import Policy, how_to_grant
 from orch_model.access.privileges import ADMIN_SOCKET, required_by_task
 from orch_model.access.shared_data import SharedData
 from orch_model.images.image_mounts import all_images, image_mounts
+from orch_model.images.references import can_pin
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX, is_local_driver
 from orch_proto.node_pb2 import NodeCall
@@ -249,11 +250,7 @@ def _local_pins(images: Iterable[ContainerSpec]) -> set[tuple[str, str]]:
         (_full_name(item.image), pin)
         for item in images
         if (pin := item.image_digest)
-        and not (
-            "@" in pin
-            and repository_of(pin) == repository_of(item.image)
-            and item.image.partition("@")[2] in ("", pin.partition("@")[2])
-        )
+        and not ("@" in pin and repository_of(pin) == repository_of(item.image) and can_pin(item.image, pin))
     }
 
 

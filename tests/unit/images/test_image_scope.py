@@ -13,8 +13,9 @@ import pytest
 import zstandard
 
 from orch_images.digests import chain_ids, of_bytes
-from orch_images.errors import ArchiveRefused, ImageError, LimitExceeded
+from orch_images.errors import ArchiveRefused, ImageError, ImageNotFound, LimitExceeded
 from orch_images.limits import UnpackLimits
+from orch_images.reference import parse
 from orch_images.registry.pull import name_to_pull, pull
 from orch_images.store import ImageStore
 from orch_images.tar import compression
@@ -124,3 +125,10 @@ def test_no_image_takes_the_digest_of_another(store: ImageStore, repository: str
     genuine = f"{repository}@{loaded.manifest_digest}"
     store.load(io.BytesIO(oci_layout([layer], genuine)))
     assert store.resolve(genuine).id == loaded.id
+
+
+def test_an_id_is_no_digest(store: ImageStore) -> None:
+    """A registry's index also reads as the config of an empty image, whose ID is then the index's digest."""
+    empty = store.register(b'{"schemaVersion": 2, "manifests": []}', references=[parse("web:other")])
+    with pytest.raises(ImageNotFound):
+        store.resolve(f"web@{empty.id}")

@@ -6,13 +6,17 @@ import asyncio
 import itertools
 from typing import Any, cast
 
+import pytest
+
 from orch_manager.control.stacks.images import Pin, ResolvedImages, resolve_images
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state.image_sources import mark_unconfirmed
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import ImageInspectResult, ImageSummary, NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Node
+from orch_rpc.errors import FailedPrecondition
 
+IMAGE_ID = f"sha256:{'a' * 64}"
 INDEX, MANIFEST = f"r.example/web@sha256:{'1' * 64}", f"r.example/web@sha256:{'2' * 64}"
 
 
@@ -113,10 +117,10 @@ def test_a_digest_is_its_own_pin() -> None:
 
 def test_a_short_hexadecimal_name_is_not_an_id() -> None:
     """Anyone who may build can give an image an ID that starts with a few chosen digits."""
-    nodes: Any = Nodes(image("sha256:a"))
+    nodes: Any = Nodes(image("sha256:0123456789ab"), image("sha256:cafe"))
     names = dict.fromkeys(("0123456789ab", "cafe", "sha256:cafe", "web"), "")
     asyncio.run(resolve_images(nodes, names, what="cannot deploy", existing={}))
-    assert nodes.inspected == ["0123456789ab", "cafe:latest", "sha256:cafe", "web"]
+    assert nodes.inspected == ["sha256:0123456789ab", "cafe:latest", "sha256:cafe", "web"]
 
 
 def test_an_image_that_is_never_pulled_is_pinned_by_what_all_nodes_have() -> None:
@@ -124,3 +128,27 @@ def test_an_image_that_is_never_pulled_is_pinned_by_what_all_nodes_have() -> Non
     nodes: Any = Nodes(image("sha256:a", INDEX), image("sha256:a"))
     facts = asyncio.run(resolve_images(nodes, {"r.example/web:1": "never"}, what="cannot deploy", existing={}))
     assert facts.pins == {"r.example/web:1": Pin("sha256:a")}
+
+
+@pytest.mark.parametrize("name", [IMAGE_ID, IMAGE_ID[:19], IMAGE_ID[7:], IMAGE_ID[7:19]])
+def test_an_id_is_its_own_pin(name: str) -> None:
+    """An ID also reads as a name, which a deployer can give to its own image or index, and a worker can claim."""
+    index = f"{name.partition(':')[0]}@sha256:{'e' * 64}"
+    assert found(image(IMAGE_ID, index), image("sha256:e", created=2), name=name).pins == {name: Pin(IMAGE_ID)}
+    with pytest.raises(FailedPrecondition, match="cannot resolve"):
+        found(image("sha256:e"), image(f"{IMAGE_ID}e"), name=name)
+
+
+def test_no_node_overrides_a_digest() -> None:
+    """Neither a node's own image nor its answer from the registry replaces the digest in a name."""
+    assert found(image("sha256:e"), name=MANIFEST).pins == {MANIFEST: Pin(MANIFEST)}
+    assert found(ImageSummary(id="sha256:e", unconfirmed=True), name=MANIFEST).pins == {MANIFEST: Pin(MANIFEST)}
+
+
+@pytest.mark.parametrize("claimed", ["", MANIFEST])
+def test_a_worker_confirms_no_image_by_a_malformed_id(claimed: str) -> None:
+    """It could otherwise leave a service without a pin, or keep it from being updated."""
+    nodes: Any = Nodes(ImageSummary(id=claimed, unconfirmed=True))
+    running = {"r.example/web:1": Pin(claimed)} if claimed else {}
+    facts = asyncio.run(resolve_images(nodes, {"r.example/web:1": ""}, what="deploy", existing={}, running=running))
+    assert facts.pins == {"r.example/web:1": Pin(INDEX)}

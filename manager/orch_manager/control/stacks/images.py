@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_model.images.image_mounts import image_mounts
-from orch_model.images.references import without_short_id
+from orch_model.images.references import can_pin, unambiguous
 from orch_proto.node_pb2 import ImageInspectCall, ImageResolveCall, ImageSummary, NodeCall, RegistryLogin
 from orch_proto.specs_pb2 import NodeRole, TaskSpec
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
@@ -190,11 +190,11 @@ def _pin(reference: str, image: ImageSummary) -> str:
     repository = reference.partition("@")[0]
     if ":" in repository.rpartition("/")[2]:
         repository = repository.rpartition(":")[0]
-    pin = next((name for name in image.references if name.startswith(f"{repository}@")), image.id)
-    if "@" in reference and (image.unconfirmed or "@" in pin):
+    if "@" in reference:
         # Each node verifies the digest itself. Another index that lists the image may list others too.
         return f"{repository}@{reference.partition('@')[2]}"
-    return pin
+    pins = (name for name in image.references if name.startswith(f"{repository}@") and can_pin(reference, name))
+    return next(pins, image.id)
 
 
 async def _resolve_in_registry(calls: NodeCallClient, reference: str, what: str, login: RegistryLogin | None) -> str:
@@ -213,7 +213,7 @@ async def _resolve_in_registry(calls: NodeCallClient, reference: str, what: str,
         except OrchError as error:
             reason = error.why
             continue
-        if result.WhichOneof("result") == "image_resolve":
+        if result.HasField("image_resolve") and can_pin(reference, result.image_resolve.pinned_reference):
             return result.image_resolve.pinned_reference
         reason = " ".join(result.error.message.split()) or "no reason given"
         if result.error.code == "NOT_FOUND":
@@ -235,14 +235,14 @@ async def _wait_for_nodes(calls: NodeCallClient, what: str) -> None:
 
 async def _find(calls: NodeCallClient, reference: str, running: Mapping[str, Pin]) -> list[ImageSummary]:
     """Returns the images that trusted nodes have under a name, or else those that the other nodes claim to have."""
-    call = NodeCall(image_inspect=ImageInspectCall(reference=without_short_id(reference)))
-    responses = await calls.call_all(calls.ready_nodes(), call)
+    name = unambiguous(reference)
+    responses = await calls.call_all(calls.ready_nodes(), NodeCall(image_inspect=ImageInspectCall(reference=name)))
     images = [
-        response.result.image_inspect.image
-        for response in responses
-        if response.result.WhichOneof("result") == "image_inspect"
+        image
+        for image in (response.result.image_inspect.image for response in responses)
+        if image.id.startswith("sha256:") and can_pin(reference, _pin(reference, image))
     ]
     if confirmed := [image for image in images if not image.unconfirmed]:
         return confirmed
-    known_id = reference if reference.startswith("sha256:") else running.get(reference, Pin("")).digest
+    known_id = name if name.startswith("sha256:") else running.get(reference, Pin("")).digest
     return [ImageSummary(id=image.id, platform=image.platform) for image in images if image.id == known_id] or images
