@@ -46,8 +46,8 @@ def test_refused_copy_is_audited(playground: Playground, tmp_path: Path) -> None
 
 def test_refused_local_build_is_audited(playground: Playground, tmp_path: Path) -> None:
     """A build through the node's own socket that the policy refuses appears in the cluster's audit log."""
-    (tmp_path / "Dockerfile").write_text("FROM test:1\nRUN true\n")
-    playground.orch("build", "--network", "host", "--no-cache", str(tmp_path), ok=False)
+    (tmp_path / "Dockerfile").write_text("FROM test:1\nRUN --security=insecure true\n")
+    playground.orch("build", "--allow", "security.insecure", "--no-cache", str(tmp_path), ok=False)
     record = wait_for(lambda: records(playground, "method=Node/Build"), "the refusal")[-1]
     assert record["decision"] == "denied"
     assert record["reason"] == "the node policy does not allow it"

@@ -107,6 +107,7 @@ def test_the_checker_detects_stale_reads(trio: Playground) -> None:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_a_leader_with_a_full_disk_steps_down(trio: Playground, tmp_path: Path) -> None:
     """A leader with a full disk steps down, loses no acknowledged write, and rejoins once there is space."""
     leader = trio.leader()
@@ -175,6 +176,7 @@ def kill_leaders_while_writing(playground: Playground, kills: int, run_name: str
 
 
 @pytest.mark.timeout(120)
+@pytest.mark.long
 def test_leaders_killed_in_a_row_lose_nothing(trio: Playground, tmp_path: Path) -> None:
     """No write is lost when six leaders are each killed after their first acknowledged write."""
     kill_leaders_while_writing(trio, 6, "row", tmp_path)
@@ -188,6 +190,7 @@ def test_a_hundred_leaders_killed_in_a_row_lose_nothing(trio: Playground, tmp_pa
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_every_manager_is_replaced_under_load(trio: Playground, tmp_path: Path) -> None:
     """No write fails while each manager in turn is demoted, leaves, rejoins and is promoted."""
     history = History()

@@ -16,6 +16,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_NODE
 pytestmark = pytest.mark.timeout(300)
 
 
+@pytest.mark.long
 def test_only_the_right_key_unlocks_a_killed_manager(tmp_path: Path) -> None:
     """The socket file that a killed manager leaves behind does not make a wrong key look right."""
     playground = Playground(f"unlock-{os.getpid()}", unique_subnet(7), tmp_path)

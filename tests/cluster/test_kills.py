@@ -212,6 +212,7 @@ services:
 
 
 @pytest.mark.timeout(120)
+@pytest.mark.long
 def test_down_cleans_up_a_killed_playground(tmp_path: Path) -> None:
     """`orch playground down` cleans up after all processes were killed, and is idempotent."""
     playground = Playground(f"ruin-{os.getpid()}", unique_subnet(1), tmp_path)

@@ -431,6 +431,7 @@ def drop(three: Playground, number: int, hook: str, rule: str) -> None:
     three.run_on(number, "nft", f"{chain}; add rule ip fault {hook} {rule} drop")
 
 
+@pytest.mark.long
 def test_the_doctor_locates_faults(three: Playground) -> None:
     """The doctor distinguishes blocked VXLAN and manager ports, a firewall, an unreachable resolver and a partition."""
     assert doctor_findings(three) == {}

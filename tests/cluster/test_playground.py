@@ -315,6 +315,7 @@ def test_invalid_arguments_change_nothing(healthy_hosts: Playground, words: tupl
     assert all(row.endswith("ok") for row in healthy_hosts.playground("status").stdout.splitlines()[1:])
 
 
+@pytest.mark.long
 def test_down_cleans_up_an_interrupted_up(tmp_path: Path) -> None:
     """`down` removes every link, namespace, process and file, no matter when `up` was killed."""
     playground = Playground(f"half-{os.getpid()}", unique_subnet(1), tmp_path, managers=2)

@@ -9,6 +9,8 @@ import sys
 import textwrap
 from pathlib import Path
 
+import pytest
+
 from cluster.playground_driver import Playground
 
 PAGE = Path(__file__).parents[2] / "docs" / "python-client.md"
@@ -38,6 +40,7 @@ def test_the_example_prints_what_the_page_says(clean: Playground, tmp_path: Path
     assert "shop" not in clean.orch("stack", "ls").stdout
 
 
+@pytest.mark.long
 def test_the_common_tasks_work_inside_the_example(clean: Playground, tmp_path: Path) -> None:
     """The fragments build, follow logs, copy a file and roll back a failed update."""
     (tmp_path / "web").mkdir()

@@ -138,6 +138,7 @@ def restart(playground: Playground, node: int) -> None:
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.long
 def test_upgrade_with_running_tasks(tmp_path: Path, busybox: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Tasks, traffic, logs, exec and exit codes survive an upgrade. New features wait for an upgraded node."""
     installation = Installation(tmp_path / "installation")
