@@ -74,7 +74,9 @@ def assert_each_slot_runs_once(playground: Playground, generation: int) -> None:
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("rounds", [pytest.param(3, id="few"), pytest.param(20, id="many", marks=pytest.mark.long)])
-@pytest.mark.parametrize("part", ["orchd", "manager", "supervisor", "network"])
+@pytest.mark.parametrize(
+    "part", ["orchd", *(pytest.param(part, marks=pytest.mark.long) for part in ("manager", "supervisor", "network"))]
+)
 def test_deploys_survive_a_component_kill(clean: Playground, part: str, rounds: int) -> None:
     """Deploys converge with one task per slot and no leaks, even if a component is killed midway."""
     rng = random.Random(part)

@@ -54,6 +54,7 @@ def test_a_deploy_pulls_and_pins_missing_images(clean: Playground, registry: Rea
     clean.orch("image", "rm", "--force", f"{registry.host}/app:1")
 
 
+@pytest.mark.long
 def test_registry_credentials_are_cluster_wide(clean: Playground, busybox: str) -> None:
     """Credentials are verified, never shown, and used to deploy, pull, push and build. A deploy can supply its own."""
     with registry_on_first_node(clean, requires_login=True) as registry:
