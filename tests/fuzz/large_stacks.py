@@ -50,6 +50,12 @@ def most_replicas(stack: StackSpec) -> None:
     _add(stack, 3, defaults.MAX_REPLICAS)
 
 
+def most_replicas_on_a_network(stack: StackSpec) -> None:
+    stack.networks.add().annotations.name = "shop_large"
+    (service,) = _add(stack, 3, defaults.MAX_NETWORKED_TASKS)
+    service.task.networks.add(target="shop_large")
+
+
 def replicas_with_templates(stack: StackSpec) -> None:
     (service,) = _add(stack, 3, 250)
     service.task.container.hostname = "{{if .Task.ID}}{{end}}" * 11 + "web"
@@ -73,6 +79,7 @@ LARGE_STACKS: tuple[Callable[[StackSpec], None], ...] = (
     most_bytes,
     most_ports,
     most_replicas,
+    most_replicas_on_a_network,
     replicas_with_templates,
     replicas_on_many_networks,
 )

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from orch_network import limits
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ApplyStackRequest, CreateRequest, UpdateRequest
 from orch_proto.objects_pb2 import Node, Service
@@ -125,6 +126,20 @@ def test_scaling_is_admitted_like_an_update() -> None:
         await cluster.apply(stack(spec))
         with pytest.raises(InvalidArgument, match="too long"):
             await cluster.scale("shop_web", 10)
+
+    simulate(scenario)
+
+
+def test_a_service_cannot_outgrow_the_nodes_load_balancers() -> None:
+    """Nodes would refuse its endpoints, and keep sending traffic to the tasks that they knew before."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        too_many = limits.MAX_ENDPOINTS + 1
+        with pytest.raises(InvalidArgument, match=f"at most {limits.MAX_ENDPOINTS}"):
+            await cluster.apply(stack(service("web", too_many)))
+        await cluster.apply(stack(service("web", 1)))
+        with pytest.raises(InvalidArgument, match=f"at most {limits.MAX_ENDPOINTS}"):
+            await cluster.scale("shop_web", too_many)
 
     simulate(scenario)
 

@@ -28,7 +28,7 @@ from orch_model.network.published_ports import ClusterPorts, PortIndex, host_por
 from orch_model.network.routes import Subnet
 from orch_model.nodes import NODE_ATTRIBUTES
 from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_problems
-from orch_model.services.modes import JOB_MODES
+from orch_model.services.modes import JOB_MODES, concurrent_tasks
 from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import first_unknown_placeholder, inserted_label_bytes, placeholder_length
 from orch_model.volumes.drivers import VOLUME_NAME
@@ -125,6 +125,8 @@ def service(spec: ServiceSpec) -> Problems:
     if spec.task.HasField("standalone") and spec.mode.replicated.replicas != 1:
         yield "a standalone container has exactly one replica: create a service instead"
     yield from _task_totals([spec])
+    if (spec.task.networks or spec.endpoint.ports) and concurrent_tasks(spec) > defaults.MAX_NETWORKED_TASKS:
+        yield f"a service with networks or ports can run at most {defaults.MAX_NETWORKED_TASKS} tasks: split it"
     yield from _endpoint(spec.endpoint)
     yield from _task(spec.task)
     if inserted_label_bytes(spec) > defaults.TEMPLATE_INSERTED_BYTES:

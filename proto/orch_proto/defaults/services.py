@@ -92,6 +92,9 @@ MIN_MEMORY_BYTES: Final = _group.add("smallest memory limit or reservation", 4 *
 MAX_REPLICAS: Final = _group.add(
     "replicas of one service", 10_000, "count", "limit", "one service must not fill the store"
 )
+MAX_NETWORKED_TASKS: Final = _group.add(
+    "tasks of one service with networks or ports", 4096, "count", "limit", "as many as a node's load balancer takes"
+)
 NOFILE_SOFT: Final = _group.add("ulimit nofile, soft", 1024, "count", "default", "CIS: a default ulimit is set")
 NOFILE_HARD: Final = _group.add(
     "ulimit nofile, hard", 524_288, "count", "default", "CIS; lowered to the node's own hard limit"
