@@ -10,6 +10,8 @@ import re
 import shlex
 from typing import Final, NamedTuple
 
+from orch_model.services.container_settings import HOST_GATEWAY
+
 MAX_PORTS: Final = 1024  # per range; each port becomes a rule on every node
 PROTOCOLS: Final = ("tcp", "udp", "sctp")
 _RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?")
@@ -103,7 +105,7 @@ def split_extra_host(text: str) -> tuple[str, str]:
 
 def parse_host_address(text: str) -> str:
     """Parses ``host-gateway`` or an IP address. Brackets around IPv6 addresses are optional."""
-    if text == "host-gateway":
+    if text == HOST_GATEWAY:
         return text
     return parse_ip_address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
 

@@ -15,7 +15,7 @@ from pathlib import Path, PurePosixPath
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.templates import FileRenderer
 from orch_images.layers.merged import Attributes, LayerWriter, PathProblem
-from orch_model.services.container_settings import SECRETS_DIRECTORY
+from orch_model.services.container_settings import HOST_GATEWAY, SECRETS_DIRECTORY
 from orch_model.templates.placeholders import NodeFacts, task_hostname
 from orch_network.dns.upstream import parse_resolv_conf
 from orch_proto import objects_pb2 as objects
@@ -53,7 +53,7 @@ def hosts_file(task: objects.Task, own_name: str, gateway: str, host_text: str =
     on_host = task.spec.container.namespaces.network == "host" and bool(host_text.strip())
     lines = [f"{host_text.rstrip()}\n" if on_host else _LOCAL_HOSTS]
     for entry in task.spec.container.hosts:
-        address = gateway if entry.address == "host-gateway" else entry.address
+        address = gateway if entry.address == HOST_GATEWAY else entry.address
         lines.append(f"{address}\t{entry.hostname}\n")
     for attachment in task.networks:
         lines.extend(f"{address.split('/')[0]}\t{own_name}\n" for address in attachment.addresses)
