@@ -26,7 +26,7 @@ test_needs=(
   apparmor_parser:apparmor
   docker-registry:docker-registry cc:gcc /usr/include/stdio.h:libc6-dev git:git ssh-agent:openssh-client
   sysctl:procps ping:iputils-ping setcap:libcap2-bin xz:xz-utils mkfs.ext4:e2fsprogs debootstrap:debootstrap
-  zsh:zsh fish:fish groff:groff-base
+  curl:curl openssl:openssl zsh:zsh fish:fish groff:groff-base
 )
 
 say() { printf 'prepare-host: %s\n' "$*" >&2; }

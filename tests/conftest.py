@@ -44,7 +44,8 @@ def _unchanged_process(request: pytest.FixtureRequest) -> Iterator[None]:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Starts the slowest cluster tests first, so that no parallel worker is left alone with one at the end."""
-    items.sort(key=lambda item: not (item.path.parent.name == "cluster" and item.get_closest_marker("slow")))
+    directories = {"journeys", "cluster"}
+    items.sort(key=lambda item: not (item.path.parent.name in directories and item.get_closest_marker("slow")))
 
 
 @pytest.fixture(scope="session")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
@@ -13,6 +14,7 @@ from orch import InvalidArgument, NotFound
 from orch_proto import defaults
 
 DEFAULT_NAME: Final = "playground"
+NAME_VARIABLE: Final = "ORCH_PLAYGROUND"
 #: Near the end of Docker's 172.x address pools, so rarely in use. Overlaps are rejected.
 DEFAULT_SUBNET: Final = IPv4Network("172.31.250.0/24")
 #: Nodes are numbered from 1 and take the addresses after this one.
@@ -20,6 +22,11 @@ _FIRST_NODE_OFFSET: Final = 10
 #: Keeps socket paths such as "/run/orch-NAME/node-100/manager.sock" within the 108-byte limit for Unix sockets.
 _NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9-]{0,19}")
 _SMALLEST_PREFIX: Final = 26
+
+
+def selected_name() -> str:
+    """Returns the name of the playground that commands use without ``--name``."""
+    return os.environ.get(NAME_VARIABLE) or DEFAULT_NAME
 
 
 @dataclass(frozen=True)

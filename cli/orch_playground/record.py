@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from orch import FailedPrecondition, NotFound
-from orch_playground.layout import DEFAULT_SUBNET, NAMESPACES, Layout, NodeLayout
+from orch_playground.layout import DEFAULT_SUBNET, NAMESPACES, Layout, NodeLayout, selected_name
 from orch_playground.processes import ProcessId
 
 #: A valid record is only a few hundred bytes long.
@@ -111,8 +111,8 @@ def lock(layout: Layout) -> Iterator[None]:
 
 
 def name_option(name: str) -> str:
-    """Returns the ``--name`` option for a suggested command, or an empty string for the default playground."""
-    return "" if name == "playground" else f" --name {name}"
+    """Returns the ``--name`` option for a suggested command, or an empty string for the selected playground."""
+    return "" if name == selected_name() else f" --name {name}"
 
 
 def load(name: str) -> PlaygroundRecord:

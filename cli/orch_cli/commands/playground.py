@@ -15,7 +15,7 @@ from orch_cli.errors import UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import table_lines
 from orch_playground import cluster, delays, faults, lifecycle, partition, power, record, status, tools
-from orch_playground.layout import DEFAULT_NAME, DEFAULT_SUBNET, Layout, NodeLayout
+from orch_playground.layout import DEFAULT_NAME, DEFAULT_SUBNET, NAME_VARIABLE, Layout, NodeLayout, selected_name
 from orch_playground.record import PlaygroundRecord
 
 _NODE_HELP: Final = "node-1, or 1"
@@ -30,7 +30,8 @@ def _handler(
     """Returns a handler that takes ``--name``, and runs only as root and on this machine."""
 
     def configure_with_name(parser: argparse.ArgumentParser) -> None:
-        parser.add_argument("--name", default=DEFAULT_NAME, help=f"playground name (default: {DEFAULT_NAME})")
+        name_help = f"playground name (default: ${NAME_VARIABLE}, or {DEFAULT_NAME})"
+        parser.add_argument("--name", default=selected_name(), help=name_help)
         configure(parser)
 
     def check_and_run(options: argparse.Namespace) -> int:

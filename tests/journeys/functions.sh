@@ -1,0 +1,40 @@
+# shellcheck shell=bash
+# What the shell of a journey has in addition to an ordinary one.
+set -o pipefail
+
+# Journeys run as root. `sudo -s` has nothing to do.
+sudo() { [ "$1" = -s ] || "$@"; }
+export -f sudo
+
+# on NODE COMMAND...: runs a command on a node of the playground.
+on() { orch playground exec "$1" -- "${@:2}"; }
+
+# The nodes share their images, so this serves all of them.
+load_stand_ins() { orch image load ~/.images.tar >/dev/null; }
+
+# start_registry [private]: serves registry.example.com with a certificate that the nodes trust. A private one
+# needs the user ann with the password secret. Calling it again keeps the images.
+start_registry() {
+  local directory=~/.registry
+  if [ -d "$directory" ]; then
+    kill "$registry_pid" && wait "$registry_pid"
+  else
+    mkdir "$directory"
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=registry.example.com \
+      -addext subjectAltName=DNS:registry.example.com -keyout "$directory/key" -out "$directory/cert" 2>/dev/null
+    echo "registry.example.com: {ca: $directory/cert}" >"$ORCH_REGISTRIES_FILE"
+    printf '127.0.0.1 localhost\n172.31.250.1 registry.example.com\n' >"$directory/hosts"
+    mount --bind "$directory/hosts" /etc/hosts # only in the journey's mount namespace
+    # shellcheck disable=SC2016
+    echo 'ann:$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW' >"$directory/users"
+  fi
+  cat >"$directory/config.yml" <<END
+version: 0.1
+storage: {filesystem: {rootdirectory: $directory/data}}
+http: {addr: "172.31.250.1:443", tls: {certificate: $directory/cert, key: $directory/key}}
+${1:+"auth: {htpasswd: {realm: journey, path: $directory/users}}"}
+END
+  docker-registry serve "$directory/config.yml" >"$directory/log" 2>&1 &
+  registry_pid=$!
+  curl --silent --insecure --retry 8 --retry-connrefused https://registry.example.com/
+}

@@ -1,0 +1,45 @@
+"""Every page works for a reader who runs its blocks in order."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from gateway.clients import installed_client
+from journeys.machine import Machine, running_machine
+from journeys.pages import DEFAULT_PLAYGROUND, all_pages, read_page
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="a playground needs root")]
+
+#: The pages of the default run. They share a playground, unless they ask for a particular one.
+SHORT = {"README", "first-stack", "volumes", "releases", "secrets"}
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Machine]:
+    with running_machine(DEFAULT_PLAYGROUND, tmp_path_factory.mktemp("shared"), Path(busybox)) as machine:
+        yield machine
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    "path",
+    [pytest.param(path, id=path.stem, marks=[] if path.stem in SHORT else pytest.mark.long) for path in all_pages()],
+)
+def test_journey(path: Path, tmp_path: Path, busybox: str, request: pytest.FixtureRequest) -> None:
+    """Each command has the exit status and the output that the page shows or states."""
+    page = read_page(path)
+    if not page.steps:
+        pytest.skip("the page has nothing to run")
+    if any("docker " in step.command for step in page.steps):
+        installed_client("docker-29")
+    if path.stem in SHORT and page.playground == DEFAULT_PLAYGROUND:
+        machine: Machine = request.getfixturevalue("shared")
+        request.addfinalizer(machine.reset)
+        machine.follow(page, tmp_path)
+    else:
+        with running_machine(page.playground, tmp_path, Path(busybox)) as machine:
+            machine.follow(page, tmp_path)
