@@ -65,7 +65,8 @@ def dispatch(line: Sequence[str]) -> Invocation | int:
     name = _canonical_name(rest[0], group.commands)
     if name is None:
         raise _unknown(rest[0], [*group.listed, *_subgroups(group_name)], f"orch {group_name}")
-    return parse(group_name, name, rest[1:], options.host, stale=options.stale)
+    typed = " ".join(words[: len(words) - len(rest) + 1])
+    return parse(group_name, name, rest[1:], options.host, stale=options.stale, typed=typed)
 
 
 def _subgroups(parent: str = "") -> dict[str, str]:
@@ -77,15 +78,17 @@ def _canonical_name(word: str, table: Mapping[str, CommandGroup | Subcommand]) -
     return next((name for name, entry in table.items() if word == name or word in entry.aliases), None)
 
 
-def parse(group_name: str, name: str, words: Sequence[str], host: str, *, stale: bool = False) -> Invocation:
-    """Imports a command's handler and parses its arguments.
+def parse(
+    group_name: str, name: str, words: Sequence[str], host: str, *, stale: bool = False, typed: str = ""
+) -> Invocation:
+    """Imports a command's handler and parses its arguments. Help and errors call the command `typed`, if it is given.
 
     Raises:
         UsageError: the arguments are invalid.
     """
     command = GROUPS[group_name].commands[name]
     handler = _load_handler(command)
-    parser = Parser(prog=f"orch {group_name} {name}", description=command.help, allow_abbrev=False)
+    parser = Parser(prog=f"orch {typed or f'{group_name} {name}'}", description=command.help, allow_abbrev=False)
     handler.configure(parser)
     arguments = parser.parse_words(list(words), options_first=handler.options_first)
     arguments.host, arguments.stale, arguments.command_group = host, stale, group_name

@@ -191,10 +191,10 @@ async def _wait_for_first_request(requests: AsyncIterator[Any]) -> Any:
     return None
 
 
-def _require_member(caller: Caller, allowed: Callers, what: str) -> None:
+def _require_member(caller: Caller, allowed: Callers) -> None:
     if not category_of(caller) & allowed:
         raise PermissionDenied(
-            f"cannot call {what}",
+            "permission denied",
             f"{caller} may not do this",
             f"allowed callers: {describe_allowed_callers(allowed)}",
             denial=Denial.ROLE,
@@ -351,7 +351,7 @@ class _Guard:
                 await self._policy.admit_certificate(peer)
                 await self._policy.admit_certificate(call.caller)
             self._check_caller(call.caller)
-            _require_member(call.caller, self._rule.callers, self._method)
+            _require_member(call.caller, self._rule.callers)
         except OrchError as error:
             self._writes = True  # denied reads are audited too
             try:
@@ -419,7 +419,7 @@ class _Guard:
     def _check_request(self, caller: Caller, request: Any) -> None:
         """Checks a request, or one message of a stream, against the table and the caller's scope."""
         if (variants := self._rule.variants) is not None:
-            _require_member(caller, variants(request), f"{self._method} ({variants.kind_of(request) or 'empty'})")
+            _require_member(caller, variants(request))
         if caller.stack_prefix:
             self._policy.check_scope(caller, self._method, request)
         if caller.user_role is UserRole.DEPLOY:

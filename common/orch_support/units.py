@@ -99,3 +99,20 @@ def parse_time_ms(text: str, now_ms: int, zone: tzinfo | None = None) -> int:
         return now_ms - parse_duration_ms(text)
     parsed = datetime.fromisoformat(text)
     return int(parsed.replace(tzinfo=parsed.tzinfo or zone).timestamp() * 1000)
+
+
+def format_duration_ms(milliseconds: int) -> str:
+    """Returns a duration as `parse_duration_ms` reads it, such as ``1m30s``."""
+    parts, rest = [], abs(milliseconds)
+    for unit, size in (("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)):
+        count, rest = divmod(rest, size)
+        parts += [f"{count}{unit}"] if count else []
+    return "-" * (milliseconds < 0) + ("".join(parts) or "0s")
+
+
+def format_size_bytes(size_bytes: int) -> str:
+    """Returns a size exactly, as `parse_size_bytes` reads it, such as ``64M``."""
+    for unit, size in (("T", 1 << 40), ("G", 1 << 30), ("M", 1 << 20), ("K", 1 << 10)):
+        if size_bytes and not size_bytes % size:
+            return f"{size_bytes // size}{unit}"
+    return str(size_bytes)

@@ -61,7 +61,9 @@ def test_registry_credentials_are_cluster_wide(clean: Playground, busybox: str) 
         on_node(clean.node, lambda: registry.push("app", "1", busybox_image(busybox, "private")))
         name = f"{registry.host}/app:1"
         text = f"services:\n  web: {{image: {name}, init: true}}\n"
-        assert "orch login --cluster" in clean.deploy("private", text, ok=False).stderr
+        refusal = clean.deploy("private", text, ok=False).stderr
+        assert refusal.rstrip().endswith(f"log in: orch login --cluster {registry.host}")
+        assert "no such image" not in refusal
         login = ("login", "--cluster", registry.host, "-u", USER[0], "--password-stdin")
         assert "rejected the user name or password" in clean.orch(*login, ok=False, stdin="wrong").stderr
         assert "Login Succeeded" in clean.orch(*login, stdin=USER[1]).stdout
@@ -69,12 +71,12 @@ def test_registry_credentials_are_cluster_wide(clean: Playground, busybox: str) 
         clean.orch("pull", name)
         clean.orch("image", "tag", name, f"{registry.host}/other:1")
         clean.orch("push", f"{registry.host}/other:1")
-        (secret,) = clean.orch("secret", "ls", "-q").stdout.split()
-        shown = clean.orch("secret", "inspect", secret).stdout
+        assert not clean.orch("secret", "ls", "-q").stdout
+        secret_name = clean.orch("registry", "ls", "--format", "{{.Name}}").stdout.strip()
+        shown = clean.orch("secret", "inspect", secret_name).stdout
         assert registry.host in shown
         assert USER[1] not in shown
         mounts = f"services:\n  a: {{image: {name}, secrets: [s]}}\nsecrets: {{s: {{external: true, name: NAME}}}}\n"
-        secret_name = clean.orch("registry", "ls", "--format", "{{.Name}}").stdout.strip()
         refused = clean.deploy("thief", mounts.replace("NAME", secret_name), ok=False)
         assert "no task can read" in refused.stderr
         clean.orch("stack", "rm", "private")

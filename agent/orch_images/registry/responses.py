@@ -61,7 +61,7 @@ def response_error(
 def access_error(name: Reference, *, pushes: bool, has_credentials: bool) -> RegistryError:
     """Returns the error for a denied request, with advice on how to log in."""
     verb = "write" if pushes else "read"
-    log_in = f"orch login --cluster {name.registry}, or docker login on the node"
+    log_in = f"orch login --cluster {name.registry}"
     if not name.repository:
         return RegistryDenied(f"the registry {name.registry} rejected the user name or password; try again")
     if has_credentials:
@@ -74,8 +74,7 @@ def access_error(name: Reference, *, pushes: bool, has_credentials: bool) -> Reg
             f"the registry {name.registry} requires a login to push {name.familiar}; log in first ({log_in})"
         )
     return NotInRegistry(
-        f"no such image: {name.familiar} does not exist in the registry {name.registry} or "
-        f"requires a login; correct the name, or log in ({log_in})"
+        f"the registry {name.registry} requires a login to read {name.familiar}; if the name is right, log in: {log_in}"
     )
 
 

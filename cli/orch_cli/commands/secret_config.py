@@ -14,6 +14,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters, parse_pairs
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.units import format_ago
+from orch_model.labels import is_listed
 from orch_model.templates import files
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config
@@ -35,7 +36,7 @@ def _objects(cluster: orch.Client, arguments: argparse.Namespace) -> orch.DataOb
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    """Lists secrets or configs by name."""
+    """Lists secrets or configs by name, without registry credentials and earlier contents."""
     filters = parse_filters(arguments.filter, _FILTERS)
     async with connect(arguments) as cluster:
         items = await _objects(cluster, arguments).list(*filters, brief=True)
@@ -48,7 +49,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
             "UpdatedAt": format_ago(item.meta.updated_at_unix_ms),
             "Digest": item.content_digest if isinstance(item, Config) else "",
         }
-        for item in items
+        for item in filter(is_listed, items)
     ]
     listing = SECRETS if arguments.command_group == "secret" else CONFIGS
     print_listing(listing, sorted(rows, key=lambda row: natural_key(row["Name"])), arguments)

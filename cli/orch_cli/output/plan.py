@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from orch_cli.output.listing import truncate
 from orch_model.enums import enum_word
 from orch_proto.control_pb2 import (
     CHANGE_KIND_CREATE,
@@ -34,7 +33,6 @@ _VERBS: Final = {
 }
 #: The order in which Docker prints changes.
 _ORDER: Final = ("stack", "network", "volume", "secret", "config", "service")
-_VALUE_LENGTH: Final = 60
 
 
 def change_lines(changes: Iterable[ObjectChange]) -> list[str]:
@@ -42,7 +40,8 @@ def change_lines(changes: Iterable[ObjectChange]) -> list[str]:
     lines = []
     for change in sorted(changes, key=_order):
         if change.change in _VERBS:
-            note = " (replacing its tasks)" if change.change == CHANGE_KIND_REPLACE else ""
+            replaced = " (replacing its tasks)" if change.kind == ObjectKind.OBJECT_KIND_SERVICE else " (new content)"
+            note = replaced if change.change == CHANGE_KIND_REPLACE else ""
             if any(field.path == "update" for field in change.fields):
                 note = " (resuming its paused update)"
             lines.append(f"{_VERBS[change.change]} {enum_word(ObjectKind, change.kind)} {change.name}{note}")
@@ -68,11 +67,12 @@ def format_plan(name: str, response: PlanStackResponse) -> list[str]:
     changes = [change for change in response.changes if change.change != CHANGE_KIND_NONE]
     for change in changes:
         mark, word = _MARKS.get(change.change, ("?", "change"))
-        lines.append(f"{mark} {enum_word(ObjectKind, change.kind)} {change.name}: {word}")
+        kind = enum_word(ObjectKind, change.kind)
+        word = "new content" if change.change == CHANGE_KIND_REPLACE and kind != "service" else word
+        lines.append(f"{mark} {kind} {change.name}: {word}")
         for field in change.fields:
-            old, new = truncate(field.old_value, _VALUE_LENGTH), truncate(field.new_value, _VALUE_LENGTH)
             suffix = "  (restarts tasks)" if field.restarts_tasks else ""
-            lines.append(f"    {field.path}: {old or '(none)'} -> {new or '(none)'}{suffix}")
+            lines.append(f"    {field.path}: {field.old_value or '(none)'} -> {field.new_value or '(none)'}{suffix}")
     if not changes:
         lines.append(f"Nothing would change in stack {name}")
     for placement in response.placements:

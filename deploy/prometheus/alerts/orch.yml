@@ -64,7 +64,7 @@ groups:
         expr: orch:service_task_failures:rate10m > 5
         labels: {severity: page}
         annotations:
-          summary: "Tasks of {{ $labels.service }} failed {{ $value | humanize }} times in ten minutes"
+          summary: 'Tasks of {{ $labels.service }} failed {{ $value | printf "%.0f" }} times in ten minutes'
           action: "Check orch service logs --tail 50 {{ $labels.service }}"
       - alert: OrchTaskPending
         expr: max(orch_task_pending_seconds_max) > 300

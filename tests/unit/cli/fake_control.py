@@ -133,7 +133,7 @@ class FakeControl(ControlServicer):
 
     async def PlanStack(self, request: Any, context: Any) -> Any:
         change = control.ObjectChange(change=control.CHANGE_KIND_REPLACE, kind=OBJECT_KIND_SERVICE, name="shop_web")
-        change.fields.add(path="task.container.image", old_value="web:1", new_value="web:2", restarts_tasks=True)
+        change.fields.add(path="image", old_value="web:1", new_value="web:2", restarts_tasks=True)
         placement = control.PlacementPlan(
             service_name="shop_web", placed=1, unplaced=1, explanation="insufficient memory on 1 node"
         )

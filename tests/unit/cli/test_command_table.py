@@ -19,10 +19,13 @@ from orch_proto.version import VERSION
     ],
 )
 def test_alternative_names(words: str, expected: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """Shortcuts, aliases and default commands resolve to the full command."""
+    """Shortcuts, aliases and default commands resolve to the command, whose help calls it as the user did."""
     with pytest.raises(SystemExit):
         dispatch([*words.split(), "--help"])
-    assert f"orch {expected}" in capsys.readouterr().out
+    group, name = expected.split()
+    shown = capsys.readouterr().out
+    assert GROUPS[group].commands[name].help in shown
+    assert shown.startswith(f"usage: orch {words.partition(' --')[0]} [-h]")
 
 
 def test_help_has_no_colours(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
@@ -91,4 +94,4 @@ def test_help_describes_a_shortcut_without_running_it(capsys: pytest.CaptureFixt
     """``orch help run`` shows the same as ``orch run --help``, whatever follows."""
     with pytest.raises(SystemExit, match="0"):
         main(["help", "run", "busybox"])
-    assert "usage: orch task run" in capsys.readouterr().out
+    assert "usage: orch run" in capsys.readouterr().out

@@ -200,7 +200,7 @@ def test_plan_exit_status(tmp_path: Path) -> None:
     """A plan with changes shows fields and placement and gives status 1. A failed plan gives 255."""
     result = run(tmp_path, FakeControl(), "plan", "FILE")
     assert result.status == 1
-    assert "task.container.image: web:1 -> web:2  (restarts tasks)" in result.out
+    assert "image: web:1 -> web:2  (restarts tasks)" in result.out
     assert "insufficient memory on 1 node" in result.out
     assert run(tmp_path, FakeControl(), "plan", "FILE", text="services: {a: {}}").status == 255
 

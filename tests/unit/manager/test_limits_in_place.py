@@ -99,4 +99,4 @@ def test_plan_shows_no_restart() -> None:
     """The plan lists a changed limit as not restarting tasks."""
     service, _ = sample_service()
     (change,) = field_changes(service.spec, changed(service, 32).spec)
-    assert (change.path, change.restarts_tasks) == ("task.resources.limits.memory_bytes", False)
+    assert (change.path, change.restarts_tasks) == ("deploy.resources.limits.memory", False)

@@ -97,7 +97,7 @@ def test_rejected_requests_change_nothing(tmp_path: Path) -> None:
             with (
                 pytest.raises(
                     FailedPrecondition,
-                    match=r"cannot resolve image absent:1 in its registry: .*build it",
+                    match=r"cannot find image absent:1: .*build it",
                 ) as caught,
                 rpc_errors(),
             ):

@@ -175,13 +175,13 @@ def test_access_can_depend_on_the_request(tmp_path: Path) -> None:
 
 
 def test_a_denial_names_the_caller_and_the_allowed_roles(tmp_path: Path) -> None:
-    """A denial names the caller, its role, the method and the allowed callers."""
+    """A denial names the caller, its role and the allowed callers."""
 
     async def scenario(harness: AuthorizationHarness) -> None:
         with pytest.raises(PermissionDenied) as caught:
             await harness.call(Callers.READ, "/orch.v1.Control/ApplyStack")
         assert str(caught.value) == (
-            "cannot call Control/ApplyStack: user rita (read) may not do this; "
+            "permission denied: user rita (read) may not do this; "
             "allowed callers: users with the admin role, users with the deploy role, root on a manager's host"
         )
 

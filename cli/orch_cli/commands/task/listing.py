@@ -10,10 +10,12 @@ from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
+from orch_proto.control_pb2 import Filter
 from orch_proto.types_pb2 import TaskState
 
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("services", metavar="SERVICE", nargs="*", help="list only the tasks of these services")
     parser.add_argument("-a", "--all", action="store_true", help="include stopped tasks")
     add_task_list_options(parser)
 
@@ -21,6 +23,8 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 async def _run_ls(arguments: argparse.Namespace) -> int:
     filters = parse_filters(arguments.filter, (*TASK_FILTERS, "stack"))
     async with connect(arguments) as cluster:
+        for reference in arguments.services:
+            filters.append(Filter(key="service", values=[(await cluster.services.get(reference)).id]))
         tasks = await cluster.tasks.list(*filters, brief=True)
         faulted = await cluster.services.list(*filters, faulted="true")
         nodes = await cluster.nodes.by_id()

@@ -1,25 +1,68 @@
-"""Compares specs to find the fields that differ and whether they require new tasks."""
+"""Compares specs, and describes the differences in the keys and values of a stack file."""
 
 from __future__ import annotations
 
-import copy
+import json
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
+from os.path import commonprefix
+from types import MappingProxyType
 from typing import Any, Final
 
-from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from orch_manager.state.volume_options import hide_passwords
+from orch_model.bounds.keys import with_key
+from orch_model.enums import enum_word
+from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
+from orch_proto import types_pb2
 from orch_proto.control_pb2 import FieldChange
+from orch_proto.specs_pb2 import ContainerSpec, ServiceMode, TaskSpec
+from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, ConfigReference, Mount, PortProtocol, SecretReference
+from orch_support.units import format_duration_ms, format_size_bytes
 
 #: The service fields that tasks are created from. A placement change keeps tasks whose node still qualifies, and limits
 #: change in place.
 _TASK_FIELDS: Final = ("task.", "endpoint.ports", "endpoint.mode")
 _NO_RESTART: Final = ("task.placement", "task.resources.limits", "task.disconnect_grace_ms")
-#: Fields whose values are hidden because they often contain passwords.
-_HIDDEN: Final = ("task.container.env", "data", "driver_options")
-_LONGEST_VALUE: Final = 200
+#: Fields that orch derives from other settings. They never get a line of their own.
+INTERNAL_FIELDS: Final = frozenset(
+    (
+        "args_set", "entrypoint_set", "image_digest", "digest", "image_architecture", "platforms_from_image",
+        "secret_id", "config_id", "grants", "force_update", "delay_remainder_ns", "create_on_only_node", "node_id",
+    )
+)  # fmt: skip
+#: How the entries of a list are told apart: the suffix of the list's key, and the fields that the suffix already shows.
+_ENTRIES: Final[Mapping[str, tuple[Callable[[Any], str], tuple[str, ...]]]] = {
+    "Mount": (lambda item: f"[{item.target}]", ("target",)),
+    "PortConfig": (
+        lambda item: f"[{item.target_port}/{enum_word(PortProtocol, item.protocol or PORT_PROTOCOL_TCP)}]",
+        ("target_port", "protocol"),
+    ),
+    "SecretReference": (lambda item: f".{item.secret_name}", ("secret_name",)),
+    "ConfigReference": (lambda item: f".{item.config_name}", ("config_name",)),
+    "NetworkAttachmentConfig": (lambda item: f".{item.target}", ("target",)),
+    "Dependency": (lambda item: f".{item.service}", ("service",)),
+    "Ulimit": (lambda item: f".{item.name}", ("name",)),
+    "HostEntry": (lambda item: f".{item.hostname}", ("hostname",)),
+    "DeviceMapping": (lambda item: f"[{item.container_path}]", ("container_path",)),
+}
+#: The fields whose values a stack file spells in its own way.
+_SPELLINGS: Final[Mapping[str, Callable[[Any], str]]] = {
+    "ignore_volume_location": lambda value: "any" if value else "pinned",
+    "allow_new_privileges": lambda value: str(not value).lower(),
+    "disable_ipv4": lambda value: str(not value).lower(),
+    "non_recursive": lambda value: "disabled" if value else "enabled",
+    "nano_cpus": lambda value: f"{value / 1e9:g}" if value else "",
+    "proxy_protocol": lambda value: f"v{value}" if value else "",
+}
+_HIDDEN: Final = "(hidden)"
+_PLAIN: Final = re.compile(r"[^\s,\[\]{}\"']+")
+#: The longest value in characters, and how many of them come before the first difference.
+_LONGEST_VALUE: Final = 100
+_CONTEXT: Final = 30
+
+#: The field path, the stack file's key, and the old and the new value.
+_Difference = tuple[str, str, str, str]
 
 
 def restarts_tasks(path: str) -> bool:
@@ -27,79 +70,149 @@ def restarts_tasks(path: str) -> bool:
     return path.startswith(_TASK_FIELDS) and not path.startswith(_NO_RESTART)
 
 
-def field_changes(old: Message, new: Message) -> list[FieldChange]:
-    """Returns the fields that differ. Long values are truncated and sensitive ones are hidden."""
-    return [
-        FieldChange(
-            path=path,
-            old_value=_format_value(path, before),
-            new_value=_format_value(path, after),
-            restarts_tasks=restarts_tasks(path),
-        )
-        for path, before, after in _differences("", old, new)
-    ]
+def field_changes(old: Message, new: Message, names: Mapping[str, str] = MappingProxyType({})) -> list[FieldChange]:
+    """Returns the settings that differ. Long values are shortened, and those that often hold passwords are hidden.
+
+    Args:
+        old: a spec.
+        new: a spec of the same type.
+        names: the names of networks, by ID.
+    """
+    changes = []
+    for path, key, *values in _differences("", "", old, new, names):
+        before, after = _shortened(values)
+        changes.append(FieldChange(path=key, old_value=before, new_value=after, restarts_tasks=restarts_tasks(path)))
+    return changes
 
 
-def _format_value(path: str, value: object) -> str:
-    if isinstance(value, Message):
-        value = copy.deepcopy(value)
-        hide_passwords(value)
-    text = str(value).strip().replace("\n", " ")
-    if text and path.startswith(_HIDDEN):
-        return "(hidden)"
-    return text if len(text) <= _LONGEST_VALUE else f"{text[:_LONGEST_VALUE]}…"
+def _shortened(values: list[str]) -> list[str]:
+    """Cuts long values down to the part where they begin to differ."""
+    if max(map(len, values)) > _LONGEST_VALUE:
+        start = len(commonprefix(values)) - _CONTEXT  # noqa: RUF071  # these are not paths
+        values = [f"…{text[start:]}" if start > 0 else text for text in values]
+    return [text if len(text) <= _LONGEST_VALUE else f"{text[:_LONGEST_VALUE]}…" for text in values]
 
 
-def _differences(prefix: str, old: Message, new: Message) -> Iterator[tuple[str, object, object]]:
-    for field in old.DESCRIPTOR.fields:
-        path = f"{prefix}{field.name}"
-        before, after = getattr(old, field.name), getattr(new, field.name)
-        if _is_map(field):
-            yield from _map_differences(path, dict(before), dict(after))
-        elif field.is_repeated:
-            yield from _list_differences(path, list(before), list(after))
-        elif field.type == FieldDescriptor.TYPE_MESSAGE:
-            if old.HasField(field.name) or new.HasField(field.name):
-                yield from _differences(f"{path}.", before, after)
-        elif field.has_presence and old.HasField(field.name) != new.HasField(field.name):
-            # Unset means the default, which need not be zero.
-            yield (
-                (path, _display_value(field, before), "")
-                if old.HasField(field.name)
-                else (path, "", _display_value(field, after))
-            )
-        elif before != after:
-            yield path, _display_value(field, before), _display_value(field, after)
-
-
-def _is_map(field: Any) -> bool:
-    return bool(field.is_repeated and field.message_type is not None and field.message_type.GetOptions().map_entry)
-
-
-def _display_value(field: Any, value: Any) -> object:
-    if field.type == FieldDescriptor.TYPE_ENUM and field.enum_type is not None:
-        prefix = re.sub(r"(?<=.)(?=[A-Z])", "_", field.enum_type.name).upper()
-        name = field.enum_type.values_by_number[value].name.removeprefix(f"{prefix}_")
-        return "" if name == "UNSPECIFIED" else name.lower().replace("_", "-")
-    return value
-
-
-def _map_differences(path: str, old: dict[str, Any], new: dict[str, Any]) -> Iterator[tuple[str, object, object]]:
-    for key in sorted(old.keys() | new.keys()):
-        if old.get(key) != new.get(key):
-            yield f"{path}[{key}]", old.get(key, ""), new.get(key, "")
-
-
-def _list_differences(path: str, old: list[Any], new: list[Any]) -> Iterator[tuple[str, object, object]]:
-    if path.endswith(".env") and _pairs(old) != _pairs(new):
-        yield from _map_differences(path, _pairs(old), _pairs(new))
+def _differences(path: str, key: str, old: Any, new: Any, names: Mapping[str, str]) -> Iterator[_Difference]:
+    """Compares two messages. `path` is empty or ends with a dot."""
+    if old == new:
         return
-    for index in range(max(len(old), len(new))):
-        before = old[index] if index < len(old) else ""
-        after = new[index] if index < len(new) else ""
-        if before != after:
-            yield f"{path}[{index}]", before, after
+    if isinstance(old, ServiceMode) and old.WhichOneof("mode") != new.WhichOneof("mode"):
+        before, after = ((mode.WhichOneof("mode") or "").replace("_", "-") for mode in (old, new))
+        yield path, f"{key}.mode", before, after
+        return
+    yield from _derived_differences(path, key, old, new)
+    for field in old.DESCRIPTOR.fields:
+        if field.name in INTERNAL_FIELDS or (field.name == "platforms" and _has_image_platforms(old, new)):
+            continue
+        inner_path, inner_key = path + field.name, with_key(key, old.DESCRIPTOR.name, field.name)
+        before, after = getattr(old, field.name), getattr(new, field.name)
+        if field.name == "env" or (field.message_type is not None and field.message_type.GetOptions().map_entry):
+            yield from _pair_differences(inner_path, inner_key, _pairs(before), _pairs(after))
+        elif field.message_type is None:
+            if (shown := (_value(old, field), _value(new, field)))[0] != shown[1]:
+                yield inner_path, inner_key, *shown
+        elif field.is_repeated:
+            yield from _entry_differences(inner_path, inner_key, before, after, names)
+        else:
+            yield from _differences(f"{inner_path}.", inner_key, before, after, names)
 
 
-def _pairs(entries: list[str]) -> dict[str, str]:
-    return {entry.partition("=")[0]: entry.partition("=")[2] for entry in entries}
+def _has_image_platforms(old: Any, new: Any) -> bool:
+    return all(placement.platforms_from_image or not placement.platforms for placement in (old, new))
+
+
+def _derived_differences(path: str, key: str, old: Any, new: Any) -> Iterator[_Difference]:
+    """Explains why tasks change although the file reads the same."""
+    other_image = "{} (the name now refers to another image)"
+    if isinstance(old, ContainerSpec) and old.image == new.image and old.image_digest != new.image_digest:
+        yield path, "image", old.image, other_image.format(new.image)
+    elif isinstance(old, Mount) and old.source == new.source and old.image.digest != new.image.digest:
+        yield path, f"{key}.source", old.source, other_image.format(new.source)
+    elif isinstance(old, TaskSpec) and old.force_update != new.force_update:
+        yield path, "tasks", "running", "restarted"
+    elif (isinstance(old, SecretReference) and old.secret_id and old.secret_id != new.secret_id) or (
+        isinstance(old, ConfigReference) and old.config_id and old.config_id != new.config_id
+    ):
+        yield path, key, "old content", "new content"
+
+
+def _pairs(values: Any) -> dict[str, str]:
+    if isinstance(values, Mapping):
+        return {name: value for name, value in values.items() if name not in (IMAGE_LABEL, NAMESPACE_LABEL)}
+    return {name: value for name, _, value in (entry.partition("=") for entry in values)}
+
+
+def _pair_differences(path: str, key: str, old: dict[str, str], new: dict[str, str]) -> Iterator[_Difference]:
+    for name in sorted(old.keys() | new.keys()):
+        if old.get(name) != new.get(name):
+            is_option = path.endswith(("driver_options", "driver.options")) and name not in ("type", "device")
+            before, after = (
+                "" if name not in pairs else _HIDDEN if is_option or path.endswith(".env") else pairs[name] or '""'
+                for pairs in (old, new)
+            )
+            yield path, f"{key}.{name}", before, after
+
+
+def _entry_differences(path: str, key: str, old: Any, new: Any, names: Mapping[str, str]) -> Iterator[_Difference]:
+    before, after = _entries(old, names), _entries(new, names)
+    if before.keys() == after.keys() and list(before) != list(after):
+        yield path, key, "old order", "new order"
+    for suffix in before | after:
+        if suffix in before and suffix in after:
+            yield from _differences(f"{path}.", key + suffix, before[suffix], after[suffix], names)
+        else:
+            yield path, key + suffix, _entry(before.get(suffix)), _entry(after.get(suffix))
+
+
+def _entries(items: Any, names: Mapping[str, str]) -> dict[str, Any]:
+    """Returns the entries of a list by the suffix of their key."""
+    entries: dict[str, Any] = {}
+    for index, item in enumerate(items):
+        rule = _ENTRIES.get(item.DESCRIPTOR.name)
+        suffix = rule[0](item) if rule else f"[{index}]"
+        if item.DESCRIPTOR.name == "NetworkAttachmentConfig":
+            suffix = f".{names.get(item.target, item.target)}"
+        entries[f"{suffix}[{index}]" if suffix in entries else suffix] = item
+    return entries
+
+
+def _entry(item: Any) -> str:
+    """Returns a whole entry in YAML's flow style."""
+    if item is None:
+        return ""
+    name = item.DESCRIPTOR.name
+    shown = _ENTRIES[name][1] if name in _ENTRIES else ()
+    settings = _differences("", "", type(item)(), item, {})
+    parts = [f"{key}: {value}" for path, key, _, value in settings if path not in shown]
+    return f"{{{', '.join(parts)}}}"
+
+
+def _value(message: Any, field: Any) -> str:
+    """Returns a scalar or a list of scalars as a stack file has it, or an empty string if it is unset."""
+    value = getattr(message, field.name)
+    if field.is_repeated:
+        words = (word if _PLAIN.fullmatch(word) else json.dumps(word, ensure_ascii=False) for word in map(str, value))
+        return f"[{', '.join(words)}]" if value or getattr(message, f"{field.name}_set", False) else ""
+    if field.has_presence and not message.HasField(field.name):
+        return ""
+    if field.name in _SPELLINGS:
+        return _SPELLINGS[field.name](value)
+    if isinstance(value, bool):
+        return str(value).lower()
+    if not value and not field.has_presence and field.name != "replicas":
+        return ""
+    return _scalar(field, value)
+
+
+def _scalar(field: Any, value: Any) -> str:
+    if field.enum_type is not None:
+        word = enum_word(getattr(types_pb2, field.enum_type.name), value)
+        return f"service_{word}" if field.enum_type.name == "DependencyCondition" else word.replace("_", "-")
+    if isinstance(value, bytes):
+        return _HIDDEN
+    if field.name.endswith("_ms"):
+        return format_duration_ms(value)
+    if field.name.endswith("_bytes"):
+        return format_size_bytes(value)
+    return f"0{value:o}" if field.name == "mode" else str(value).replace("\n", "\\n")

@@ -227,7 +227,7 @@ class DeploymentPlanner:
             return
         self._networks[spec.annotations.name] = current.id
         differing = field_changes(current.spec, spec)
-        fixed = [change.path for change in differing if not change.path.startswith("annotations.labels")]
+        fixed = [change.path for change in differing if not change.path.startswith("labels.")]
         if fixed:
             self._result.warnings.append(
                 f"network {spec.annotations.name} is unchanged: {', '.join(fixed)} of a network cannot "
@@ -254,7 +254,7 @@ class DeploymentPlanner:
                 edited = copy_of(current)
                 edited.spec.annotations.CopyFrom(spec.annotations)
                 self._result.updates.append(edited)
-                self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited)
+                self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, field_changes(current.spec, edited.spec))
             else:
                 self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
             return
@@ -285,7 +285,7 @@ class DeploymentPlanner:
             edited.spec.CopyFrom(spec)
             edited.stack_id = self._result.stack_id
             self._result.updates.append(edited)
-            self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited)
+            self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, field_changes(found.spec, spec))
         else:
             self._result.note(ChangeKind.CHANGE_KIND_NONE, found)
 
@@ -341,10 +341,10 @@ class DeploymentPlanner:
     def _change_service(self, current: Service, spec: ServiceSpec) -> None:
         edited, _ = with_new_spec(current, spec, self._now_ms)
         self._result.updates.append(edited)
-        fields = field_changes(current.spec, spec)
+        fields = field_changes(current.spec, spec, self._network_names)
         in_place = edited.spec_version == current.spec_version or task_states.only_limits_differ(current.spec, spec)
         replaces = is_job(current) or not in_place
-        placement = [change for change in fields if change.path.startswith("task.placement")]
+        placement = [change for change in fields if change.path.startswith(("deploy.placement", "platform"))]
         if placement and Slots(service_context(self._reader, edited, self._nodes, self._now_ms)).misplaced:
             replaces = True
             for change in placement:
@@ -352,6 +352,11 @@ class DeploymentPlanner:
         if replaces:
             self._replaced.add(spec.annotations.name)
         self._result.note(ChangeKind.CHANGE_KIND_REPLACE if replaces else ChangeKind.CHANGE_KIND_UPDATE, edited, fields)
+
+    @cached_property
+    def _network_names(self) -> dict[str, str]:
+        stored = {network.id: network.spec.annotations.name for network in self._reader.all(Network)}
+        return stored | {network_id: name for name, network_id in self._networks.items()}
 
     def _is_frozen(self, service: Service) -> bool:
         """Returns whether an unchanged service would run again or resume, and the caller may not make it."""

@@ -14,6 +14,7 @@ from typing import Any, Final
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_model.images.image_mounts import image_mounts
 from orch_model.images.references import can_pin, unambiguous
+from orch_model.images.registries import DEFAULT_REGISTRY, registry_of
 from orch_proto.node_pb2 import ImageInspectCall, ImageResolveCall, ImageSummary, NodeCall, RegistryLogin
 from orch_proto.specs_pb2 import NodeRole, TaskSpec
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
@@ -218,11 +219,13 @@ async def _resolve_in_registry(calls: NodeCallClient, reference: str, what: str,
         reason = " ".join(result.error.message.split()) or "no reason given"
         if result.error.code == "NOT_FOUND":
             break
-    raise FailedPrecondition(what, f"cannot resolve image {reference} in its registry: {reason}", _advice(reference))
+    # A node's answer ends with advice of its own. Only a name without a registry may be meant as a local image.
+    advice = _advice(reference) if registry_of(reference) == DEFAULT_REGISTRY else ""
+    raise FailedPrecondition(what, f"cannot find image {reference}: {reason}", advice)
 
 
 def _advice(reference: str) -> str:
-    return f"check the name, build it with orch image build -t {reference} DIRECTORY, or load it with orch image load"
+    return f"if it is your own image, build it: orch build -t {reference} DIRECTORY"
 
 
 async def _wait_for_nodes(calls: NodeCallClient, what: str) -> None:
