@@ -712,7 +712,6 @@ class Node(_message.Message):
     MANAGER_FIELD_NUMBER: _builtins.int
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
-    VOLUME_CLAIMS_FIELD_NUMBER: _builtins.int
     IMAGE_SOURCES_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -733,10 +732,6 @@ class Node(_message.Message):
     @_builtins.property
     def certificate(self) -> Global___NodeCertificate: ...
     @_builtins.property
-    def volume_claims(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeClaim]:
-        """The named local volumes whose data is on this node."""
-
-    @_builtins.property
     def image_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The image names that this worker is authorised to assign: repositories, and stack prefixes followed by "*"."""
 
@@ -751,48 +746,16 @@ class Node(_message.Message):
         manager: Global___ManagerStatus | None = ...,
         certificate: Global___NodeCertificate | None = ...,
         role: _specs_pb2.NodeRole.ValueType = ...,
-        volume_claims: _abc.Iterable[Global___VolumeClaim] | None = ...,
         image_sources: _abc.Iterable[_builtins.str] | None = ...,
         fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "manager", b"manager", "meta", b"meta", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "fault", b"fault", "id", b"id", "image_sources", b"image_sources", "manager", b"manager", "meta", b"meta", "role", b"role", "spec", b"spec", "status", b"status", "volume_claims", b"volume_claims"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "fault", b"fault", "id", b"id", "image_sources", b"image_sources", "manager", b"manager", "meta", b"meta", "role", b"role", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Node: _TypeAlias = Node  # noqa: Y015
-
-@_typing.final
-class VolumeClaim(_message.Message):
-    """Records that a slot of a service last used a named local volume on a node. Outlives tasks, services and stacks."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    VOLUME_FIELD_NUMBER: _builtins.int
-    SERVICE_NAME_FIELD_NUMBER: _builtins.int
-    SLOT_FIELD_NUMBER: _builtins.int
-    RELEASED_FIELD_NUMBER: _builtins.int
-    volume: _builtins.str
-    service_name: _builtins.str
-    slot: _builtins.int
-    released: _builtins.bool
-    """A forced drain allows the slot to start elsewhere without this data."""
-    def __init__(
-        self,
-        *,
-        volume: _builtins.str = ...,
-        service_name: _builtins.str = ...,
-        slot: _builtins.int = ...,
-        released: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["released", b"released", "service_name", b"service_name", "slot", b"slot", "volume", b"volume"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___VolumeClaim: _TypeAlias = VolumeClaim  # noqa: Y015
 
 @_typing.final
 class JobStatus(_message.Message):
@@ -1259,17 +1222,12 @@ class Volume(_message.Message):
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     STACK_ID_FIELD_NUMBER: _builtins.int
-    NODE_IDS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     stack_id: _builtins.str
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
     def spec(self) -> _specs_pb2.VolumeSpec: ...
-    @_builtins.property
-    def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Nodes that hold data of this volume."""
-
     def __init__(
         self,
         *,
@@ -1277,15 +1235,113 @@ class Volume(_message.Message):
         meta: _types_pb2.Meta | None = ...,
         spec: _specs_pb2.VolumeSpec | None = ...,
         stack_id: _builtins.str = ...,
-        node_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "node_ids", b"node_ids", "spec", b"spec", "stack_id", b"stack_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "spec", b"spec", "stack_id", b"stack_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Volume: _TypeAlias = Volume  # noqa: Y015
+
+@_typing.final
+class VolumeCopy(_message.Message):
+    """One node's copy of a named local volume. It outlives tasks, services and stacks. Clients see it in LocalVolume."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    META_FIELD_NUMBER: _builtins.int
+    VOLUME_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    IS_SHARED_FIELD_NUMBER: _builtins.int
+    HOLD_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """"NODE_ID/VOLUME" """
+    volume: _builtins.str
+    node_id: _builtins.str
+    state: _types_pb2.VolumeCopyState.ValueType
+    is_shared: _builtins.bool
+    """The data did not come from a replica, but from a container, a job or an import. New replicas share it."""
+    @_builtins.property
+    def meta(self) -> _types_pb2.Meta: ...
+    @_builtins.property
+    def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeReplicas]:
+        """The replicas that this copy belongs to. Only the first entry outlives its service."""
+
+    @_builtins.property
+    def hold(self) -> Global___VolumeHold:
+        """Set while a move or an import needs the copy for itself."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        meta: _types_pb2.Meta | None = ...,
+        volume: _builtins.str = ...,
+        node_id: _builtins.str = ...,
+        state: _types_pb2.VolumeCopyState.ValueType = ...,
+        replicas: _abc.Iterable[Global___VolumeReplicas] | None = ...,
+        is_shared: _builtins.bool = ...,
+        hold: Global___VolumeHold | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "meta", b"meta"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "id", b"id", "is_shared", b"is_shared", "meta", b"meta", "node_id", b"node_id", "replicas", b"replicas", "state", b"state", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeCopy: _TypeAlias = VolumeCopy  # noqa: Y015
+
+@_typing.final
+class VolumeReplicas(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_NAME_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
+    service_name: _builtins.str
+    @_builtins.property
+    def slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """0 stands for the task of a global service."""
+
+    def __init__(
+        self,
+        *,
+        service_name: _builtins.str = ...,
+        slots: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["service_name", b"service_name", "slots", b"slots"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeReplicas: _TypeAlias = VolumeReplicas  # noqa: Y015
+
+@_typing.final
+class VolumeHold(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPERATION_ID_FIELD_NUMBER: _builtins.int
+    TARGET_NODE_ID_FIELD_NUMBER: _builtins.int
+    operation_id: _builtins.str
+    target_node_id: _builtins.str
+    """The node that a move copies to. Empty for an import."""
+    def __init__(
+        self,
+        *,
+        operation_id: _builtins.str = ...,
+        target_node_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "target_node_id", b"target_node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeHold: _TypeAlias = VolumeHold  # noqa: Y015
 
 @_typing.final
 class Object(_message.Message):
@@ -1302,6 +1358,7 @@ class Object(_message.Message):
     SECRET_FIELD_NUMBER: _builtins.int
     CONFIG_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
+    VOLUME_COPY_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def cluster(self) -> Global___Cluster: ...
     @_builtins.property
@@ -1320,6 +1377,8 @@ class Object(_message.Message):
     def config(self) -> Global___Config: ...
     @_builtins.property
     def volume(self) -> Global___Volume: ...
+    @_builtins.property
+    def volume_copy(self) -> Global___VolumeCopy: ...
     def __init__(
         self,
         *,
@@ -1332,12 +1391,13 @@ class Object(_message.Message):
         secret: Global___Secret | None = ...,
         config: Global___Config | None = ...,
         volume: Global___Volume | None = ...,
+        volume_copy: Global___VolumeCopy | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "network", b"network", "node", b"node", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "network", b"network", "node", b"node", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "network", b"network", "node", b"node", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "network", b"network", "node", b"node", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "stack", "service", "task", "network", "secret", "config", "volume"]  # noqa: Y015
+    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "stack", "service", "task", "network", "secret", "config", "volume", "volume_copy"]  # noqa: Y015
     _WhichOneofArgType_object: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_object) -> _WhichOneofReturnType_object | None: ...
 

@@ -42,6 +42,8 @@ class _ObjectKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ObjectKind
     OBJECT_KIND_SECRET: _ObjectKind.ValueType  # 7
     OBJECT_KIND_CONFIG: _ObjectKind.ValueType  # 8
     OBJECT_KIND_VOLUME: _ObjectKind.ValueType  # 9
+    OBJECT_KIND_VOLUME_COPY: _ObjectKind.ValueType  # 200
+    """Only in the store. The API does not serve this kind."""
 
 class ObjectKind(_ObjectKind, metaclass=_ObjectKindEnumTypeWrapper): ...
 
@@ -55,7 +57,38 @@ OBJECT_KIND_NETWORK: ObjectKind.ValueType  # 6
 OBJECT_KIND_SECRET: ObjectKind.ValueType  # 7
 OBJECT_KIND_CONFIG: ObjectKind.ValueType  # 8
 OBJECT_KIND_VOLUME: ObjectKind.ValueType  # 9
+OBJECT_KIND_VOLUME_COPY: ObjectKind.ValueType  # 200
+"""Only in the store. The API does not serve this kind."""
 Global___ObjectKind: _TypeAlias = ObjectKind  # noqa: Y015
+
+class _VolumeCopyState:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _VolumeCopyStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_VolumeCopyState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    VOLUME_COPY_STATE_UNSPECIFIED: _VolumeCopyState.ValueType  # 0
+    VOLUME_COPY_STATE_CURRENT: _VolumeCopyState.ValueType  # 1
+    """It holds the volume's data, or that of some replicas."""
+    VOLUME_COPY_STATE_UNUSED: _VolumeCopyState.ValueType  # 2
+    """It was created without a choice of node, and no task has mounted it."""
+    VOLUME_COPY_STATE_SUPERSEDED: _VolumeCopyState.ValueType  # 3
+    """A move or a restore has replaced it. No task mounts it."""
+    VOLUME_COPY_STATE_LEFT_BEHIND: _VolumeCopyState.ValueType  # 4
+    """A forced drain has let its users start elsewhere without it."""
+
+class VolumeCopyState(_VolumeCopyState, metaclass=_VolumeCopyStateEnumTypeWrapper): ...
+
+VOLUME_COPY_STATE_UNSPECIFIED: VolumeCopyState.ValueType  # 0
+VOLUME_COPY_STATE_CURRENT: VolumeCopyState.ValueType  # 1
+"""It holds the volume's data, or that of some replicas."""
+VOLUME_COPY_STATE_UNUSED: VolumeCopyState.ValueType  # 2
+"""It was created without a choice of node, and no task has mounted it."""
+VOLUME_COPY_STATE_SUPERSEDED: VolumeCopyState.ValueType  # 3
+"""A move or a restore has replaced it. No task mounts it."""
+VOLUME_COPY_STATE_LEFT_BEHIND: VolumeCopyState.ValueType  # 4
+"""A forced drain has let its users start elsewhere without it."""
+Global___VolumeCopyState: _TypeAlias = VolumeCopyState  # noqa: Y015
 
 class _TaskState:
     ValueType = _typing.NewType("ValueType", _builtins.int)

@@ -10,7 +10,7 @@ import pytest
 
 from orch._convergence.evaluation import ServiceConvergence, evaluate_service
 from orch_manager.control_loops.allocator.loop import Allocator
-from orch_manager.control_loops.cleanup import reaper, removal, volume_claims
+from orch_manager.control_loops.cleanup import reaper, removal
 from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.scheduler import placement
 from orch_manager.control_loops.scheduler.nodes import NodeSet
@@ -32,7 +32,6 @@ SITES: dict[str, tuple[Any, str, str]] = {
     "placing": (placement, "_place_group", "scheduler"),
     "accounting": (NodeSet, "put_task", "scheduler"),
     "reaping": (reaper.TaskReaper, "observe", "task reaper"),
-    "claiming": (volume_claims, "local_volumes", "volume claim recorder"),
     "storing": (Transaction, "_record_create", "orchestrator"),
     "endpoints": (endpoints, "describe", "dispatcher"),
     "assigning": (assignments, "_needs", "dispatcher"),

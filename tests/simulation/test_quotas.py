@@ -10,7 +10,6 @@ import pytest
 
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
-from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ApplyStackRequest, CreateRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -156,19 +155,3 @@ async def test_unusable_quotas_are_refused(cluster: QuotaCluster) -> None:
         await cluster.set_quota(tasks=0)
     with pytest.raises(FailedPrecondition, match="shop_web has no memory limit"):
         await cluster.set_quota(memory_bytes=MIB)
-
-
-@simulated
-async def test_volume_claims_are_bounded(cluster: QuotaCluster) -> None:
-    """The services of a prefix share one allowance of volume claims, and other stacks keep theirs."""
-    await cluster.set_quota(tasks=10)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(defaults, "QUOTA_CLAIMS_BYTES", 30)
-        for name in ("shop-1", "shop-2", "blog"):
-            spec = service("db", 1, stack=name)
-            spec.task.placement.constraints.append("node.id==node0")
-            spec.task.container.mounts.add(type=types.MOUNT_TYPE_VOLUME, source=f"{name}_data", target="/data")
-            await cluster.apply(stack(spec, name=name))
-            await cluster.settled()
-    claims = [claim.volume for node in cluster.store.all(Node) for claim in node.volume_claims]
-    assert claims == ["shop-1_data", "blog_data"]

@@ -8,13 +8,20 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from orch._convergence.evaluation import is_unplaced
-from orch_manager.control.volume_claims import drop_claims
-from orch_manager.control_loops.scheduler.volumes import stays_with_volumes
 from orch_manager.state import task_states
+from orch_manager.state.volume_copies import (
+    CURRENT,
+    LEFT_BEHIND,
+    SUPERSEDED,
+    copies_of,
+    hold,
+    replica_names,
+    stays_with_volumes,
+    switch,
+)
 from orch_manager.store.transaction import Transaction
-from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest
-from orch_proto.objects_pb2 import Cluster, Node, Task
+from orch_proto.objects_pb2 import Cluster, Node, Task, VolumeHold
 from orch_proto.specs_pb2 import NodeAvailability, NodeSpec, ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE, PUBLISH_MODE_HOST
 from orch_rpc.errors import FailedPrecondition
@@ -58,6 +65,10 @@ def places(cluster: SimulatedCluster, name: str = "db") -> list[str]:
     return [task.node_id for task in tasks(cluster, name)]
 
 
+def copies(cluster: SimulatedCluster, volume: str = "data") -> dict[str, tuple[int, list[str]]]:
+    return {copy.node_id: (copy.state, replica_names(copy)) for copy in copies_of(cluster.store, volume)}
+
+
 async def set_node2(cluster: SimulatedCluster, availability: str, *, force: bool = False) -> list[str]:
     spec = NodeSpec(availability=NodeAvailability.Value(f"NODE_AVAILABILITY_{availability}"))
     request = UpdateRequest(kind=OBJECT_KIND_NODE, id="node2", spec=Spec(node=spec), force=force)
@@ -73,12 +84,13 @@ async def test_a_drain_needs_force(cluster: SimulatedCluster) -> None:
         await set_node2(cluster, "DRAIN")
     assert "leaves its data behind" in (await set_node2(cluster, "DRAIN", force=True))[0]
     await set_node2(cluster, "ACTIVE")
-    assert places(cluster) == [node.id for node in cluster.store.all(Node) if node.volume_claims] == ["node0"]
+    assert places(cluster) == ["node0"]
+    assert copies(cluster) == {"node0": (CURRENT, ["shop_db.1"]), "node2": (LEFT_BEHIND, [])}
 
 
 @simulated
 async def test_a_stopped_service_waits_for_its_drained_node(cluster: SimulatedCluster) -> None:
-    """A service that is scaled to 0 does not block a drain, and keeps its claim."""
+    """A service that is scaled to 0 does not block a drain, and keeps its copy."""
     await deploy(cluster, database(replicas=0))
     await set_node2(cluster, "DRAIN")
     await cluster.scale("shop_db", 1)
@@ -136,11 +148,12 @@ async def test_slots_return_to_their_data(cluster: SimulatedCluster) -> None:
 
 @simulated
 async def test_services_that_share_a_volume_share_a_node(cluster: SimulatedCluster) -> None:
-    """That holds for old and new volumes, unless constraints keep the services apart."""
+    """That holds for old and new volumes. A service whose constraints exclude that node waits."""
     await deploy(cluster, database("renamed"), database("a", volume="new"), database("b", volume="new", on="node1"))
     assert (places(cluster, "renamed"), places(cluster, "a")) == (["node2"], ["node1"])
-    await deploy(cluster, database("apart", on="node0"))
-    assert places(cluster, "apart") == ["node0"]
+    await cluster.apply(stack(database("apart", on="node0")))
+    await asyncio.sleep(5)
+    assert "volume data on node2 (constraint node.id==node0 not met)" in tasks(cluster, "apart")[0].status.message
 
 
 @simulated
@@ -178,18 +191,6 @@ async def test_what_is_not_pinned_does_not_block_a_drain(cluster: SimulatedClust
 
 
 @simulated
-async def test_running_tasks_get_claims_from_a_new_leader(cluster: SimulatedCluster) -> None:
-    """A manager that starts on a state without claims derives them from the running tasks."""
-    await cluster.store.update(lambda tx: drop_claims(tx, "data", ["node2"]), reason="lost claims")
-    await cluster.stop()
-    await cluster.start()
-    await asyncio.sleep(5)
-    await deploy(cluster, database(replicas=0))
-    await deploy(cluster, database())
-    assert places(cluster) == ["node2"]
-
-
-@simulated
 async def test_a_deploy_recognizes_a_task_that_cannot_reach_its_data(cluster: SimulatedCluster) -> None:
     """The task counts as unplaced, so that the deploy fails without waiting for its timeout."""
     await cluster.apply(stack(database(on="node0")))
@@ -223,9 +224,9 @@ def test_names_per_task_or_node_do_not_tie_a_task(name: str) -> None:
 
 
 @simulated
-async def test_the_claims_of_a_job_are_bounded(cluster: SimulatedCluster) -> None:
-    """Completions do not pile up claims on a shared volume. A volume per slot is always claimed."""
-    count = defaults.JOB_VOLUME_CLAIMS + 4
+async def test_a_job_owns_no_copy(cluster: SimulatedCluster) -> None:
+    """Completions do not pile up on a shared volume. A volume per slot is always recorded."""
+    count = 20
     job = database("job", volume="work", on="node0")
     job.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="part-{{.Task.Slot}}", target="/part")
     job.ClearField("update")
@@ -234,9 +235,31 @@ async def test_the_claims_of_a_job_are_bounded(cluster: SimulatedCluster) -> Non
     for _ in range(2):
         await asyncio.sleep(2)
         cluster.agents[0].end_programs(task_states.COMPLETE)
-    volumes = [claim.volume for node in cluster.store.all(Node) for claim in node.volume_claims]
-    assert volumes.count("work") == defaults.JOB_VOLUME_CLAIMS
-    assert sum(volume.startswith("part-") for volume in volumes) == count
+    assert copies(cluster, "work") == {"node0": (CURRENT, [])}
+    assert all(copies(cluster, f"part-{slot + 1}") for slot in range(count))
+
+
+@simulated
+async def test_a_move_switches_in_one_write(cluster: SimulatedCluster) -> None:
+    """Tasks wait for a held copy and then follow it. Nothing is assigned to the superseded one."""
+    wanted = VolumeHold(operation_id="move", target_node_id="node1")
+    await cluster.store.update(lambda tx: hold(tx, "data", "node2", wanted), reason="hold")
+    with pytest.raises(FailedPrecondition, match="being moved"):
+        await cluster.store.update(lambda tx: hold(tx, "data", "node1", VolumeHold(operation_id="other")), reason="")
+    cluster.agents[2].end_programs(task_states.FAILED)
+    await asyncio.sleep(10)
+    assert tasks(cluster)[0].status.message == "waiting: volume data is being moved from node2 to node1"
+    assert not is_unplaced(tasks(cluster)[0])
+    await cluster.store.update(lambda tx: switch(tx, "data", "node2", "move"), reason="switch")
+    await cluster.converge()
+    assert places(cluster) == ["node1"]
+    assert copies(cluster) == {"node1": (CURRENT, ["shop_db.1"]), "node2": (SUPERSEDED, [])}
+    anywhere = database("cache", on="node2")
+    anywhere.task.placement.ignore_volume_location = True
+    await cluster.apply(stack(database(replicas=3), anywhere))
+    await asyncio.sleep(10)
+    assert "node2" not in places(cluster)
+    assert "orch volume rm --node node2 data" in tasks(cluster, "cache")[0].status.message
 
 
 @simulated

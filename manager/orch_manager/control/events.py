@@ -8,7 +8,7 @@ from orch_manager.authorization.ownership import visible_matches
 from orch_manager.state import task_states
 from orch_manager.state.queries import labels_of, name_of
 from orch_manager.store.changes import Action, Event
-from orch_manager.store.schema import SCHEMA
+from orch_manager.store.schema import API_KINDS, SCHEMA
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
 from orch_model.labels import NAMESPACE_LABEL
@@ -70,7 +70,7 @@ async def cluster_events(store: Store, request: EventsRequest) -> AsyncIterator[
             "cannot show past events", "this version does not store them", "omit `since`, or read the manager's log"
         )
     matches = visible_matches(store, request.filters)
-    with store.watch() as watch:
+    with store.watch(*API_KINDS) as watch:
         async for event in watch:
             if isinstance(event, Resync):
                 raise Unavailable(

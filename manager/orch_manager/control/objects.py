@@ -18,6 +18,7 @@ from orch_manager.authorization.protection import Protection
 from orch_manager.authorization.scope import rechecked
 from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
+from orch_manager.control.node_data import apply_availability, check_node_removal
 from orch_manager.control.nodes import NodeRules, removal_problem
 from orch_manager.control.references import check_not_removed, removal_obstacle, users_of
 from orch_manager.control.stacks import pruning
@@ -26,7 +27,6 @@ from orch_manager.control.stacks.membership import StackMembership, current_auth
 from orch_manager.control.stacks.specs import without_labels, without_tunables
 from orch_manager.control.stacks.versions import rollback_spec, with_new_spec
 from orch_manager.control.threads import in_thread
-from orch_manager.control.volume_claims import apply_availability, check_node_removal
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting

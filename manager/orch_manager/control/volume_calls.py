@@ -10,10 +10,10 @@ from functools import partial
 from orch_manager.admission import validation
 from orch_manager.clock import IdSource
 from orch_manager.control.threads import in_thread
-from orch_manager.control.volume_claims import drop_claims
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state.objects import cluster_rules
+from orch_manager.state.volume_copies import forget
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.access import privileges
@@ -26,7 +26,6 @@ from orch_proto.specs_pb2 import VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Annotations
 from orch_rpc.access import is_admin
 from orch_rpc.authorization import current_call
-from orch_rpc.batching import by_size
 from orch_rpc.errors import AlreadyExists, InvalidArgument, PolicyRefusal
 
 
@@ -64,8 +63,8 @@ class VolumeCalls:
                 removed_from.setdefault(name, []).append(response.node_id)
         for name, node_ids in removed_from.items():
             with translate_errors(f"cannot record the removal of volume {name}"):
-                for batch in by_size(node_ids, partial(self._store.size_of, Node)):
-                    await self._store.update(partial(drop_claims, volume=name, node_ids=batch), reason="remove volume")
+                for node_id in node_ids:
+                    await self._store.update(partial(forget, node_id=node_id, volumes=[name]), reason="remove volume")
                 if self._unused_records(name) and not await self._may_exist(name, list(self._store.all(Node))):
                     await self._store.update(partial(self._drop_records, name), reason="remove volume")
 

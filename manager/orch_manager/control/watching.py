@@ -10,7 +10,7 @@ from orch_manager.control.listing import view_of
 from orch_manager.control.threads import in_thread
 from orch_manager.state.queries import kind_of
 from orch_manager.store.changes import Action
-from orch_manager.store.schema import KINDS, Kind, StoreObject
+from orch_manager.store.schema import API_KINDS, Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.watch import Resync
@@ -30,7 +30,7 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
     Raises:
         Unavailable: the client reads too slowly, or the manager is stopping.
     """
-    kinds: Sequence[Kind] = [kind_of(number) for number in request.kinds] or KINDS
+    kinds: Sequence[Kind] = [kind_of(number) for number in request.kinds] or API_KINDS
     matches = visible_matches(store, request.filters)
 
     def view(reader: StoreReader) -> list[StoreObject]:

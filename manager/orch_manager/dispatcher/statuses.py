@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.state import task_states
+from orch_manager.state.volume_copies import has_started, record_starts
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model import generic_resources
@@ -100,9 +101,15 @@ def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUp
             current.running_since_unix_ms = current.status.timestamp_unix_ms
         current.status.applied_by = node_id
         current.status.term = term
+    started = [task for task in edited.values() if _has_just_started(transaction, task)]
     for task in edited.values():
         transaction.update(task)
+    record_starts(transaction, started)
     return dropped
+
+
+def _has_just_started(transaction: Transaction, task: Task) -> bool:
+    return has_started(task) and not has_started(transaction.get(Task, task.id) or task)
 
 
 def adoption_problem(transaction: Transaction, node_id: str, replacement: Replacement) -> str:

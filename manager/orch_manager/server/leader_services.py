@@ -13,7 +13,6 @@ from orch_manager.control_loops.cleanup.orphans import OrphanMarker
 from orch_manager.control_loops.cleanup.reaper import TaskReaper
 from orch_manager.control_loops.cleanup.removal import RemovalLoop
 from orch_manager.control_loops.cleanup.timestamps import TimestampCorrector
-from orch_manager.control_loops.cleanup.volume_claims import VolumeClaimRecorder
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
 from orch_manager.control_loops.runner import LoopRunner
 from orch_manager.control_loops.scheduler.loop import Scheduler
@@ -102,7 +101,6 @@ class LeaderServices:
         started_s = self._clock.monotonic_s()
         loops = (
             TimestampCorrector(self._clock),
-            VolumeClaimRecorder(),
             Orchestrator(
                 self._metrics.task_failed, lambda: round((self._clock.monotonic_s() - started_s) * 1000), ids=self._ids
             ),

@@ -7,7 +7,7 @@ from typing import Final
 
 from orch_manager.state import task_states
 from orch_manager.state.volume_options import hide_passwords
-from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of, kind_of_number
+from orch_manager.store.schema import API_KINDS, SCHEMA, Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
 from orch_model.labels import NAMESPACE_LABEL
@@ -15,7 +15,7 @@ from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import slot_name
 from orch_proto import defaults
 from orch_proto.control_pb2 import Filter
-from orch_proto.objects_pb2 import Cluster, Network, Node, Object, RootCa, Secret, Service, Stack, Task
+from orch_proto.objects_pb2 import Cluster, Network, Node, Object, RootCa, Secret, Service, Stack, Task, VolumeCopy
 from orch_proto.specs_pb2 import NodeRole
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.authorization import current_call
@@ -29,10 +29,10 @@ def kind_of(number: ObjectKind.ValueType) -> Kind:
     Raises:
         InvalidArgument: this version does not know the kind.
     """
-    try:
-        return kind_of_number(number)
-    except KeyError as error:
-        raise InvalidArgument("cannot serve the request", f"unknown object kind {number}") from error
+    for kind in API_KINDS:
+        if SCHEMA[kind].number == number:
+            return kind
+    raise InvalidArgument("cannot serve the request", f"unknown object kind {number}")
 
 
 def label_of(kind: Kind) -> str:
@@ -48,13 +48,15 @@ def name_of(item: StoreObject) -> str:
         return item.annotations.name
     if isinstance(item, Node):
         return item.spec.annotations.name or item.description.hostname
-    return item.spec.annotations.name
+    return item.volume if isinstance(item, VolumeCopy) else item.spec.annotations.name
 
 
 def labels_of(item: StoreObject) -> Mapping[str, str]:
     """Returns an object's labels. A task has the labels of its service."""
     if isinstance(item, Task):
         return item.service_labels
+    if isinstance(item, VolumeCopy):
+        return {}
     return item.annotations.labels if isinstance(item, Stack) else item.spec.annotations.labels
 
 

@@ -6,10 +6,22 @@ from typing import Any, TypeVar, cast
 
 from google.protobuf.message import Message
 
-from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Object, Secret, Service, Stack, Task, Volume
+from orch_proto.objects_pb2 import (
+    Cluster,
+    Config,
+    Network,
+    Node,
+    Object,
+    Secret,
+    Service,
+    Stack,
+    Task,
+    Volume,
+    VolumeCopy,
+)
 from orch_proto.types_pb2 import ObjectKind
 
-StoreObject = Cluster | Node | Stack | Service | Task | Network | Secret | Config | Volume
+StoreObject = Cluster | Node | Stack | Service | Task | Network | Secret | Config | Volume | VolumeCopy
 #: A kind is named by its message class, one of those in `SCHEMA`: `store.get(Task, task_id)`.
 Kind = type[StoreObject]
 #: A kind used as a mapping key. mypy does not accept `type[T]` where `Kind` is expected.
@@ -64,8 +76,8 @@ def _service_id(task: Task) -> Keys:
     return _present(task.service_id)
 
 
-def _node_id(task: Task) -> Keys:
-    return _present(task.node_id)
+def _node_id(item: Task | VolumeCopy) -> Keys:
+    return _present(item.node_id)
 
 
 def _slot(task: Task) -> Keys:
@@ -100,9 +112,21 @@ SCHEMA: dict[AnyKind, KindSchema] = {
     Secret: KindSchema(ObjectKind.OBJECT_KIND_SECRET, "secret", _OWNED, _BY_NAME),
     Config: KindSchema(ObjectKind.OBJECT_KIND_CONFIG, "config", _OWNED, _BY_NAME),
     Volume: KindSchema(ObjectKind.OBJECT_KIND_VOLUME, "volume", _OWNED, _BY_NAME),
+    VolumeCopy: KindSchema(
+        ObjectKind.OBJECT_KIND_VOLUME_COPY,
+        "volume_copy",
+        {
+            "volume": lambda copy: (copy.volume,),
+            "node_id": _node_id,
+            "service_name": lambda copy: tuple(entry.service_name for entry in copy.replicas),
+            "held": lambda copy: (True,) if copy.HasField("hold") else (),
+        },
+    ),
 }
 
-KINDS: tuple[Kind, ...] = (Cluster, Node, Stack, Service, Task, Network, Secret, Config, Volume)
+#: The kinds that clients can get, list and watch.
+API_KINDS: tuple[Kind, ...] = (Cluster, Node, Stack, Service, Task, Network, Secret, Config, Volume)
+KINDS: tuple[Kind, ...] = (*API_KINDS, VolumeCopy)
 assert tuple(SCHEMA) == KINDS
 _BY_NUMBER: dict[int, Kind] = {SCHEMA[kind].number: kind for kind in KINDS}
 

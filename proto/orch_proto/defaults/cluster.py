@@ -8,9 +8,6 @@ _group = SettingGroup("Scheduling")
 FAULTY_NODE_FAILURES: Final = _group.add("task failures that deprioritise a node", 5, "count", "default", "as in Swarm")
 FAULTY_NODE_WINDOW_MS: Final = _group.add("window of those failures", 300_000, "ms", "default", "as in Swarm")
 TASK_HISTORY_MAX: Final = _group.add("maximum task history per slot", 1_000, "count", "limit", "bounds the store")
-JOB_VOLUME_CLAIMS: Final = _group.add(
-    "volume claims of a job", 16, "count", "limit", "per node and volume; keeps node objects small"
-)
 TASK_HISTORY: Final = _group.add("task history per slot", 5, "count", "default", "as in Swarm")
 
 _group = SettingGroup("Agents and managers")

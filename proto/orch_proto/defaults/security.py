@@ -103,7 +103,6 @@ LIMITED_USER_PROBE_MS: Final = _group.add(
 LIMITED_USER_BACKOFF_MS: Final = _group.add(
     "lowest maximum restart backoff of a user with a stack prefix", 1000, "ms", "limit", "each restart is a write"
 )
-QUOTA_CLAIMS_BYTES: Final = _group.add("volume claims under a quota", 64 * KIB, "bytes", "limit", "on each node")
 AUDIT_FILE_BYTES: Final = _group.add("size of an audit file", 2 * MIB, "bytes", "limit", "about 6,000 records")
 AUDIT_FILES: Final = _group.add("audit files per category", 8, "count", "limit", "160 MiB for all ten categories")
 AUDIT_PRIVILEGES: Final = _group.add("privileges in an audit record", 200, "count", "limit", "the rest are counted")

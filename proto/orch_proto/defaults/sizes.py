@@ -22,12 +22,6 @@ TASK_TEMPLATE_LENGTH: Final = _group.add(
 TASK_FILES_BYTES: Final = _group.add(
     "secrets and configs of a task", 32 * MIB, "bytes", "limit", "the node holds them in memory, outside any quota"
 )
-NODE_CLAIMS_BYTES: Final = _group.add(
-    "volume claims of a node", 256 * KIB, "bytes", "limit", "about 6,000; the node fits into one log entry"
-)
-SERVICE_CLAIMS_BYTES: Final = _group.add(
-    "volume claims of a service on a node", 64 * KIB, "bytes", "limit", "leaves room for other services"
-)
 STACK_HISTORY: Final = _group.add("stack versions kept", 10, "count", "limit", "about a week of deploys")
 STACK_HISTORY_BYTES: Final = _group.add(
     "earlier versions of a stack", 8 * MIB, "bytes", "limit", "the oldest are dropped; at least one is kept"

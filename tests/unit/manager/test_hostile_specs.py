@@ -6,16 +6,14 @@ import pytest
 
 from orch_manager.admission import validation
 from orch_manager.authorization.scope import StackScope
-from orch_manager.control_loops.cleanup.volume_claims import VolumeClaimRecorder
 from orch_manager.dispatcher.endpoints import _task_endpoints
 from orch_manager.store.tables import State
 from orch_model.bounds.check import violations
 from orch_model.templates.placeholders import fill_in
-from orch_proto import defaults
 from orch_proto.control_pb2 import UpdateRequest
-from orch_proto.objects_pb2 import Node, Task, Volume, VolumeClaim
+from orch_proto.objects_pb2 import Node, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_VOLUME, TASK_STATE_RUNNING
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_VOLUME
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import PermissionDenied
 
@@ -33,21 +31,6 @@ def test_a_volume_cannot_be_renamed_out_of_the_prefix() -> None:
     request.spec.volume.annotations.name = "bank_data"
     with pytest.raises(PermissionDenied, match="bank_data"):
         StackScope(state)(caller, "Control/Update", request)
-
-
-@pytest.mark.parametrize("services", [1, 100])
-def test_volume_claims_always_fit_into_a_transaction(services: int) -> None:
-    """A node too large to be written would stop all control loops. Existing claims are never displaced."""
-    recorder, existing = VolumeClaimRecorder(), VolumeClaim(volume="data", service_name="db", slot=1)
-    for slot in range(1, 101):
-        task = Task(service_name=f"s{slot % services}", slot=slot, node_id="n", desired_state=TASK_STATE_RUNNING)
-        task.status.state = TASK_STATE_RUNNING
-        for number in range(70):
-            task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=f"{number:0250}")
-        recorder.observe(Task, task.id, None, task)
-    claims = recorder._updated_claims(Node(id="n", volume_claims=[existing]), set(), list(recorder._pending), ())
-    assert Node(volume_claims=claims).ByteSize() < defaults.ENTRY_BYTES // (20 if services == 1 else 4)
-    assert existing in claims
 
 
 @pytest.mark.parametrize("field", ["hostname", "env", "source", "target", "options"])

@@ -1,4 +1,4 @@
-"""The leader's work grows linearly with ports and volume claims. Work is counted in function calls, not in time."""
+"""The leader's work grows linearly with ports and replicas. Work is counted in function calls, not in time."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from orch_manager.admission.ports import PortCheck, ports_to_try
 from orch_manager.control_loops.allocator.ports import PortAllocations
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
+from orch_manager.state.volume_copies import CURRENT
 from orch_manager.store.tables import State
 from orch_model.network.published_ports import PortIndex
-from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Service, Task
+from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Service, Task, VolumeCopy
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST, PortConfig
 
@@ -27,11 +28,12 @@ def publishing(first: int, count: int) -> ServiceSpec:
     return spec
 
 
-def one_node(claims: int = 0) -> NodeSet:
+def one_node(replicas: int = 0) -> NodeSet:
     node, nodes = Node(id="n"), NodeSet()
     node.status.state, node.spec.availability = NODE_STATE_READY, NODE_AVAILABILITY_ACTIVE
-    for slot in range(claims):
-        node.volume_claims.add(volume="data", service_name="db", slot=slot + 1)
+    copy = VolumeCopy(id="n/data", volume="data", node_id="n", state=CURRENT)
+    copy.replicas.add(service_name="db", slots=range(1, replicas + 1))
+    nodes.volumes.put_copy(copy)
     nodes.put_node(node)
     return nodes
 
@@ -74,7 +76,7 @@ def host_ports(count: int) -> None:
 
 
 def one_slot_at_a_time(count: int) -> None:
-    nodes = one_node(claims=count)
+    nodes = one_node(replicas=count)
     for slot in range(count):
         task = Task(id=str(slot), service_name="db", slot=slot + 1)
         task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="data")

@@ -22,7 +22,7 @@ from orch_model.network import features
 from orch_model.services.job_completions import current_run
 from orch_model.services.modes import Slot, is_job, slot_of
 from orch_proto.control_pb2 import PlacementPlan
-from orch_proto.objects_pb2 import Network, Node, Service, Task
+from orch_proto.objects_pb2 import Network, Node, Service, Task, VolumeCopy
 
 
 def service_context(reader: StoreReader, service: Service, nodes: Mapping[str, Node], now_ms: int) -> ServiceContext:
@@ -166,6 +166,8 @@ class DryRun:
         nodes_by_id = {node.id: node for node in reader.all(Node)}
         for node in nodes_by_id.values():
             nodes.put_node(node)
+        for copy in reader.all(VolumeCopy):
+            nodes.volumes.put_copy(copy)
         services = {item.id: item for item in (*reader.all(Service), *written) if isinstance(item, Service)}
         networks = {item.id: item for item in (*reader.all(Network), *written) if isinstance(item, Network)}
         for task in reader.all(Task):

@@ -1,1 +1,1 @@
-"""Housekeeping loops for old tasks, removed objects, lost nodes, timestamps and volume claims."""
+"""Housekeeping loops for old tasks, removed objects, lost nodes and timestamps."""

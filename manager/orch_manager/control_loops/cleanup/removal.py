@@ -9,12 +9,13 @@ from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, tolerate
 from orch_manager.state.objects import find_ingress, referenced_ids
+from orch_manager.state.volume_copies import without_service
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.labels import PRUNED_LABEL, is_obsolete
 from orch_model.network.ingress import uses_ingress
-from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
+from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task, Volume, VolumeCopy
 from orch_proto.specs_pb2 import TaskSpec
 
 
@@ -27,17 +28,23 @@ class RemovalLoop:
         self._superseded = False
         #: Whether a network marked for removal still has tasks.
         self._emptying = False
+        #: The IDs of removed nodes whose copies of volumes may still be on record.
+        self._removed_nodes: set[str] = set()
 
     def reset(self, reader: StoreReader) -> None:
         """Schedules a full scan, in case a removal was interrupted."""
         self._dirty = True
         self._superseded = True
+        self._removed_nodes = {copy.node_id for copy in reader.all(VolumeCopy)} - {node.id for node in reader.all(Node)}
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Schedules a scan when an object is deleted or marked for removal."""
         if isinstance(new, (Service, Stack, Network)):
             self._dirty = self._dirty or new.pending_delete
         elif new is None and kind in (Task, Service):
+            self._dirty = True
+        elif new is None and kind is Node:
+            self._removed_nodes.add(object_id)
             self._dirty = True
         elif isinstance(new, (Secret, Config)) and is_obsolete(new):
             self._superseded = self._dirty = True
@@ -56,10 +63,11 @@ class RemovalLoop:
         self._dirty = False
         for service in transaction.all(Service):
             if service.pending_delete and not transaction.find(Task, service_id=service.id):
-                if not transaction.can_stage(Service, service.id):
+                if not _leave_copies(transaction, service) or not transaction.can_stage(Service, service.id):
                     self._dirty = True
                     return None
                 attempt(service, transaction.stage_delete, Service, service.id)
+        self._drop_copies(transaction)
         self._drop_superseded(transaction)
         self._drop_networks(transaction)
         self._drop_ingress(transaction)
@@ -83,6 +91,16 @@ class RemovalLoop:
             edited = copy_of(service)
             edited.pending_delete = True
             transaction.stage(edited)
+
+    def _drop_copies(self, transaction: Transaction) -> None:
+        """Forgets the copies of volumes on removed nodes."""
+        for node_id in self._removed_nodes:
+            for copy in transaction.find(VolumeCopy, node_id=node_id):
+                if not transaction.has_room():
+                    self._dirty = True
+                    return
+                transaction.stage_delete(VolumeCopy, copy.id)
+        self._removed_nodes.clear()
 
     def _drop_networks(self, transaction: Transaction) -> None:
         """Deletes marked networks that no service or task uses."""
@@ -157,6 +175,17 @@ class RemovalLoop:
             transaction.stage(freed)
         if not retained:
             transaction.stage_delete(Stack, stack.id)
+
+
+def _leave_copies(transaction: Transaction, service: Service) -> bool:
+    """Takes a removed service off the copies of volumes that it shared. Returns whether they all fitted."""
+    name = service.spec.annotations.name
+    for copy in transaction.find(VolumeCopy, service_name=name):
+        if (edited := without_service(copy, name)) != copy:
+            if not transaction.has_room():
+                return False
+            transaction.stage(edited)
+    return True
 
 
 def _ids_in_use(transaction: Transaction) -> set[str]:

@@ -101,7 +101,7 @@ class Orchestrator:
             self._waiting.discard(object_id)
             self._dirty.pop(object_id, None)
             self._wake_ms.pop(object_id, None)
-        elif kind is Node and not _only_claims_differ(old, new):
+        elif kind is Node:
             self._dirty_nodes = True
 
     def has_work(self) -> bool:
@@ -257,14 +257,6 @@ def _check_dependencies(transaction: Transaction, service: Service) -> None:
         # Time spent waiting for dependencies does not count towards the update.
         edited.update_status.started_at_unix_ms = transaction.now_unix_ms
     transaction.stage(edited)
-
-
-def _only_claims_differ(old: StoreObject | None, new: StoreObject | None) -> bool:
-    """Returns whether only a node's volume claims changed. They matter only to the scheduler."""
-    if not isinstance(old, Node) or not isinstance(new, Node) or old.volume_claims == new.volume_claims:
-        return False
-    others = (field.name for field in Node.DESCRIPTOR.fields if field.name not in ("meta", "volume_claims"))
-    return all(getattr(old, name) == getattr(new, name) for name in others)
 
 
 def _global_nodes(context: ServiceContext) -> set[str]:

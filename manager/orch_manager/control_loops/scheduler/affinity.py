@@ -2,109 +2,207 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
-from itertools import chain
+from dataclasses import dataclass
+from functools import cached_property
 from typing import Final
 
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements, first_rejection, may_fit_after_stops
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
-from orch_manager.control_loops.scheduler.volumes import Claim, local_volumes
+from orch_manager.control_loops.scheduler.volumes import Site
 from orch_manager.state import task_states
-from orch_proto.objects_pb2 import Task
+from orch_manager.state.volume_copies import LEFT_BEHIND, SUPERSEDED, UNUSED, is_replica, local_volumes
+from orch_model.services.modes import is_standalone
+from orch_proto.objects_pb2 import Task, VolumeCopy
 
+#: Filters that a replica fails because of another replica on the node.
+_ONE_PER_NODE: Final = tuple(check for name, check in FILTERS if name in ("host-port", "max-replicas"))
 #: Filters that express where a service may run, as opposed to the current state of a node.
-_RULES: Final = tuple(check for name, check in FILTERS if name not in ("ready", "resource"))
+_RULES: Final = tuple(
+    check for name, check in FILTERS if name not in ("ready", "resource") and check not in _ONE_PER_NODE
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Affinity:
-    """The nodes that a task is restricted to. If there are none, it may run anywhere."""
+    """Where a task's volumes allow it to run."""
 
-    node_ids: tuple[str, ...] = ()
-    #: The volumes that cause the restriction.
-    volumes: tuple[str, ...] = ()
-    #: The data belongs to other services, so the restriction is the same for all slots that have no claim.
-    is_shared: bool = False
+    #: For each volume whose data the task needs, the nodes that have it.
+    needs: tuple[tuple[str, frozenset[str]], ...] = ()
+    #: Some of that data belongs to the task's own replica.
+    is_own: bool = False
+
+    @property
+    def node_ids(self) -> list[str]:
+        """The nodes that have all the data."""
+        return sorted(frozenset.intersection(*(nodes for _, nodes in self.needs))) if self.needs else []
+
+
+class _Choice:
+    """Chooses among the copies of one volume for the tasks of a service that have no copy of their own."""
+
+    def __init__(self, volume: str, example: Task, requirements: Requirements, nodes: NodeSet) -> None:
+        self._requirements, self._infos = requirements, nodes.infos
+        self._name = example.service_name if is_replica(example) else ""
+        self._sites = [site for site in nodes.volumes.sites(volume) if site.node_id in nodes.infos]
+        #: A service that has made a copy for itself gives each further replica a copy too.
+        self._has_private_copy = any(map(self._is_private, self._sites))
+        #: The nodes where other services have a replica with each number.
+        self._by_slot: dict[int, set[str]] = {}
+        for site in self._sites:
+            if not (self._has_private_copy and self._name in site.replicas) and self._is_allowed(site):
+                for slot in self._other_slots(site):
+                    self._by_slot.setdefault(slot, set()).add(site.node_id)
+
+    def nodes_for(self, slot: int) -> frozenset[str]:
+        """Returns the nodes with the data that a slot means. If there are none, it starts a new copy."""
+        return frozenset(self._by_slot[slot]) if slot in self._by_slot else self.common
+
+    @cached_property
+    def common(self) -> frozenset[str]:
+        """The nodes for slots without a counterpart in another service."""
+        if self._has_private_copy or not self._sites:
+            return frozenset()
+        # The copy of a replica outranks that of a global task, and both outrank one that belongs to no service.
+        ranks = [max((2 if slot else 1 for slot in self._other_slots(site)), default=0) for site in self._sites]
+        top = max(ranks)
+        best = [site for site, rank in zip(self._sites, ranks, strict=True) if rank == top]
+        spare = [site for site, rank in zip(self._sites, ranks, strict=True) if not rank]
+        allowed = [*filter(self._is_allowed, best)] or [*filter(self._is_allowed, spare)]
+        if not allowed and any(map(self._is_full, best)):
+            return frozenset()
+        return frozenset(site.node_id for site in allowed or best)
+
+    def _other_slots(self, site: Site) -> set[int]:
+        return {slot for name, slots in site.replicas.items() if name != self._name for slot in slots}
+
+    def _is_private(self, site: Site) -> bool:
+        return not site.is_shared and site.replicas.keys() == {self._name}
+
+    def _is_full(self, site: Site) -> bool:
+        """Returns whether the service's own replicas leave no room for another on a node."""
+        info = self._infos[site.node_id]
+        has_replica = bool(self._name) and self._requirements.service_id in info.by_service
+        return has_replica and any(check(self._requirements, info) for check in _ONE_PER_NODE)
+
+    def _is_allowed(self, site: Site) -> bool:
+        info = self._infos[site.node_id]
+        return not self._is_full(site) and not any(rule(self._requirements, info) for rule in _RULES)
 
 
 class Affinities:
     """Finds the affinities of tasks that have the same service version and the same volumes."""
 
-    def __init__(self, tasks: Sequence[Task], nodes: NodeSet) -> None:
-        example, volumes = tasks[0], local_volumes(tasks[0])
+    def __init__(self, example: Task, nodes: NodeSet) -> None:
+        self._example, self._nodes = example, nodes
+        self._volumes = local_volumes(example)
         self._requirements = Requirements.from_task(example)
-        self._nodes = nodes
-        self._own: dict[int, list[Claim]] = {}
-        self._shared: dict[tuple[str, str], Claim] = {}
-        # An update places a few slots at a time. If they all have claims, those of other slots do not matter.
-        by_task = [nodes.volumes.claims_of_slot(volumes, task) for task in tasks]
-        for claim in chain.from_iterable(by_task) if all(by_task) else nodes.volumes.claims_on(volumes):
-            if claim.service_name == example.service_name:
-                self._own.setdefault(claim.slot, []).append(claim)
-            else:
-                self._shared[claim.node_id, claim.volume] = claim
-        self._unused = [claim for claims in self._own.values() for claim in claims]
-
-    def has_claim(self, task: Task) -> bool:
-        """Returns whether the task's slot has used one of its volumes before."""
-        return task.slot in self._own
+        #: Global tasks and those with `x-orch.volume: any` use whatever copy their node has.
+        self._follows_data = bool(example.slot) and not example.spec.placement.ignore_volume_location
+        self._choices: dict[str, _Choice] = {}
 
     def for_task(self, task: Task) -> Affinity:
-        """Returns the nodes to which a task is restricted.
+        """Returns the nodes with the data that a task means: its replica's own copy, or else that of other users."""
+        needs, is_own = [], False
+        for volume in self._volumes:
+            own = self._nodes.volumes.own_node(volume, task)
+            if own in self._nodes.infos and (self._follows_data or self._is_held(volume, own)):
+                needs.append((volume, frozenset({own})))
+                is_own = True
+            elif self._follows_data and (nodes := self._choice(volume).nodes_for(task.slot)):
+                needs.append((volume, nodes))
+        return Affinity(tuple(needs), is_own)
 
-        In order of preference: the slot's previous node, nodes where other services use the volumes, and nodes with
-        unused copies.
-        """
-        if self.has_claim(task):
-            return _most_complete(self._own[task.slot])
-        requirements, infos = self._requirements, self._nodes.infos
-        shared = [
-            claim
-            for claim in self._shared.values()
-            if not any(rule(requirements, infos[claim.node_id]) for rule in _RULES)
-        ]
-        self._unused = [claim for claim in self._unused if self._is_vacant(infos[claim.node_id])]
-        return replace(_most_complete(shared or self._unused), is_shared=bool(shared))
+    @cached_property
+    def _copies(self) -> list[VolumeCopy]:
+        return [copy for volume in self._volumes for copy in self._nodes.volumes.copies(volume).values()]
+
+    @cached_property
+    def held(self) -> dict[str, str]:
+        """What a move or an import is doing, for each node that it involves."""
+        found = {}
+        for copy in self._copies:
+            if target := copy.hold.target_node_id:
+                path = f"from {self._name(copy.node_id)} to {self._name(target)}"
+                found[copy.node_id] = found[target] = f"volume {copy.volume} is being moved {path}"
+            elif copy.HasField("hold"):
+                found[copy.node_id] = f"volume {copy.volume} is being restored on {self._name(copy.node_id)}"
+        return found
+
+    @cached_property
+    def blocked(self) -> dict[str, str]:
+        """Why a task must not mount what a node has, by node ID."""
+        states = {SUPERSEDED: "superseded"} | ({LEFT_BEHIND: "left-behind"} if self._follows_data else {})
+        return {
+            copy.node_id: f"the {states[copy.state]} copy of volume {copy.volume} needs "
+            f"`orch volume rm --node {self._name(copy.node_id)} {copy.volume}`"
+            for copy in self._copies
+            if copy.state in states
+        } | self.held
+
+    def preferred(self) -> list[str]:
+        """Returns nodes for tasks that may run anywhere: those where a user has created one of the volumes."""
+        infos, service_id = self._nodes.infos, self._requirements.service_id
+        created = {copy.node_id for copy in self._copies if copy.state == UNUSED} if self._follows_data else ()
+        return sorted(node for node in created if node in infos and service_id not in infos[node].by_service)
 
     def waiting_reason(self, task: Task, affinity: Affinity) -> str:
         """Returns why none of the affinity's nodes can take the task now, or an empty string."""
+        if not affinity.needs:
+            # An import into a new volume has no data to wait for yet.
+            filling = (copy for copy in self._copies if copy.state == UNUSED and copy.HasField("hold"))
+            return next((f"waiting: {self.held[copy.node_id]}" for copy in filling if self._follows_data), "")
+        if not affinity.node_ids:
+            return self._conflict(affinity)
         reasons = [self._obstacle(task, self._nodes.infos[node_id], affinity) for node_id in affinity.node_ids]
-        return reasons[0] if reasons and all(reasons) else ""
+        return reasons[0] if all(reasons) else ""
 
-    def awaits_stop(self, affinity: Affinity) -> bool:
-        """Returns whether tasks that are stopping may make room on one of the affinity's nodes."""
-        return any(may_fit_after_stops(self._requirements, self._nodes.infos[node_id]) for node_id in affinity.node_ids)
+    def is_temporary(self, affinity: Affinity) -> bool:
+        """Returns whether the wait may end by itself, because a move, an import or a stopping task finishes."""
+        infos = (self._nodes.infos[node_id] for node_id in affinity.node_ids)
+        return bool(self.held) or any(may_fit_after_stops(self._requirements, info) for info in infos)
 
-    def _is_vacant(self, info: NodeInfo) -> bool:
-        return (
-            not info.by_service.get(self._requirements.service_id) and not first_rejection(self._requirements, info)[0]
-        )
+    def _choice(self, volume: str) -> _Choice:
+        if volume not in self._choices:
+            self._choices[volume] = _Choice(volume, self._example, self._requirements, self._nodes)
+        return self._choices[volume]
+
+    def _is_held(self, volume: str, node_id: str) -> bool:
+        copy = self._nodes.volumes.copies(volume).get(node_id)
+        return copy is not None and copy.HasField("hold")
+
+    def _name(self, node_id: str) -> str:
+        """Returns a node's name for a command. If two nodes have one name, only the ID works."""
+        infos = self._nodes.infos
+        name = infos[node_id].node.description.hostname if node_id in infos else ""
+        return name if name and sum(item.node.description.hostname == name for item in infos.values()) == 1 else node_id
+
+    def _conflict(self, affinity: Affinity) -> str:
+        places = ", ".join(f"{volume} on {self._name(min(nodes))}" for volume, nodes in affinity.needs)
+        target = min(affinity.needs[0][1])
+        stray = next(volume for volume, nodes in affinity.needs if target not in nodes)
+        advice = f"bring them together: orch volume move {stray} {self._name(target)}"
+        return f"its volumes are on different nodes ({places}); {advice}"
 
     def _obstacle(self, task: Task, info: NodeInfo, affinity: Affinity) -> str:
-        node = info.node.description.hostname or info.node.id
-        waiting = f"waiting for volume {', '.join(affinity.volumes)} on {node}"
+        volumes = [volume for volume, _ in affinity.needs]
         name, reason = first_rejection(self._requirements, info)
-        if name == "ready":
-            state = reason if task_states.node_is_up(info.node) else "down"
-            if sum(item.node.description.hostname == node for item in self._nodes.infos.values()) > 1:
-                node = info.node.id
-            return f"{waiting}, which is {state}; to start elsewhere without the data: orch node drain --force {node}"
         # A node that returns may still run the task that this one replaces. A READY task is held back anyway.
         is_blocked = (
             may_fit_after_stops(self._requirements, info) if reason else task.desired_state != task_states.READY
         )
-        if is_blocked and self.has_claim(task) and info.is_stopping_slot_of(task):
+        is_stopping = is_blocked and affinity.is_own and info.is_stopping_slot_of(task)
+        if info.node.id in self.blocked:
+            return f"waiting: {self.blocked[info.node.id]}"
+        if not reason and not is_stopping:
+            return ""
+        node, move = self._name(info.node.id), f"orch volume move {volumes[0]} NODE"
+        waiting = f"waiting for volume {', '.join(volumes)} on {info.node.description.hostname or node}"
+        if name == "ready":
+            leave = f"to start elsewhere without the data: orch node drain --force {node}"
+            if not task_states.node_is_up(info.node):
+                return f"{waiting}, which is down; {leave}"
+            return f"{waiting}, which is {reason}; to move the data: {move}; {leave}"
+        if is_stopping:
             return f"{waiting}: the previous task is still stopping"
-        return f"{waiting} ({reason}); to start elsewhere without the data, set x-orch.volume: any" if reason else ""
-
-
-def _most_complete(claims: Iterable[Claim]) -> Affinity:
-    """Returns an affinity for the nodes that hold the most claimed volumes."""
-    held: dict[str, set[str]] = {}
-    for claim in claims:
-        held.setdefault(claim.node_id, set()).add(claim.volume)
-    if not held:
-        return Affinity()
-    best = max((held[node_id] for node_id in sorted(held)), key=len)
-    return Affinity(tuple(sorted(node_id for node_id in held if held[node_id] == best)), tuple(sorted(best)))
+        leave = "" if is_standalone(task) else "; to start elsewhere without it, set x-orch.volume: any"
+        return f"{waiting} ({reason}); to move the data: {move}{leave}"

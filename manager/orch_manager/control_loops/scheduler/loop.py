@@ -18,7 +18,7 @@ from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Cluster, Node, Task
+from orch_proto.objects_pb2 import Cluster, Node, Task, VolumeCopy
 
 
 def _ignore(_seconds: float, _filtered: Counter[str]) -> None:
@@ -44,7 +44,7 @@ class Scheduler:
         self._nodes = NodeSet(cluster_rules(reader))
         self._pending.clear()
         self._unplaced.clear()
-        replay(self.observe, [*reader.all(Node), *reader.all(Task)])
+        replay(self.observe, [*reader.all(Node), *reader.all(VolumeCopy), *reader.all(Task)])
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Updates resource usage, and retries unplaced tasks when capacity may have become available."""
@@ -59,6 +59,12 @@ class Scheduler:
         elif isinstance(old, Node):
             self._nodes.drop_node(object_id)
             self._retry()  # tasks may have waited for its volumes
+        elif isinstance(new, VolumeCopy):
+            self._nodes.volumes.put_copy(new)
+            self._retry()
+        elif isinstance(old, VolumeCopy):
+            self._nodes.volumes.drop_copy(old)
+            self._retry()
 
     def _observe_task(self, task_id: str, old: StoreObject | None, task: Task | None) -> None:
         if task is None:

@@ -141,7 +141,6 @@ class NodeSet:
 
     def put_node(self, node: Node) -> None:
         """Adds or updates a node."""
-        self.volumes.put_node(node)
         info = self.infos.get(node.id)
         if info is None:
             self.infos[node.id] = NodeInfo(node)
@@ -157,10 +156,9 @@ class NodeSet:
 
     def drop_node(self, node_id: str) -> None:
         """Removes a node."""
-        self.volumes.drop(node_id)
         info = self.infos.pop(node_id, None)
         for task_id in list(info.task_ids) if info else ():
-            self.volumes.drop(task_id)
+            self.volumes.drop_task(task_id)
             self._where.pop(task_id, None)
 
     def put_task(self, task: Task, now_ms: int) -> None:
@@ -171,7 +169,7 @@ class NodeSet:
         # A global task has a node ID from the start, but uses no resources until it is assigned.
         info = self.infos.get(task.node_id) if task.status.state >= task_states.ASSIGNED else None
         if info is None:
-            self.volumes.drop(task.id)
+            self.volumes.drop_task(task.id)
             self._where.pop(task.id, None)
             return
         self._where[task.id] = task.node_id
@@ -186,6 +184,6 @@ class NodeSet:
         """Removes a task."""
         node_id = self._where.pop(task_id, None)
         self._failed.discard(task_id)
-        self.volumes.drop(task_id)
+        self.volumes.drop_task(task_id)
         if node_id is not None and node_id in self.infos:
             self.infos[node_id].drop(task_id)

@@ -8,11 +8,11 @@ Spread preferences take precedence (SwarmKit: manager/scheduler/scheduler.go, de
 from __future__ import annotations
 
 import heapq
-from collections import Counter, deque
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
-from orch_manager.control_loops.scheduler.affinity import Affinities
+from orch_manager.control_loops.scheduler.affinity import Affinities, Affinity
 from orch_manager.control_loops.scheduler.constraints import preference_value
 from orch_manager.control_loops.scheduler.filters import (
     Requirements,
@@ -23,8 +23,8 @@ from orch_manager.control_loops.scheduler.filters import (
     rejection_after_placement,
 )
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
-from orch_manager.control_loops.scheduler.volumes import local_volumes, stays_with_volumes
 from orch_manager.state.faults import attempt
+from orch_manager.state.volume_copies import local_volumes, volume_sources
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import GenericResource, TaskState
 
@@ -112,9 +112,27 @@ def _candidates(task: Task, nodes: NodeSet) -> Iterable[NodeInfo]:
     return [] if info is None else [info]
 
 
+def _copy_volume_fields(task: Task, placed: Task) -> None:
+    """Copies what decides the names of a task's volumes, and whether they belong to its replica."""
+    placed.spec.container.mounts.extend(task.spec.container.mounts)
+    placed.service_name, placed.slot = task.service_name, task.slot
+    placed.service_labels.update(task.service_labels)
+    if task.HasField("job_iteration"):
+        placed.job_iteration = task.job_iteration
+    if task.spec.HasField("standalone"):
+        placed.spec.standalone.SetInParent()
+
+
 def _place_group(
-    group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: PlacementResult, only: Sequence[str] = ()
+    group: Sequence[Task],
+    nodes: NodeSet,
+    now_ms: int,
+    outcome: PlacementResult,
+    *,
+    only: Sequence[str] = (),
+    blocked: Mapping[str, str] | None = None,
 ) -> None:
+    """Places identical tasks. `only` limits the nodes, and `blocked` has the reasons against further ones."""
     requirements = Requirements.from_task(group[0])
     reasons: Counter[str] = Counter()
     fitting = []
@@ -124,6 +142,8 @@ def _place_group(
             awaits_stop or may_fit_after_stops(requirements, info) or may_fit_after_recovery(requirements, info)
         )
         name, reason = first_rejection(requirements, info)
+        if not reason and blocked and info.node.id in blocked:
+            name, reason = "volume", blocked[info.node.id]
         if reason:
             reasons[reason] += 1
             outcome.filtered[name] += 1
@@ -143,9 +163,7 @@ def _place_group(
             placed.assigned_resources.extend(info.free_generic(kind, count, names) or ())
         placed.endpoint.CopyFrom(task.endpoint)
         if task.spec.container.mounts:
-            placed.spec.container.mounts.extend(task.spec.container.mounts)
-            placed.service_name, placed.slot = task.service_name, task.slot
-            placed.service_labels.update(task.service_labels)
+            _copy_volume_fields(task, placed)
         placed.desired_state = TaskState.TASK_STATE_RUNNING
         placed.status.state = TaskState.TASK_STATE_ASSIGNED
         nodes.put_task(placed, now_ms)
@@ -160,23 +178,46 @@ def _place_group(
         outcome.placements.append(Placement(task, rank[3], reason, placed.assigned_resources))
 
 
-def _place_near_data(tasks: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: PlacementResult) -> Sequence[Task]:
+def _try_nodes(
+    tasks: Sequence[Task], node_ids: Sequence[str], affinities: Affinities, nodes: NodeSet, now_ms: int
+) -> list[Placement]:
+    """Places as many tasks as fit on the given nodes, and returns their placements."""
+    trial = PlacementResult()
+    _place_group(tasks, nodes, now_ms, trial, only=node_ids, blocked=affinities.blocked)
+    return [placement for placement in trial.placements if placement.node_id]
+
+
+def _place_near_data(tasks: list[Task], nodes: NodeSet, now_ms: int, outcome: PlacementResult) -> list[Task]:
     """Places tasks that have the same volumes. Returns those that may run anywhere."""
-    affinities = Affinities(tasks, nodes)
-    queue = deque(sorted(tasks, key=affinities.has_claim, reverse=True))
-    while queue and (affinity := affinities.for_task(queue[0])).node_ids:
+    while tasks:
+        affinities = Affinities(tasks[0], nodes)
         # Tasks with the same restriction go together, so that their nodes are filtered only once.
-        batch = [queue.popleft() for _ in range(len(queue) if affinity.is_shared else 1)]
-        if reason := affinities.waiting_reason(batch[0], affinity):
-            awaits_stop = affinities.awaits_stop(affinity)
-            outcome.filtered["volume"] += len(affinity.node_ids)
-            outcome.placements += [Placement(task, "", reason, awaits_stop=awaits_stop) for task in batch]
-            continue
-        trial = PlacementResult(filtered=outcome.filtered)
-        _place_group(batch, nodes, now_ms, trial, affinity.node_ids)  # places at least one
-        outcome.placements += [placement for placement in trial.placements if placement.node_id]
-        queue.extend(placement.task for placement in trial.placements if not placement.node_id)
-    return queue
+        batches: dict[tuple[Affinity, int], list[Task]] = {}
+        for task in tasks:
+            affinity = affinities.for_task(task)
+            batches.setdefault((affinity, task.slot if affinity.is_own else 0), []).append(task)
+        placed: list[Placement] = []
+        waiting: list[Placement] = []
+        free: list[Task] = []
+        for (affinity, _), batch in sorted(batches.items(), key=lambda item: not item[0][0].is_own):
+            if reason := affinities.waiting_reason(batch[0], affinity):
+                awaits_stop = affinities.is_temporary(affinity)
+                waiting += [Placement(task, "", reason, awaits_stop=awaits_stop) for task in batch]
+            elif affinity.needs:
+                placed += _try_nodes(batch, affinity.node_ids, affinities, nodes, now_ms)  # at least one
+            else:
+                free = batch
+        if free and not placed and (preferred := affinities.preferred()):
+            placed = _try_nodes(free[:1], preferred, affinities, nodes, now_ms)
+        if not placed:
+            outcome.filtered["volume"] += len(waiting)
+            outcome.placements += waiting
+            return free
+        # A placement can change the choice of the others: the node may be full now.
+        outcome.placements += placed
+        done = {placement.task.id for placement in placed}
+        tasks = [task for task in tasks if task.id not in done]
+    return []
 
 
 def _place_with_volumes(group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: PlacementResult) -> None:
@@ -184,11 +225,20 @@ def _place_with_volumes(group: Sequence[Task], nodes: NodeSet, now_ms: int, outc
     by_volumes: dict[tuple[str, ...], list[Task]] = {}
     for task in group:
         by_volumes.setdefault(tuple(local_volumes(task)), []).append(task)
-    unrestricted: list[Task] = []
+    unrestricted: dict[tuple[frozenset[tuple[str, str]], bool], list[Task]] = {}
     for tasks in by_volumes.values():
-        unrestricted += _place_near_data(tasks, nodes, now_ms, outcome)
-    if unrestricted:
-        _place_group(unrestricted, nodes, now_ms, outcome)
+        if free := _place_near_data(tasks, nodes, now_ms, outcome):
+            affinities = Affinities(free[0], nodes)
+            unrestricted.setdefault((frozenset(affinities.blocked.items()), bool(affinities.held)), []).extend(free)
+    for (blocked, is_held), tasks in unrestricted.items():
+        result = PlacementResult(filtered=outcome.filtered)
+        _place_group(tasks, nodes, now_ms, result, blocked=dict(blocked))
+        outcome.placements += [replace(item, awaits_stop=item.awaits_stop or is_held) for item in result.placements]
+
+
+def _choice_of_nodes(task: Task) -> tuple[bool, bool, int]:
+    """Returns a sort key that puts first the tasks that should decide where a new shared volume is created."""
+    return not task.slot, not task.spec.placement.constraints, -len(task.spec.container.mounts)
 
 
 def place(tasks: Iterable[Task], nodes: NodeSet, now_ms: int) -> PlacementResult:
@@ -205,10 +255,9 @@ def place(tasks: Iterable[Task], nodes: NodeSet, now_ms: int) -> PlacementResult
         key = (task.service_id, task.spec_version, task.spec.placement.SerializeToString(), task.node_id)
         groups.setdefault(key, []).append(task)
     outcome = PlacementResult()
-    # Tasks with volumes have the least choice, so they go first. Those with constraints decide where a new shared
-    # volume is created.
-    stateful = [key for key, group in groups.items() if attempt(group[0], stays_with_volumes, group[0].spec)]
-    for key in sorted(stateful, key=lambda key: not groups[key][0].spec.placement.constraints):
+    # Tasks with volumes have the least choice, so they go first.
+    stateful = [key for key, group in groups.items() if attempt(group[0], volume_sources, group[0].spec)]
+    for key in sorted(stateful, key=lambda key: _choice_of_nodes(groups[key][0])):
         attempt(groups[key][0], _place_with_volumes, groups.pop(key), nodes, now_ms, outcome)
     for group in groups.values():
         attempt(group[0], _place_group, group, nodes, now_ms, outcome)

@@ -1,92 +1,109 @@
-"""Tracks which nodes hold the data of named local volumes. See docs/volumes.md for the rules."""
+"""The scheduler's view of where the data of named local volumes is. See docs/volumes.md for the rules."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
-from typing import Final
+from collections.abc import Hashable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
 
 from orch_manager.state import task_states
-from orch_model.templates.placeholders import NodeFacts, expand
-from orch_model.volumes.drivers import stores_data_on_node
-from orch_proto.objects_pb2 import Node, Task
-from orch_proto.specs_pb2 import TaskSpec
+from orch_manager.state.volume_copies import CURRENT, has_started, is_replica, local_volumes
+from orch_proto.objects_pb2 import Task, VolumeCopy
 
-#: A name with one of these placeholders asks for a separate volume per task or per node.
-_PER_TASK_OR_NODE: Final = re.compile(r"\{\{[^{}]*\.(?:Node\.|Task\.(?:ID|Name))")
+
+@dataclass(slots=True)
+class Site:
+    """A node that holds a volume's data, or will once the tasks that are assigned to it have started."""
+
+    node_id: str
+    #: See `VolumeCopy.is_shared`.
+    is_shared: bool
+    #: The slots that the data belongs to, by service name.
+    replicas: dict[str, set[int]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
-    """A record that a service's slot uses a volume on a node."""
+class _Arrival:
+    """A task that is assigned and has not started, so that its copies may not be on record yet."""
 
-    volume: str
+    node_id: str
+    volumes: list[str]
+    #: Empty for jobs and standalone containers.
     service_name: str
     slot: int
-    node_id: str
-
-
-def _sources(spec: TaskSpec) -> list[str]:
-    sources = (mount.source for mount in spec.container.mounts if stores_data_on_node(mount))
-    return [source for source in sources if not _PER_TASK_OR_NODE.search(source)]
-
-
-def stays_with_volumes(spec: TaskSpec) -> bool:
-    """Returns whether tasks with this spec must run where their volumes are."""
-    return not spec.placement.ignore_volume_location and bool(_sources(spec))
-
-
-def local_volumes(task: Task) -> list[str]:
-    """Returns the names of the volumes that a task claims. Tasks of global services never move and claim none."""
-    if not task.slot or not task.spec.container.mounts:
-        return []
-    return sorted({expand(source, task, NodeFacts("", "")) for source in _sources(task.spec)})
 
 
 class VolumeIndex:
-    """Claims by volume: those recorded on nodes, and those of assigned tasks that may not have started yet."""
+    """The recorded copies of each volume, and the copies that assigned tasks are about to create."""
 
     def __init__(self) -> None:
-        # A source is the ID of the node or task that the claims come from.
-        self._by_volume: dict[str, dict[str, list[Claim]]] = {}
-        self._by_slot: dict[tuple[str, str, int], dict[str, Claim]] = {}
-        self._by_source: dict[str, set[str]] = {}
+        self._copies: dict[str, dict[str, VolumeCopy]] = {}
+        #: By volume, service name and slot: the node of the current copy, and of each arrival, by copy or task ID.
+        self._owned: dict[tuple[str, str, int], dict[str, str]] = {}
+        self._arrivals: dict[str, dict[str, _Arrival]] = {}
+        self._by_task: dict[str, _Arrival] = {}
 
-    def put_node(self, node: Node) -> None:
-        """Indexes the claims of a node that have not been released."""
-        binding = (claim for claim in node.volume_claims if not claim.released)
-        self._put(node.id, (Claim(item.volume, item.service_name, item.slot, node.id) for item in binding))
+    def put_copy(self, copy: VolumeCopy) -> None:
+        """Adds or updates the record of a copy."""
+        self.drop_copy(copy)
+        self._copies.setdefault(copy.volume, {})[copy.node_id] = copy
+        for key in _owners(copy):
+            self._owned.setdefault(key, {})[copy.id] = copy.node_id
+
+    def drop_copy(self, copy: VolumeCopy) -> None:
+        """Forgets the record of a copy."""
+        if (known := self.copies(copy.volume).get(copy.node_id)) is not None:
+            _discard(self._copies, copy.volume, copy.node_id)
+            for key in _owners(known):
+                _discard(self._owned, key, known.id)
 
     def put_task(self, task: Task) -> None:
-        """Indexes the volumes of a task for as long as it is meant to run on its node."""
-        volumes = local_volumes(task) if task_states.should_run(task) and task_states.holds_resources(task) else []
-        self._put(task.id, (Claim(volume, task.service_name, task.slot, task.node_id) for volume in volumes))
+        """Indexes the volumes of a task from its assignment until it starts."""
+        self.drop_task(task.id)
+        is_arriving = task_states.should_run(task) and task_states.holds_resources(task)
+        if is_arriving and task.spec.container.mounts and not has_started(task):
+            name = task.service_name if is_replica(task) else ""
+            self._by_task[task.id] = arrival = _Arrival(task.node_id, local_volumes(task), name, task.slot)
+            for volume in arrival.volumes:
+                self._arrivals.setdefault(volume, {})[task.id] = arrival
+                self._owned.setdefault((volume, name, task.slot), {})[task.id] = task.node_id
 
-    def drop(self, source_id: str) -> None:
-        """Forgets the claims of a node or task."""
-        for volume in self._by_source.pop(source_id, ()):
-            for key in {(volume, item.service_name, item.slot) for item in self._by_volume[volume].pop(source_id)}:
-                del self._by_slot[key][source_id]
-                if not self._by_slot[key]:
-                    del self._by_slot[key]
-            if not self._by_volume[volume]:
-                del self._by_volume[volume]
+    def drop_task(self, task_id: str) -> None:
+        """Forgets a task."""
+        if arrival := self._by_task.pop(task_id, None):
+            for volume in arrival.volumes:
+                _discard(self._arrivals, volume, task_id)
+                _discard(self._owned, (volume, arrival.service_name, arrival.slot), task_id)
 
-    def claims_on(self, volumes: Iterable[str]) -> Iterator[Claim]:
-        """Yields all claims on these volumes."""
-        for volume in volumes:
-            for claims in self._by_volume.get(volume, {}).values():
-                yield from claims
+    def copies(self, volume: str) -> Mapping[str, VolumeCopy]:
+        """Returns the recorded copies of a volume by node ID."""
+        return self._copies.get(volume, {})
 
-    def claims_of_slot(self, volumes: Iterable[str], task: Task) -> list[Claim]:
-        """Returns the claims of a task's slot on these volumes."""
-        keys = ((volume, task.service_name, task.slot) for volume in volumes)
-        return [claim for key in keys for claim in self._by_slot.get(key, {}).values()]
+    def own_node(self, volume: str, task: Task) -> str:
+        """Returns the node of the copy that belongs to a task's replica, or an empty string."""
+        nodes = self._owned.get((volume, task.service_name, task.slot), {}) if is_replica(task) else {}
+        return next(iter(nodes.values()), "")
 
-    def _put(self, source_id: str, claims: Iterable[Claim]) -> None:
-        self.drop(source_id)
-        for claim in claims:
-            self._by_volume.setdefault(claim.volume, {}).setdefault(source_id, []).append(claim)
-            self._by_slot.setdefault((claim.volume, claim.service_name, claim.slot), {})[source_id] = claim
-            self._by_source.setdefault(source_id, set()).add(claim.volume)
+    def sites(self, volume: str) -> list[Site]:
+        """Returns the nodes that hold a volume's data."""
+        found = {
+            node_id: Site(node_id, copy.is_shared, {entry.service_name: set(entry.slots) for entry in copy.replicas})
+            for node_id, copy in self.copies(volume).items()
+            if copy.state == CURRENT
+        }
+        for arrival in self._arrivals.get(volume, {}).values():
+            site = found.setdefault(arrival.node_id, Site(arrival.node_id, is_shared=not arrival.service_name))
+            if arrival.service_name:
+                site.replicas.setdefault(arrival.service_name, set()).add(arrival.slot)
+        return list(found.values())
+
+
+def _owners(copy: VolumeCopy) -> set[tuple[str, str, int]]:
+    entries = copy.replicas if copy.state == CURRENT else ()
+    return {(copy.volume, entry.service_name, slot) for entry in entries for slot in entry.slots if slot}
+
+
+def _discard(index: dict[Any, dict[str, Any]], key: Hashable, member: str) -> None:
+    del index[key][member]
+    if not index[key]:
+        del index[key]

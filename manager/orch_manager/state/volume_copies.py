@@ -1,0 +1,269 @@
+"""The record of which nodes hold a copy of each named local volume, and of the replicas that each copy belongs to.
+
+Every change is a function of a transaction, so a copy changes in the same write as the event that causes it.
+docs/volumes.md has the rules.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from orch_manager.state import task_states
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_model.services.modes import is_standalone
+from orch_model.templates.placeholders import NodeFacts, expand
+from orch_model.volumes.drivers import stores_data_on_node
+from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHold
+from orch_proto.specs_pb2 import TaskSpec
+from orch_proto.types_pb2 import VolumeCopyState
+from orch_rpc.errors import FailedPrecondition
+
+CURRENT: Final = VolumeCopyState.VOLUME_COPY_STATE_CURRENT
+UNUSED: Final = VolumeCopyState.VOLUME_COPY_STATE_UNUSED
+SUPERSEDED: Final = VolumeCopyState.VOLUME_COPY_STATE_SUPERSEDED
+LEFT_BEHIND: Final = VolumeCopyState.VOLUME_COPY_STATE_LEFT_BEHIND
+#: A name with one of these placeholders asks for a separate volume per task or per node.
+_PER_TASK_OR_NODE: Final = re.compile(r"\{\{[^{}]*\.(?:Node\.|Task\.(?:ID|Name))")
+
+
+# ---- tasks -------------------------------------------------------------------------------------------
+
+
+def volume_sources(spec: TaskSpec) -> list[str]:
+    """Returns the sources of the mounts whose copies are recorded. They may contain placeholders."""
+    sources = (mount.source for mount in spec.container.mounts if stores_data_on_node(mount))
+    return [source for source in sources if not _PER_TASK_OR_NODE.search(source)]
+
+
+def stays_with_volumes(spec: TaskSpec) -> bool:
+    """Returns whether tasks with this spec must run where their volumes are."""
+    return not spec.placement.ignore_volume_location and bool(volume_sources(spec))
+
+
+def local_volumes(task: Task) -> list[str]:
+    """Returns the names of a task's volumes whose copies are recorded."""
+    if not task.spec.container.mounts:
+        return []
+    return sorted({expand(source, task, NodeFacts("", "")) for source in volume_sources(task.spec)})
+
+
+def is_replica(task: Task) -> bool:
+    """Returns whether copies can belong to a task's slot. Jobs and standalone containers only visit them."""
+    return not task.HasField("job_iteration") and not is_standalone(task)
+
+
+def has_started(task: Task) -> bool:
+    """Returns whether a task may have written data. One that was rejected has not, so its slot may try another node."""
+    states = (task_states.STARTING, task_states.RUNNING, task_states.COMPLETE)
+    return task.status.state in states or bool(task.status.container.started_at_unix_ms or task.running_since_unix_ms)
+
+
+# ---- queries -----------------------------------------------------------------------------------------
+
+
+def copies_of(reader: StoreReader, volume: str) -> list[VolumeCopy]:
+    """Returns all copies of a volume, whatever their state."""
+    return sorted(reader.find(VolumeCopy, volume=volume), key=lambda copy: copy.node_id)
+
+
+def current_copies(reader: StoreReader, volume: str) -> list[VolumeCopy]:
+    """Returns the copies that hold a volume's data. If there are none, returns those that were only created."""
+    copies = copies_of(reader, volume)
+    return [copy for copy in copies if copy.state == CURRENT] or [copy for copy in copies if copy.state == UNUSED]
+
+
+def copy_on(reader: StoreReader, volume: str, node_id: str) -> VolumeCopy | None:
+    """Returns a node's copy of a volume, if it has one."""
+    return reader.get(VolumeCopy, _copy_id(volume, node_id))
+
+
+def held_copies(reader: StoreReader) -> list[VolumeCopy]:
+    """Returns the copies that a move or an import holds."""
+    return reader.find(VolumeCopy, held=True)
+
+
+def replica_names(copy: VolumeCopy) -> list[str]:
+    """Returns the replicas that a copy belongs to, such as "shop_db.1". A global service appears by its name."""
+    return [
+        f"{entry.service_name}.{slot}" if slot else entry.service_name
+        for entry in copy.replicas
+        for slot in sorted(entry.slots)
+    ]
+
+
+def node_name(reader: StoreReader, node_id: str) -> str:
+    """Returns the name of a node for a message or a command: its host name, or its ID if that is ambiguous."""
+    node = reader.get(Node, node_id)
+    hostname = node.description.hostname if node else ""
+    return hostname if hostname and len(reader.find(Node, hostname=hostname)) == 1 else node_id
+
+
+# ---- what tasks and users do -------------------------------------------------------------------------
+
+
+def record_starts(transaction: Transaction, tasks: Iterable[Task]) -> None:
+    """Records the copies of tasks that have just started. A copy that is already on record costs no write."""
+    edits: dict[str, VolumeCopy] = {}
+    for task in tasks:
+        for volume in local_volumes(task):
+            key = _copy_id(volume, task.node_id)
+            copy = edits[key] = edits.get(key) or _editable(transaction, volume, task.node_id)
+            # A node that was unreachable can report a start long after the task was replaced.
+            if copy.state == SUPERSEDED or (copy.state == LEFT_BEHIND and not task_states.should_run(task)):
+                continue
+            if copy.state == UNUSED:
+                copy.is_shared = not is_replica(task)
+            copy.state = CURRENT
+            if is_replica(task) and task.slot not in _slots(copy, task.service_name):
+                _add_replica(transaction, copy, task, edits)
+    for copy in edits.values():
+        _save(transaction, copy)
+
+
+def _add_replica(transaction: Transaction, copy: VolumeCopy, task: Task, edits: dict[str, VolumeCopy]) -> None:
+    """Gives a copy to a task's replica, and takes the replica's earlier copy from it."""
+    name = task.service_name
+    for stored in transaction.find(VolumeCopy, volume=copy.volume, service_name=name) if task.slot else ():
+        if task.slot not in _slots(stored, name):
+            continue
+        if not task_states.should_run(task):
+            return
+        earlier = edits.setdefault(stored.id, copy_of(stored))
+        if earlier.state == LEFT_BEHIND:
+            earlier.ClearField("replicas")  # it is now out of date for every service that shared it
+        for entry in list(earlier.replicas):
+            if entry.service_name == name and task.slot in entry.slots:
+                entry.slots.remove(task.slot)
+            if not entry.slots:
+                earlier.replicas.remove(entry)
+    if not _slots(copy, name):
+        for entry in list(copy.replicas):
+            if not transaction.find(Service, name=entry.service_name):
+                copy.replicas.remove(entry)  # the new service takes over from the removed one
+    _add_slots(copy, name, [task.slot])
+
+
+def record_created(transaction: Transaction, volume: str, node_id: str, *, holds_data: bool) -> None:
+    """Records a copy that a user has created on a node. An existing copy is never downgraded."""
+    copy = _editable(transaction, volume, node_id)
+    if holds_data and copy.state == UNUSED:
+        copy.state, copy.is_shared = CURRENT, True
+    _save(transaction, copy)
+
+
+def forget(transaction: Transaction, node_id: str, volumes: Iterable[str]) -> None:
+    """Drops the records of copies that a node no longer has."""
+    for volume in volumes:
+        if copy := copy_on(transaction, volume, node_id):
+            transaction.delete(VolumeCopy, copy.id)
+
+
+def without_service(copy: VolumeCopy, service_name: str) -> VolumeCopy:
+    """Returns a copy's record after a service was removed. The first service stays, for a later deploy."""
+    edited = copy_of(copy)
+    for entry in edited.replicas[1:]:
+        if entry.service_name == service_name:
+            edited.replicas.remove(entry)
+    return edited
+
+
+# ---- moves and restores ------------------------------------------------------------------------------
+
+
+def hold(transaction: Transaction, volume: str, node_id: str, wanted: VolumeHold) -> None:
+    """Holds a node's copy for an operation, or renews the hold. No task is assigned to it, or to the move's target.
+
+    A node without a copy gets an unused one, so that an import can hold it.
+
+    Raises:
+        FailedPrecondition: another operation holds the copy or the target's copy, or moves a copy to either node.
+    """
+    nodes = {node_id, wanted.target_node_id} - {""}
+    for other in copies_of(transaction, volume):
+        is_foreign = other.HasField("hold") and other.hold.operation_id != wanted.operation_id
+        if is_foreign and not nodes.isdisjoint((other.node_id, other.hold.target_node_id)):
+            why = f"its copy on {node_name(transaction, other.node_id)} is being moved or restored"
+            raise FailedPrecondition(f"cannot use the volume {volume}", why, "try again when that has finished")
+    copy = _editable(transaction, volume, node_id)
+    copy.hold.CopyFrom(wanted)
+    _save(transaction, copy)
+
+
+def release(transaction: Transaction, volume: str, node_id: str, operation_id: str) -> None:
+    """Ends an operation's hold and changes nothing else. Does nothing if the operation has no hold."""
+    copy = _editable(transaction, volume, node_id)
+    if copy.HasField("hold") and copy.hold.operation_id == operation_id:
+        copy.ClearField("hold")
+        _save(transaction, copy)
+
+
+def switch(transaction: Transaction, volume: str, node_id: str, operation_id: str) -> None:
+    """Completes a move: the target's copy becomes current and inherits the replicas, and the held one is superseded.
+
+    Raises:
+        FailedPrecondition: the operation no longer holds the copy on `node_id`, or its target has been removed.
+    """
+    source = copy_on(transaction, volume, node_id)
+    what, advice = f"cannot move the volume {volume}", "nothing has changed; repeat the command"
+    if source is None or not source.HasField("hold") or source.hold.operation_id != operation_id:
+        raise FailedPrecondition(what, "the move was interrupted for too long", advice)
+    if transaction.get(Node, source.hold.target_node_id) is None:
+        raise FailedPrecondition(what, "the target node has been removed", advice)
+    record_restored(transaction, volume, source.hold.target_node_id, replaces=[node_id])
+
+
+def record_restored(transaction: Transaction, volume: str, node_id: str, *, replaces: Iterable[str] = ()) -> None:
+    """Makes a node's copy current after it was filled from elsewhere, and ends the holds on the copies involved.
+
+    Args:
+        transaction: the write.
+        volume: the volume's name.
+        node_id: the node that has the new data. Replicas that its copy already had stay with it.
+        replaces: the nodes whose copies become superseded. The new copy inherits their replicas.
+    """
+    new = _editable(transaction, volume, node_id)
+    replaced = [copy_of(old) for other in replaces if other != node_id and (old := copy_on(transaction, volume, other))]
+    if new.state != CURRENT:
+        new.is_shared = not replaced or any(old.is_shared for old in replaced)
+    new.state = CURRENT
+    new.ClearField("hold")
+    for old in replaced:
+        for entry in old.replicas:
+            _add_slots(new, entry.service_name, entry.slots)
+        old.state = SUPERSEDED
+        old.ClearField("replicas")
+        old.ClearField("hold")
+        _save(transaction, old)
+    _save(transaction, new)
+
+
+def _copy_id(volume: str, node_id: str) -> str:
+    return f"{node_id}/{volume}"
+
+
+def _editable(reader: StoreReader, volume: str, node_id: str) -> VolumeCopy:
+    stored = copy_on(reader, volume, node_id)
+    new = VolumeCopy(id=_copy_id(volume, node_id), volume=volume, node_id=node_id, state=UNUSED)
+    return new if stored is None else copy_of(stored)
+
+
+def _save(transaction: Transaction, copy: VolumeCopy) -> None:
+    stored = transaction.get(VolumeCopy, copy.id)
+    if stored is None:
+        transaction.create(copy)
+    elif stored != copy:
+        transaction.update(copy)
+
+
+def _slots(copy: VolumeCopy, service_name: str) -> list[int]:
+    return next((list(entry.slots) for entry in copy.replicas if entry.service_name == service_name), [])
+
+
+def _add_slots(copy: VolumeCopy, service_name: str, slots: Iterable[int]) -> None:
+    found = next((entry for entry in copy.replicas if entry.service_name == service_name), None)
+    entry = copy.replicas.add(service_name=service_name) if found is None else found
+    entry.slots.extend(sorted(set(slots).difference(entry.slots)))
