@@ -9,12 +9,13 @@ from contextlib import asynccontextmanager
 import pytest
 
 from network.conftest import Lab
-from network.netlab import FRONT, addresses, resolve, task, until
+from network.netlab import BACK, FRONT, addresses, call_echo, resolve, task, tool, until
 from orch_agent.assignments import AssignedObjects, AssignmentDelta
+from orch_agent.errors import LinkRefused
 from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import JsonObject, PacketLink
-from orch_network import limits
+from orch_network import limits, protocol
 from orch_network.client import NetworkClient
 from orch_proto.dispatcher_pb2 import ServiceEndpoints
 from orch_proto.objects_pb2 import Network
@@ -27,7 +28,7 @@ class Agent:
     def __init__(self, lab: Lab, packet_bytes: int = limits.MAX_MESSAGE_BYTES) -> None:
         path = lab.root / "network.sock"
         self.link = PacketLink("network", path, on_connected=self._connected, max_request_bytes=packet_bytes)
-        self.sync = NetworkSync(self.link, LocalNode("node"), lambda: ["asker"])
+        self.sync = NetworkSync(self.link, LocalNode("node", lab.NODE_ADDRESS), lambda: ["asker"])
         self.requests: list[asyncio.Task[JsonObject]] = []
         self.network = Network(id=FRONT.id)
         self.network.spec.annotations.name = FRONT.name
@@ -161,3 +162,100 @@ def test_a_refused_service_does_not_block_the_others(lab: Lab, net: NetworkClien
         assert (desired["services"], desired["ports"]) == (1, 1)
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("is_in_use", [False, True])
+def test_a_network_takes_over_the_vni_of_a_removed_one(lab: Lab, net: NetworkClient, *, is_in_use: bool) -> None:
+    """One stack goes while another comes. The new network works, even while a task of the old one is stopping."""
+
+    async def scenario() -> None:
+        agent = Agent(lab)
+        old = Network(id=BACK.id, vni=4097)
+        old.spec.annotations.name = BACK.name
+        old.ipam.pools.add(subnet=BACK.subnet, gateway=BACK.gateway)
+        agent.network.vni = old.vni
+        agent.sync.apply(AssignedObjects(networks={old.id: old}), AssignmentDelta(complete=True))
+        async with agent.running():
+            await agent.link.call("status")
+            if is_in_use:
+                net.attach(task("stopping", "10.0.2.5", BACK))
+            delta = AssignmentDelta(networks={FRONT.id}, networks_removed={old.id})
+            requests = agent.sync.apply(AssignedObjects(networks={FRONT.id: agent.network}), delta)
+            await asyncio.gather(*requests, return_exceptions=True)
+            net.attach(task("asker", "10.0.1.5"))
+
+    asyncio.run(scenario())
+    assert "vxlan id 4097" in tool(lab.router_path(FRONT.id), "ip", "-d", "link")
+    assert net.reconcile() == []
+
+
+def test_a_task_sets_up_a_missing_network_or_reports_why_not(lab: Lab, net: NetworkClient) -> None:
+    """After a network was refused, a task gets the real reason while that lasts, and then its network."""
+
+    async def scenario() -> None:
+        agent = Agent(lab)
+        agent.network.vni = 4097
+        tool(lab.node_path, "ip", "link", "add", "foreign", "type", "vxlan", "id", "4097", "dstport", "4789")
+        tool(lab.node_path, "ip", "link", "set", "foreign", "up")
+        agent.assign()
+        async with agent.running():
+            with pytest.raises(LinkRefused, match=r"(?i)vxlan|in use"):
+                await agent.sync.attach(protocol.OP_ATTACH, task("asker", "10.0.1.5"))
+            tool(lab.node_path, "ip", "link", "del", "foreign")
+            await agent.sync.attach(protocol.OP_ATTACH, task("asker", "10.0.1.5"))
+            await agent.expect_web(net)
+
+    asyncio.run(scenario())
+
+
+def test_a_resend_spares_a_network_that_is_assigned_meanwhile(
+    lab: Lab, net: NetworkClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """While the complete state is being sent, unused networks are removed one by one. One is needed again."""
+
+    async def scenario() -> None:
+        agent = Agent(lab)
+        agent.sync.apply(AssignedObjects(), AssignmentDelta(complete=True))
+        send, removed = agent.link.call_now, []
+
+        async def send_and_assign(operation: str, fields: JsonObject) -> JsonObject:
+            if operation == protocol.OP_NETWORK_REMOVE:
+                removed.append(fields["id"])
+                if len(removed) == 1:
+                    agent.network.id = FRONT.id if fields["id"] == BACK.id else BACK.id
+                    held = AssignedObjects(networks={agent.network.id: agent.network})
+                    agent.sync.apply(held, AssignmentDelta())
+            return await send(operation, fields)
+
+        async with agent.running():
+            await agent.link.call("status")
+            net.network_set(FRONT)
+            net.network_set(BACK)
+            monkeypatch.setattr(agent.link, "call_now", send_and_assign)
+            await agent.sync.connected()
+        assert list(net.status()["networks"]) == [agent.network.id]
+
+    asyncio.run(scenario())
+
+
+def test_a_port_passes_from_one_service_to_another(lab: Lab, net: NetworkClient) -> None:
+    """The port stays open if the node hears of its new service first."""
+
+    async def scenario() -> None:
+        agent = Agent(lab)
+        successor = ServiceEndpoints(service_id="new", name="new")
+        successor.networks.add(network_id=FRONT.id).endpoints.add(task_id="t", node_id="node", address="10.0.1.5")
+        publish(agent.web, range(8080, 8081))
+        publish(successor, range(8080, 8081))
+        agent.assign()
+        held = AssignedObjects(networks={FRONT.id: agent.network}, services={"web": agent.web, "new": successor})
+        async with agent.running():
+            await agent.expect_web(net)
+            for changed in ("new", "web"):
+                agent.sync.apply(held, AssignmentDelta(services={changed}), confirm=changed)
+                await agent.sync.applied()
+                del agent.web.ports[:]
+
+    asyncio.run(scenario())
+    lab.serve(lab.task_path("asker"), "new", 80)
+    assert call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] == "new"

@@ -196,6 +196,7 @@ class Agent:
             volumes=self._volumes,
             mount_points=self._mount_points,
             network=self._network_link,
+            attach=self._network.attach,
             records=self._records,
             sockets=TaskSockets(gateway, self._records.directory),
             log_dir=paths.state_dir / "logs",

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import replace
+from functools import partial
 
 from orch_agent.assignments import AssignedObjects, AssignmentDelta
 from orch_agent.errors import LinkLost, LinkRefused
@@ -29,8 +30,8 @@ from orch_builder.containers import step_containers
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import is_interface_name
 from orch_network import limits, protocol
+from orch_network.errors import UnknownObject
 from orch_proto import dispatcher_pb2 as dispatcher
-from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_support import loggers
 
@@ -38,10 +39,12 @@ from orch_support import loggers
 #: and each update lists all endpoints. The first change after a quiet period is sent immediately.
 SEND_INTERVAL_S = 0.02
 _SETTLE_INTERVAL_S = 0.005
+_ATTACH_TIMEOUT_S = 15.0
 #: The interval between address checks for interfaces that have published ports.
 POLL_INTERVAL_S = 5.0
 log = loggers.get("network")
 _PortKey = tuple[str, str, int]
+_PORT_KEY_FIELDS = ("host_ip", "protocol", "published")
 
 
 class NetworkSync:
@@ -104,13 +107,12 @@ class NetworkSync:
         self._sent_keys = None
         await self._send_keys()
         await self._send(protocol.OP_SUBNETS_SET, subnets=self._assigned_objects.cluster_subnets)
-        desired = {
-            network.id: network
-            for network in map(self._desired_network, assigned.networks.values())
-            if network is not None
-        }
-        for network in desired.values():
-            await self._send(protocol.OP_NETWORK_SET, network=protocol.to_json(network))
+        # Assignments can change during each request, so every step looks at the latest ones.
+        desired = []
+        for network_id in list(assigned.networks):
+            if (network := self._desired_network(network_id)) is not None:
+                desired.append(network_id)
+                await self._send(protocol.OP_NETWORK_SET, network=protocol.to_json(network))
         by_network: dict[str, list[JsonObject]] = {network_id: [] for network_id in desired}
         self._sent_networks = {service.service_id: _network_ids(service) for service in assigned.services.values()}
         for service in assigned.services.values():
@@ -134,10 +136,9 @@ class NetworkSync:
         for task_id in set(present.get("tasks", ())) - alive - not_ended:
             await self._send(protocol.OP_DETACH, task_id=task_id)
         # The temporary network of a doctor run or a build has the same ID as its task.
-        for network_id in (
-            set(present.get("networks", ())) - self._assigned_objects.networks.keys() - {*alive, *self._alive()}
-        ):
-            await self._send(protocol.OP_NETWORK_REMOVE, id=network_id)
+        for network_id in set(present.get("networks", ())) - {*alive, *self._alive()}:
+            if network_id not in self._assigned_objects.networks:
+                await self._send(protocol.OP_NETWORK_REMOVE, id=network_id)
 
     async def _send_keys(self) -> None:
         """Sends the peers' encryption keys. They must arrive before the routes that need them."""
@@ -165,7 +166,7 @@ class NetworkSync:
         """Replaces all published ports, in one request if possible. Unchanged ports stay open throughout."""
         if await self._try_bulk(protocol.OP_PORTS_SET, ports=ports):
             return
-        keys = [{name: port[name] for name in ("host_ip", "protocol", "published")} for port in ports]
+        keys = [{name: port[name] for name in _PORT_KEY_FIELDS} for port in ports]
         await self._send(protocol.OP_PORTS_KEEP, ports=keys)
         for port in ports:
             await self._send(protocol.OP_PORT_PATCH, port=port)
@@ -178,10 +179,33 @@ class NetworkSync:
             return False
         return True
 
-    def _desired_network(self, network: objects.Network) -> protocol.Network | None:
-        with FaultBoundary(network.id):
-            return desired_network(network, self._local_node)
+    def _desired_network(self, network_id: str) -> protocol.Network | None:
+        if (network := self._assigned_objects.networks.get(network_id)) is not None:
+            with FaultBoundary(network_id):
+                return desired_network(network, self._local_node)
         return None
+
+    async def attach(self, operation: str, task: protocol.Task) -> str:
+        """Sends ``attach`` or ``reattach``, and returns the path of the task's namespace.
+
+        A network that is missing was refused earlier. It is sent again, so that the task runs or learns the reason.
+
+        Raises:
+            LinkRefused: the task or one of its networks was refused.
+            LinkLost: the network process does not respond.
+        """
+        call = partial(self._link.call, timeout_s=_ATTACH_TIMEOUT_S, retry=True)
+        fields = {"task": protocol.to_json(task)}
+        try:
+            return protocol.read_attached(await call(operation, fields))
+        except LinkRefused as error:
+            if error.kind != UnknownObject.kind:
+                raise
+        for address in task.networks:
+            if (network := self._desired_network(address.network_id)) is not None:
+                await call(protocol.OP_NETWORK_SET, {"network": protocol.to_json(network)})
+                self._resend_everything()  # its services and ports were refused too
+        return protocol.read_attached(await call(operation, fields))
 
     def _spanning(self) -> set[str]:
         return {
@@ -253,7 +277,7 @@ class NetworkSync:
         if delta.subnets_changed:
             requests.append(self._start(protocol.OP_SUBNETS_SET, {"subnets": assigned.cluster_subnets}))
         for network_id in delta.networks:
-            network = self._desired_network(assigned.networks[network_id])
+            network = self._desired_network(network_id)
             if network is not None:
                 requests.append(self._start(protocol.OP_NETWORK_SET, {"network": protocol.to_json(network)}))
         self._dirty_services |= delta.services
@@ -353,13 +377,14 @@ class NetworkSync:
         desired = self._service_ports(service_id)
         # Several host addresses may map to a single forwarded port.
         remaining = {self._effective_port(port).key for port in desired.values()}
+        closed = [key for port in sent.values() if (key := self._effective_port(port).key) not in remaining]
+        # Another service may have taken a port over already.
+        others = {port.key: port for port in map(self._effective_port, self.published())} if closed else {}
         requests: list[tuple[str, JsonObject]] = [
-            (
-                protocol.OP_PORT_REMOVE,
-                {"host_ip": self._effective_port(port).host_ip, "protocol": port.protocol, "published": port.published},
-            )
-            for port in sent.values()
-            if self._effective_port(port).key not in remaining
+            (protocol.OP_PORT_PATCH, {"port": protocol.to_json(others[key])})
+            if key in others
+            else (protocol.OP_PORT_REMOVE, dict(zip(_PORT_KEY_FIELDS, key, strict=True)))
+            for key in closed
         ]
         requests += [
             (protocol.OP_PORT_PATCH, {"port": protocol.to_json(self._effective_port(port))})

@@ -91,6 +91,7 @@ class TaskPreparer:
         images, snapshots, volumes: the node's stores.
         mount_points: mounts images, and volumes with driver options.
         network: the link to the network process.
+        attach: sends ``attach`` or ``reattach`` to the network process, and returns the path of the namespace.
         records: provides each task's directory.
         sockets: provides the Docker API to tasks.
         log_dir: the directory for container logs.
@@ -112,6 +113,7 @@ class TaskPreparer:
         volumes: VolumeStore,
         mount_points: MountPoints,
         network: PacketLink,
+        attach: Callable[[str, network_protocol.Task], Awaitable[str]],
         records: TaskRecords,
         sockets: TaskSockets,
         log_dir: Path,
@@ -129,6 +131,7 @@ class TaskPreparer:
         self._volumes = volumes
         self._mount_points = mount_points
         self._network = network
+        self._attach_to_networks = attach
         self._records = records
         self._sockets = sockets
         self._log_dir = log_dir
@@ -417,12 +420,9 @@ class TaskPreparer:
             stack_id=task.stack_id,
         )
         try:
-            response = await self._network.call(
-                operation, {"task": network_protocol.to_json(desired)}, timeout_s=15.0, retry=True
-            )
+            return await self._attach_to_networks(operation, desired)
         except (LinkRefused, LinkLost) as error:
             raise TaskFailure(f"network: {error}", types.FAILURE_REASON_NETWORK) from error
-        return network_protocol.read_attached(response)
 
     async def _check_host_ports(self, task: objects.Task) -> None:
         """Fails the task if another program on this node uses one of its host-mode ports."""

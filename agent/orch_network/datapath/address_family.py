@@ -71,6 +71,8 @@ class FamilyState:
         self._isolated = network.isolated
         self._cloud_metadata = network.cloud_metadata
         self._nftables: Nftables
+        #: Whether UDP flows may have missed a change of any port, because of a restart or a repair.
+        self._doubts_all_ports = False
 
     def update(self, network: Network) -> None:
         """Applies the network's added subnets and overlay port."""
@@ -111,6 +113,7 @@ class FamilyState:
         """Reads the slot assignments from the kernel, so that a restart does not move any flow."""
         for set_name in (ROUTER_BACKENDS, ROUTER_PUBLISHED):
             self.balancer.learn(self._nftables.elements(limits.TABLE, set_name))
+        self._doubts_all_ports = True
 
     def change(self, changes: Changes) -> None:
         """Applies load balancer changes in one atomic batch."""
@@ -127,6 +130,7 @@ class FamilyState:
         """Repairs rules and set elements. Returns the repairs as (kind, detail)."""
         repairs = [("router-table", text) for text in repair_ruleset(self._nftables, self.ruleset())]
         elements = repair_elements(self._nftables, self.balancer.desired_elements())
+        self._doubts_all_ports |= bool(repairs or elements)
         return repairs + [("router-elements", text) for text in elements]
 
     def tracked_addresses(self) -> set[bytes]:
@@ -145,6 +149,21 @@ class FamilyState:
         if flushed.spared:
             self.balancer.requeue_stale(stale)
         return flushed
+
+    def flush_redirected_flows(self) -> int:
+        """Deletes the UDP flows that no longer lead where their published port does, and returns their number."""
+        ports = None if self._doubts_all_ports else self.balancer.redirected_ports
+        if ports is not None and not ports:
+            return 0
+        count = conntrack.flush_udp(self._nftables.netlink, self.family, ports, self._is_redirected)
+        self.balancer.redirected_ports.clear()
+        self._doubts_all_ports = False
+        return count
+
+    def _is_redirected(self, original: conntrack.Direction, reply: conntrack.Direction) -> bool:
+        return original.destination == self.uplink_address and not self.balancer.leads_to(
+            ("udp", original.port), reply.source, int.from_bytes(reply.source_port, "big")
+        )
 
 
 def create_family_states(network: Network, uplink: Uplink) -> tuple[FamilyState, ...]:

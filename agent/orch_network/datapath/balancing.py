@@ -48,6 +48,8 @@ class LoadBalancer:
         self._learned: dict[bytes, list[bytes | None]] = {}
         self._hairpin: Counter[bytes] = Counter()
         self._stale_backends: set[bytes] = set()
+        #: UDP ports that were closed or got another target. Their old backends may still be in use elsewhere.
+        self.redirected_ports: set[int] = set()
 
     def learn(self, elements: Mapping[bytes, bytes]) -> None:
         """Records the slot assignments found in a kernel set, so that a restart does not move any flow."""
@@ -158,7 +160,7 @@ class LoadBalancer:
         """Replaces the network's published ports, keyed by (protocol, published)."""
         before = self._published_elements()
         for key in self._published.keys() - ports.keys():
-            self._stale_backends |= set(self._published.pop(key)[1].members)
+            self._drop_port(key)
         for key, port in ports.items():
             self._assign_port(key, port)
         self.ports = dict(ports)
@@ -176,9 +178,22 @@ class LoadBalancer:
         """Removes a port if it exists."""
         before = self._port_elements(key)
         if self.ports.pop(key, None) is not None:
-            self._stale_backends |= set(self._published.pop(key)[1].members)
+            self._drop_port(key)
             return {ROUTER_PUBLISHED: (before, {})}
         return {}
+
+    def _drop_port(self, key: tuple[str, int]) -> None:
+        self._stale_backends |= set(self._published.pop(key)[1].members)
+        self._redirect(*key)
+
+    def _redirect(self, protocol: str, published: int) -> None:
+        if protocol == "udp":
+            self.redirected_ports.add(published)
+
+    def leads_to(self, key: tuple[str, int], backend: bytes, target: int) -> bool:
+        """Returns whether a published port forwards to a port of a backend."""
+        current = self._published.get(key)
+        return current is not None and current[0] == target and backend in current[1].members
 
     def _assign_port(self, key: tuple[str, int], port: PublishedPort) -> None:
         addresses = {parse_address(address, "endpoint") for address in port.endpoints}
@@ -188,6 +203,8 @@ class LoadBalancer:
         owners = _next_owners(previous[1] if previous is not None else None, members, learned)
         if previous is not None:
             self._stale_backends |= set(previous[1].members) - set(members)
+        if (old := self.ports.get(key)) is not None and (old.service_id, old.target) != (port.service_id, port.target):
+            self._redirect(*key)
         self._published[key] = (port.target, BackendPool(owners, members))
 
     def _port_elements(self, key: tuple[str, int]) -> dict[bytes, bytes]:

@@ -277,6 +277,9 @@ def router_ruleset(
                     ),
                 ),
             ),
+            # A datagram for a port without tasks ends here. Otherwise its untranslated conntrack entry would be
+            # stored, and would keep the sender from the next task.
+            (_filter("input", HOOK_INPUT), (_rule(*is_udp, x.reject_closed_port(family)),)),
             (_filter("forward", HOOK_FORWARD), (drop_untracked, *egress)),
             (
                 _nat("postrouting", HOOK_POSTROUTING, PRIORITY_SRCNAT),

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from orch_kernel import KernelError
 from orch_network import limits
@@ -28,6 +28,7 @@ from orch_network.proxy.config import is_fully_proxied
 
 _FAMILY_NAMES = {1: "inet", 2: "ip", 10: "ip6"}
 _LOOPBACK6 = bytes(15) + b"\1"
+_LOOPBACK = Subnet(b"\x7f\0\0\0", 8)
 _POLICY_DROP = 0
 _UPLINK_POOLS = (
     Subnet(limits.UPLINK_POOL, limits.UPLINK_PREFIX_LENGTH),
@@ -56,6 +57,10 @@ class NodeTable:
         self._family = nftables.family
         self._ruleset: Ruleset = node_ruleset(self._family)
         self._elements: dict[str, dict[bytes, bytes]] = _empty_maps()
+        #: UDP ports that were opened, closed or moved since their flows were last examined.
+        self._redirected_ports: set[int] = set()
+        #: Whether UDP flows may have missed a change of any port, because of a restart or a repair.
+        self._doubts_all_ports = True
 
     def _map_key(self, port: PublishedPort) -> tuple[str, bytes] | None:
         """Returns the map and key for a port, or None if it is published only in the other family."""
@@ -108,6 +113,9 @@ class NodeTable:
         batch = self._nftables.batch("publish ports")
         for set_name, elements in after.items():
             change_elements(batch, set_name, before[set_name], elements)
+            for key, _ in before[set_name].items() ^ elements.items():
+                if key[-8:] == port_words("udp", number := int.from_bytes(key[-4:-2], "big")):
+                    self._redirected_ports.add(number)
         try:
             self._nftables.commit(batch)
         except KernelError:
@@ -120,7 +128,34 @@ class NodeTable:
         if repairs:
             # NAT rules only see a flow's first packet, so flows that started without them would never recover.
             conntrack.flush_untranslated(self._nftables.netlink, self._family, self._needs_translation)
+            self._doubts_all_ports = True
         return repairs
+
+    def flush_redirected_flows(self, local_addresses: Callable[[Family], Collection[bytes]]) -> int:
+        """Deletes the UDP flows that no longer lead where their published port does, and returns their number."""
+        ports = None if self._doubts_all_ports else self._redirected_ports
+        if ports is not None and not ports:
+            return 0
+        local = local_addresses(self._family)
+
+        def router_of(flow: conntrack.Direction) -> bytes | None:
+            if flow.destination not in local and flow.destination not in _LOOPBACK:
+                return None
+            port = port_words("udp", flow.port)
+            at_address = self._elements[NODE_PUBLISHED_AT].get(flow.destination + port)
+            return at_address or self._elements[NODE_PUBLISHED].get(port)
+
+        def is_stale(original: conntrack.Direction, reply: conntrack.Direction) -> bool:
+            if router := router_of(original):
+                return reply.source != router
+            if router := router_of(reply):  # the port's previous user sent first, so its peer's datagrams are replies
+                return original.source != router
+            return reply.source != original.destination and any(reply.source in pool for pool in _UPLINK_POOLS)
+
+        count = conntrack.flush_udp(self._nftables.netlink, self._family, ports, is_stale)
+        self._redirected_ports.clear()
+        self._doubts_all_ports = False
+        return count
 
     def _needs_translation(self, flow: conntrack.Direction) -> bool:
         port = flow.protocol.ljust(4, b"\0") + flow.destination_port.ljust(4, b"\0")
@@ -191,6 +226,13 @@ class HostNetwork:
         """Deletes the host's conntrack entries for flushed router flows that used the uplink."""
         if directions:
             conntrack.flush_uplink_flows(self._nftables.netlink, family, directions, uplink)
+
+    def flush_redirected_flows(self) -> int:
+        """Makes steady UDP senders follow the ports that were opened, closed or moved. Returns the number of flows."""
+        return sum(table.flush_redirected_flows(self._local_addresses) for table in self._tables.values())
+
+    def _local_addresses(self, family: Family) -> set[bytes]:
+        return {rt.read_address(body)[1] for body in self._link.dump(rt.list_addresses(family))}
 
     def disconnect(self, link_name: str) -> None:
         """Removes an uplink if it exists."""

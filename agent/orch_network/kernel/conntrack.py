@@ -6,6 +6,7 @@ Source: linux/netfilter/nfnetlink_conntrack.h.
 from __future__ import annotations
 
 import errno
+import re
 import struct
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
@@ -23,6 +24,9 @@ _SEEN_REPLY = 1 << 1  # IPS_SEEN_REPLY, linux/netfilter/nf_conntrack_common.h
 _TRANSLATED = 1 << 4 | 1 << 5  # IPS_NAT_MASK
 _PACKETS = 1  # CTA_COUNTERS_PACKETS
 _UDP = bytes((17,))
+_FILTER, _FILTER_ORIG_FLAGS, _FILTER_BY_PROTOCOL = 25, 1, 1 << 3
+#: Finds the destination ports of an entry without parsing it. Other bytes can match too.
+_DESTINATION_PORTS = re.compile(re.escape(attribute(_PROTO_DESTINATION, b"..")[:4]) + b"(?=(..))", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +52,11 @@ class Direction:
             protocol.get(_PROTO_DESTINATION, b""),
         )
 
+    @property
+    def port(self) -> int:
+        """The destination port as a number."""
+        return int.from_bytes(self.destination_port, "big")
+
     def opposite(self, family: Family) -> bytes:
         """Encodes the tuple of the opposite direction."""
         address = attribute(_IP_SOURCE[family], self.destination) + attribute(_IP_DESTINATION[family], self.source)
@@ -66,8 +75,13 @@ class FlushResult:
     directions: list[Direction] = field(default_factory=list)
 
 
-def _list(netlink: NetlinkSocket, family: Family) -> list[bytes]:
-    return netlink.dump(Request("list tracked connections", _GET, 0, struct.pack(">BBH", family.number, 0, 0)))
+def _list(netlink: NetlinkSocket, family: Family, protocol: bytes = b"") -> list[bytes]:
+    """Returns the entries, or only those of a protocol. Linux before 5.8 returns all of them anyway."""
+    selector = struct.pack(">BBH", family.number, 0, 0)
+    if protocol:
+        selector += nested(_TUPLE_ORIG, nested(_TUPLE_PROTO, attribute(_PROTO_NUMBER, protocol)))
+        selector += nested(_FILTER, attribute(_FILTER_ORIG_FLAGS, struct.pack("=I", _FILTER_BY_PROTOCOL)))
+    return netlink.dump(Request("list tracked connections", _GET, 0, selector))
 
 
 def tracked_addresses(netlink: NetlinkSocket, family: Family) -> set[bytes]:
@@ -133,6 +147,38 @@ def flush_untranslated(netlink: NetlinkSocket, family: Family, matches: Callable
             and matches(Direction.read(entry[_TUPLE_ORIG], family))
         ]
     )
+
+
+def flush_udp(
+    netlink: NetlinkSocket,
+    family: Family,
+    ports: Collection[int] | None,
+    is_stale: Callable[[Direction, Direction], bool],
+) -> int:
+    """Deletes UDP entries, which would otherwise keep their translation for as long as their sender keeps sending.
+
+    Args:
+        netlink: A NETLINK_NETFILTER socket in the namespace.
+        family: The address family.
+        ports: Only flows that have one of these as the destination of a direction are examined. None means all.
+        is_stale: Gets the original direction and the reply direction of each such flow.
+
+    Returns:
+        The number of deleted entries.
+    """
+    header = struct.pack(">BBH", family.number, 0, 0)
+    encoded = {port.to_bytes(2, "big") for port in ports or ()}
+    deletions = []
+    for body in _list(netlink, family, _UDP):
+        # Parsing is slow, and most entries are unrelated.
+        if ports is not None and encoded.isdisjoint(_DESTINATION_PORTS.findall(body)):
+            continue
+        entry = parse_attributes(body, 4)
+        original, reply = (Direction.read(entry.get(kind, b""), family) for kind in _DIRECTIONS)
+        if original.protocol == _UDP and is_stale(original, reply):
+            deletions.append(_deletion(header, nested(_TUPLE_ORIG, entry[_TUPLE_ORIG]), entry.get(_ID, b"")))
+    netlink.execute(deletions)
+    return len(deletions)
 
 
 def _awaits_reply(entry: dict[int, bytes]) -> bool:

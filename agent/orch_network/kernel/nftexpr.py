@@ -243,6 +243,11 @@ def _verdict(code: int, chain: str = "") -> bytes:
     return _expression("immediate", _u32(1, REG_VERDICT), nested(2, nested(_DATA_VERDICT, *parts)))
 
 
+def reject_closed_port(family: Family) -> bytes:
+    """Rejects the packet with an ICMP or ICMPv6 ``port-unreachable`` error."""
+    return _expression("reject", _u32(1, 0), attribute(2, b"\x03" if family is IPV4 else b"\x04"))
+
+
 def reject_prohibited(family: Family) -> bytes:
     """Rejects the packet with an ICMP or ICMPv6 ``admin-prohibited`` error."""
     return _expression("reject", _u32(1, 0), attribute(2, b"\x0d" if family is IPV4 else b"\x01"))

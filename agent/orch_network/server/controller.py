@@ -143,6 +143,7 @@ class NetworkController:
                 f"network {network.name} needs IPv6, which is disabled on this node; boot it without ipv6.disable=1"
             )
         uplink = free_uplink({router.uplink.index for router in self.routers.values()})
+        self._release_vni(network)
         self.store.save(KIND_NETWORK, network.id, {"network": network, "uplink": uplink.index})
         router = self.create_router(network, uplink)
         try:
@@ -166,6 +167,7 @@ class NetworkController:
         mutable = {name: getattr(current, name) for name in ("vni", "underlay", "vxlan_port", "mtu", "extra_subnets")}
         if replace(network, **mutable) != current:
             return False
+        self._release_vni(network)
         self.store.save(KIND_NETWORK, network.id, {"network": network, "uplink": router.uplink.index})
         router.update(network)
         self.repair_router(router)
@@ -178,6 +180,15 @@ class NetworkController:
             for task_id in router.tasks:
                 repair_mtus_at(self.namespaces, self.paths.task(task_id), self.desired_mtus(self.tasks[task_id]))
         return True
+
+    def _release_vni(self, network: Network) -> None:
+        """Takes a network's VNI from any other network, because the kernel allows it only once per node.
+
+        The managers reuse the VNI of a removed network, which stays on this node until its last task has stopped.
+        """
+        for other in self.routers.values():
+            if network.vni and other.network.vni == network.vni and other.network.id != network.id:
+                self._update_network(other, replace(other.network, vni=0, underlay=""))
 
     def desired_mtus(self, task: Task) -> dict[str, int]:
         """Returns the MTU of each of a task's links by name. Links on direct networks keep their MTU."""
@@ -247,7 +258,7 @@ class NetworkController:
         """Returns a network's router, or raises UnknownObject."""
         router = self.routers.get(network_id)
         if router is None:
-            raise UnknownObject(f"network {network_id} is not on this node: send network_set first")
+            raise UnknownObject(f"network {network_id} is not on this node")
         return router
 
     # ---- tasks -----------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Schedules the removal of conntrack entries that point to removed backends and tasks."""
+"""Schedules the removal of conntrack entries that point to removed backends and tasks, or past a changed port."""
 
 from __future__ import annotations
 
@@ -54,3 +54,7 @@ class FlowFlusher:
                 spared += flushed.spared
         if spared:
             self._timer = self._loop.after(_RETRY_S, self._flush)
+            return
+        states = (state for router in self._routers.values() for state in router.family_states)
+        self._counters.flows_forgotten += sum(state.flush_redirected_flows() for state in states)
+        self._counters.flows_forgotten += self._node.flush_redirected_flows()

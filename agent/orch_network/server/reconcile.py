@@ -167,6 +167,7 @@ def _run(controller: NetworkController, step: Step) -> list[Repair]:
         repairs = [Repair("failed", str(failure))]
     for repair in repairs:
         controller.counters.repaired(repair.kind)
+        controller.flows.schedule()
     return repairs
 
 

@@ -1,0 +1,191 @@
+"""A sender that keeps its source port, as syslog and WireGuard do, follows every change of a published port."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+
+from network.netlab import BACK, FRONT, family_of, tool, udp_socket, until
+from orch_network.addresses import IPV4
+from orch_network.client import NetworkClient
+from orch_network.kernel import conntrack
+from orch_network.kernel.netlink import NETLINK_NETFILTER, NetlinkSocket
+from orch_network.protocol import Endpoint, PublishedPort, Service, Task, TaskAddress
+from orch_network.store import DesiredStateStore
+from process_state import in_network_namespace
+
+if TYPE_CHECKING:
+    from network.conftest import Lab
+
+NODE6, CLIENT6 = "2001:db8::1", "2001:db8::2"
+NETWORKS = (
+    replace(FRONT, subnet6="fd00:1::/64", gateway6="fd00:1::1"),
+    replace(BACK, subnet6="fd00:2::/64", gateway6="fd00:2::1"),
+)
+#: Each task is a service of its own, and has the number of its network and of its address.
+TASKS = {"a": (1, 10), "b": (1, 11), "c": (2, 10)}
+
+
+def addresses_of(name: str) -> tuple[str, str]:
+    network, host = TASKS[name]
+    return f"10.0.{network}.{host}", f"fd00:{network}::{host}"
+
+
+def service_of(name: str) -> Service:
+    (ipv4, ipv6), (network, host) = addresses_of(name), TASKS[name]
+    endpoint = Endpoint(name, 1, ipv4, address6=ipv6)
+    return Service(name, name, (), f"10.0.{network}.1{host}", (endpoint,), vip6=f"fd00:{network}::1{host}")
+
+
+def port_of(name: str, published: int = 514) -> PublishedPort:
+    return PublishedPort("udp", published, f"net{TASKS[name][0]}", name, 514, endpoints=addresses_of(name))
+
+
+@pytest.fixture(autouse=True)
+def _services(lab: Lab, net: NetworkClient) -> None:
+    for path, address in ((lab.node_path, NODE6), (lab.client_path, CLIENT6)):
+        tool(path, "ip", "addr", "add", f"{address}/64", "dev", "out0", "nodad")
+    for network in NETWORKS:
+        net.network_set(network)
+    for name, (number, _) in TASKS.items():
+        path = net.attach(Task(name, (TaskAddress(f"net{number}", *addresses_of(name)),)))
+        lab.serve(path, name, 514, kind="udp")
+        net.service_patch(f"net{number}", service_of(name))
+
+
+class Sender:
+    """One socket that sends to one address."""
+
+    def __init__(self, path: str, address: str, port: int = 514) -> None:
+        self.socket = udp_socket(path, 0.05, family_of(address))
+        self._target = address, port
+
+    def ask(self) -> str:
+        self.socket.sendto(b"?", self._target)
+        with contextlib.suppress(TimeoutError):
+            return str(json.loads(self.socket.recv(2048))["name"])
+        return ""
+
+    def expect(self, name: str) -> None:
+        """Sends until the named server answers, or with an empty name until nobody does."""
+        until(lambda: self.ask() == name)
+
+
+@pytest.fixture
+def senders(lab: Lab) -> Iterator[list[Sender]]:
+    """Yields senders outside in both families, and one on the node."""
+    routes = ((lab.client_path, lab.NODE_ADDRESS), (lab.client_path, NODE6), (lab.node_path, "127.0.0.1"))
+    made = [Sender(*route) for route in routes]
+    yield made
+    for sender in made:
+        sender.socket.close()
+
+
+def expect(net: NetworkClient, senders: list[Sender], name: str) -> None:
+    until(net.flows_settle)
+    for sender in senders:
+        sender.expect(name)
+        sender.ask()
+
+
+def test_senders_follow_a_port_through_its_life(lab: Lab, net: NetworkClient, senders: list[Sender]) -> None:
+    """The port opens, loses its task, changes its service, target and network, closes and opens again."""
+    expect(net, senders, "")
+    net.port_patch(port_of("a"))
+    expect(net, senders, "a")
+    net.port_patch(replace(port_of("a"), endpoints=()))
+    net.service_patch("net1", replace(service_of("a"), endpoints=()))
+    expect(net, senders, "")
+    net.service_patch("net1", service_of("a"))
+    net.port_patch(port_of("a"))
+    expect(net, senders, "a")
+    net.port_patch(port_of("b"))
+    expect(net, senders, "b")
+    lab.serve(lab.task_path("b"), "other target", 515, kind="udp")
+    net.port_patch(replace(port_of("b"), target=515))
+    expect(net, senders, "other target")
+    net.port_patch(port_of("c"))
+    expect(net, senders, "c")
+    net.port_remove("udp", 514)
+    expect(net, senders, "")
+    net.ports_set([port_of("a", number) for number in range(500, 530)])
+    expect(net, senders, "a")
+
+
+def test_a_port_passes_between_a_service_and_a_host_program(
+    lab: Lab, net: NetworkClient, senders: list[Sender]
+) -> None:
+    """A closed port's senders reach the program that takes it over, and return when that program has ended."""
+    net.port_patch(port_of("a"))
+    expect(net, senders, "a")
+    net.port_remove("udp", 514)
+    program = lab.serve(lab.node_path, "host", 514, kind="udp")
+    expect(net, senders, "host")
+    net.port_patch(port_of("a"))
+    program.close()
+    net.reconcile()
+    expect(net, senders, "a")
+
+
+def test_a_flow_that_the_node_began_reaches_the_port(lab: Lab, net: NetworkClient) -> None:
+    """A peer's datagrams are replies to conntrack if the port's previous user sent first. They move all the same."""
+    sender = Sender(lab.client_path, lab.NODE_ADDRESS)
+    with sender.socket:
+        sender.socket.bind(("", 4000))
+        with udp_socket(lab.node_path) as previous:
+            previous.bind(("", 514))
+            previous.sendto(b'{"name": "previous"}', (lab.CLIENT_ADDRESS, 4000))
+            sender.expect("previous")
+        net.port_patch(port_of("a"))
+        expect(net, [sender], "a")
+
+
+@pytest.mark.parametrize("successor", ["b", "c"])
+def test_a_restart_completes_the_change(lab: Lab, net: NetworkClient, senders: list[Sender], successor: str) -> None:
+    """A process that is killed between a change and its flush leaves the flush to the next one."""
+    net.port_patch(port_of("a"))
+    expect(net, senders, "a")
+    lab.kill()
+    desired = DesiredStateStore(str(lab.root / "wanted"), lambda _line, _failure: None)
+    desired.save("port", "any+udp+514", port_of(successor))
+    desired.close()
+    lab.start()
+    with contextlib.closing(lab.connect()) as restarted:
+        expect(restarted, senders, successor)
+
+
+@pytest.mark.parametrize("vip", ["10.0.1.110", "fd00:1::110"])
+def test_a_sender_to_a_virtual_ip_is_answered_again(lab: Lab, net: NetworkClient, vip: str) -> None:
+    """Datagrams that arrive while a service has no task leave nothing behind."""
+    sender = Sender(lab.task_path("b"), vip)
+    with sender.socket:
+        for endpoints, name in (((), ""), (service_of("a").endpoints, "a")) * 2:
+            net.service_patch("net1", replace(service_of("a"), endpoints=endpoints))
+            expect(net, [sender], name)
+
+
+def test_other_flows_are_neither_parsed_nor_deleted(lab: Lab, net: NetworkClient, senders: list[Sender]) -> None:
+    """Only the UDP flows of a changed port are looked at, and a flow to that port of another host stays."""
+    net.ports_set([port_of("a", 600)])
+    with udp_socket(lab.node_path) as other, in_network_namespace(lab.node_path, socket.socket) as stream:
+        for number in range(500, 550):
+            other.sendto(b"?", (lab.CLIENT_ADDRESS, number))
+        stream.setblocking(False)  # noqa: FBT003 -- the standard library's signature
+        stream.connect_ex(("192.0.2.99", 514))
+    net.port_patch(port_of("a"))
+    expect(net, senders[:1], "a")
+    seen: list[tuple[conntrack.Direction, conntrack.Direction]] = []
+
+    def record(original: conntrack.Direction, reply: conntrack.Direction) -> bool:
+        seen.append((original, reply))
+        return False
+
+    with contextlib.closing(in_network_namespace(lab.node_path, NetlinkSocket, NETLINK_NETFILTER)) as netlink:
+        conntrack.flush_udp(netlink, IPV4, {514}, record)
+    assert sorted(socket.inet_ntoa(flow.destination) for flow, _ in seen) == [lab.NODE_ADDRESS, lab.CLIENT_ADDRESS]
