@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -134,4 +135,4 @@ def _put(table: dict[str, _T], key: str, value: _T, *, remove: bool) -> None:
     if remove:
         table.pop(key, None)
     else:
-        table[key] = value
+        table[key] = copy.deepcopy(value)  # A part of a message would keep the whole set in memory.

@@ -349,7 +349,8 @@ class Orchd:
                     await member.stop()
                     await self._start_member(member.membership, ManagerStartup())
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stopping.wait(), defaults.ADDRESS_CHECK_INTERVAL_MS / 1000)
+                async with asyncio.timeout(defaults.ADDRESS_CHECK_INTERVAL_MS / 1000):
+                    await self._stopping.wait()
 
     async def _start_member(self, membership: NodeMembership, startup: ManagerStartup) -> ClusterNode:
         options = self._options

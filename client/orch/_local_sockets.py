@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import grpc
 
 from orch._client import Client
 from orch._connection.connection import Connection, Metadata
+from orch._connection.failover import WriteReportingChannel
 from orch._connection.targets import DAEMON_SOCKET, MANAGER_SOCKET
 from orch._daemon import Daemon
 from orch_rpc.callers import UserRole, act_as
@@ -52,14 +54,22 @@ class LocalSockets:
         is_connected = self._manager.get_state() is grpc.ChannelConnectivity.READY
         return self.manager_socket.exists() and (is_connected or is_listening(self.manager_socket))
 
-    def client(self, principal: Principal | None = None, *, via_manager: bool = True) -> Client:
+    def client(
+        self,
+        principal: Principal | None = None,
+        *,
+        via_manager: bool = True,
+        on_write: Callable[[], None] = lambda: None,
+    ) -> Client:
         """Returns a client. It is cheap to create, and needs no closing.
 
         Args:
             principal: the user to act as. None means this process, which is an admin.
             via_manager: if False, the daemon answers. It serves only the calls that concern this node.
+            on_write: called after each successful write, which makes it unsafe to repeat a sequence of calls.
         """
-        return Client(Connection(self._manager if via_manager else self._daemon, _metadata(principal)))
+        channel = WriteReportingChannel(self._manager if via_manager else self._daemon, on_write)
+        return Client(Connection(channel, _metadata(principal)))
 
     def daemon(self, principal: Principal | None = None) -> Daemon:
         """Returns the node's daemon. `principal` is as in `client`."""

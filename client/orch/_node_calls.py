@@ -54,7 +54,8 @@ async def call_nodes(connection: Connection, call: NodeCall, action: str, node: 
     """
     responses = await ask_nodes(connection, call, action, node)
     succeeded = [item for item in responses if not item.result.HasField("error")]
-    for item in responses:
+    # "Not found" is the answer only if no node has failed to look.
+    for item in sorted(responses, key=lambda item: item.result.error.code == NotFound.code.name):
         if item.result.HasField("error"):
             error = from_call_error(item.result.error.code, item.result.error.message)
             if not succeeded:

@@ -38,6 +38,12 @@ class Backend:
         self._upstreams = upstreams
         self.principal = principal
         self._bypasses_manager = False
+        #: Whether the request has changed something, so that repeating it may not be safe.
+        self.has_written = False
+
+    def note_write(self) -> None:
+        """Records that the request has changed something."""
+        self.has_written = True
 
     async def bypass_leaderless_manager(self) -> None:
         """Lets the daemon serve this request, as on a worker, if neither it nor the node's manager reaches a leader."""
@@ -66,10 +72,18 @@ class Backend:
                 'or use "docker swarm init" or "docker swarm join" if the node is not in a cluster.'
             )
 
+    async def require_all_containers(self, reference: str) -> None:
+        """Raises `Unavailable` if a container that this node has not found may exist nevertheless."""
+        if self._bypasses_manager:
+            self.require_manager()
+        if not self.is_manager and (info := await self.node_info()).node_id and not info.knows_all_containers:
+            why = "this node has restarted, and only a manager knows all of its containers"
+            raise Unavailable(f"cannot look up container {reference}", why, "run the command on a manager")
+
     @property
     def client(self) -> Client:
         """The cluster. On a worker, the daemon serves the calls that concern the node itself."""
-        return self._upstreams.sockets.client(self.principal, via_manager=self.is_manager)
+        return self._upstreams.sockets.client(self.principal, via_manager=self.is_manager, on_write=self.note_write)
 
     @property
     def local_daemon(self) -> Daemon:

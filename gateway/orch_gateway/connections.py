@@ -145,7 +145,8 @@ class ConnectionTable:
                 with plain:
                     await self._start_http(connection, http_end)
                     limit_s = None if connection.transport else _READ_TIMEOUT_S
-                    await asyncio.wait_for(stream.relay(plain), limit_s)
+                    async with asyncio.timeout(limit_s):
+                        await stream.relay(plain)
 
     async def _handshake(
         self, listener: GatewayListener, client: socket.socket

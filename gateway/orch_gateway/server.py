@@ -61,7 +61,8 @@ class GatewayServer:
             self._connections.sweep() < idle_s or self._connections.has_pending_input(channel)
         ):
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stopping.wait(), min(idle_s, _SWEEP_INTERVAL_S))
+                async with asyncio.timeout(min(idle_s, _SWEEP_INTERVAL_S)):
+                    await self._stopping.wait()
         # Nothing is awaited between the last sweep and here, so an idle exit cannot drop an accepted connection.
         loop.remove_reader(channel)
         self._connections.stop_accepting()

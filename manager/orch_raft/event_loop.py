@@ -483,9 +483,10 @@ class RaftLoop:
         # Do not make up for missed ticks, or a local stall would make healthy peers look unreachable.
         self._ticks_due = 1
         self._proposals.expire(now_s)
-        if self._watchdog.should_hand_over(now_s) and self._roles.is_leader:
+        should_hand_over = self._watchdog.should_hand_over(now_s) and self._roles.is_leader
+        if should_hand_over and (successor := self.best_successor()) != self._core.raft_id:
             _log.error("raft.handover_started", reason="the event loop stalls repeatedly")
-            self._core.transfer(self.best_successor())
+            self._core.transfer(successor)
         self._wake()
 
     def _schedule_expiry(self, timeout_s: float) -> None:

@@ -59,10 +59,9 @@ class EngineOptions:
         if self.max_batch_bytes < self.max_proposal_bytes:
             raise ValueError("max_batch_bytes must be at least max_proposal_bytes: a batch holds at least one proposal")
         # Allow for the frame's header, tag and padding, and about 30 bytes per entry.
-        largest_frame_bytes = self.max_batch_bytes + 64 * self.max_batch_entries + 4096
-        if self.segment_bytes < largest_frame_bytes:
+        if self.segment_bytes < self.largest_frame_bytes:
             raise ValueError(
-                f"segment_bytes must be at least {largest_frame_bytes}: a segment holds at least one full batch"
+                f"segment_bytes must be at least {self.largest_frame_bytes}: a segment holds at least one full batch"
             )
         if self.heartbeat_ms < TICKS_PER_HEARTBEAT or self.election_ms < 3 * self.heartbeat_ms:
             raise ValueError(
@@ -80,3 +79,8 @@ class EngineOptions:
     def election_ticks(self) -> int:
         """The minimum election timeout in ticks."""
         return round(self.election_ms / 1000 / self.tick_s)
+
+    @property
+    def largest_frame_bytes(self) -> int:
+        """The size of a segment that holds one full batch."""
+        return self.max_batch_bytes + 64 * self.max_batch_entries + 4096

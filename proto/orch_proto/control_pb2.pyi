@@ -204,7 +204,7 @@ class FieldChange(_message.Message):
     NEW_VALUE_FIELD_NUMBER: _builtins.int
     RESTARTS_TASKS_FIELD_NUMBER: _builtins.int
     path: _builtins.str
-    """For example "task.container.image"."""
+    """The key in a stack file, such as "deploy.replicas"."""
     old_value: _builtins.str
     new_value: _builtins.str
     restarts_tasks: _builtins.bool

@@ -116,6 +116,7 @@ class NodeInfoResponse(_message.Message):
     ADVERTISE_ADDRESS_FIELD_NUMBER: _builtins.int
     MANAGER_ADDRESSES_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
+    KNOWS_ALL_CONTAINERS_FIELD_NUMBER: _builtins.int
     state: Global___MembershipState.ValueType
     node_id: _builtins.str
     cluster_id: _builtins.str
@@ -128,6 +129,8 @@ class NodeInfoResponse(_message.Message):
     session_connected: _builtins.bool
     error: _builtins.str
     advertise_address: _builtins.str
+    knows_all_containers: _builtins.bool
+    """Whether a container that the daemon does not list is certainly not on this node. A reboot erases its records."""
     @_builtins.property
     def manager_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -148,10 +151,11 @@ class NodeInfoResponse(_message.Message):
         advertise_address: _builtins.str = ...,
         manager_addresses: _abc.Iterable[_builtins.str] | None = ...,
         host: Global___HostSummary | None = ...,
+        knows_all_containers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["host", b"host"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "cluster_id", b"cluster_id", "error", b"error", "host", b"host", "hostname", b"hostname", "manager_addresses", b"manager_addresses", "manager_running", b"manager_running", "manager_socket", b"manager_socket", "node_id", b"node_id", "role", b"role", "session_connected", b"session_connected", "state", b"state", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "cluster_id", b"cluster_id", "error", b"error", "host", b"host", "hostname", b"hostname", "knows_all_containers", b"knows_all_containers", "manager_addresses", b"manager_addresses", "manager_running", b"manager_running", "manager_socket", b"manager_socket", "node_id", b"node_id", "role", b"role", "session_connected", b"session_connected", "state", b"state", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

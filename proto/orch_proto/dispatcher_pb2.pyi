@@ -396,6 +396,7 @@ class SessionOpen(_message.Message):
     HOLDS_ASSIGNMENTS_FIELD_NUMBER: _builtins.int
     HIGHEST_TERM_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    RUNNING_TASKS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     holds_assignments: _builtins.str
     """`results_in` of the agent's last assignment set, if any. Reserved for resuming without a COMPLETE set."""
@@ -404,6 +405,10 @@ class SessionOpen(_message.Message):
     version: _builtins.str
     @_builtins.property
     def description(self) -> _objects_pb2.NodeDescription: ...
+    @_builtins.property
+    def running_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The IDs of the tasks that are running and have not been told to stop."""
+
     def __init__(
         self,
         *,
@@ -412,10 +417,11 @@ class SessionOpen(_message.Message):
         holds_assignments: _builtins.str = ...,
         highest_term: _builtins.int = ...,
         version: _builtins.str = ...,
+        running_tasks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "highest_term", b"highest_term", "holds_assignments", b"holds_assignments", "node_id", b"node_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "highest_term", b"highest_term", "holds_assignments", b"holds_assignments", "node_id", b"node_id", "running_tasks", b"running_tasks", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -19,8 +19,8 @@ from orch_proto.specs_pb2 import ConfigSpec
 #: Room for the log's segments of 16 MiB and its snapshots.
 DISK_MIB = 96
 _FILLER = "filler"
-#: Enough writes to need another segment.
-_LARGE_WRITES = 44
+#: Enough writes to use up a segment and the reserve.
+_LARGE_WRITES = 54
 _LARGE_BYTES = 450_000
 
 

@@ -83,6 +83,9 @@ class SimulatedAgent:
         """The IDs of the tasks that are currently running."""
         return [task_id for task_id, local in self._local.items() if local.state == task_states.RUNNING]
 
+    def _undisturbed(self) -> list[str]:
+        return [key for key in self.running() if self._local[key].task.desired_state == task_states.RUNNING]
+
     def end_programs(self, state: TaskState.ValueType) -> None:
         """Makes every running task exit with the given state."""
         for task_id in self.running():
@@ -130,7 +133,7 @@ class SimulatedAgent:
                 if not self.connected:
                     continue
                 with suppress(OrchError, StoreError, ProposalError):
-                    session = await registry.register(self.node_id, self.description, "", 0)
+                    session = await registry.register(self.node_id, self.description, "", 0, self._undisturbed())
                     try:
                         await self._session(registry, session)
                     finally:
@@ -207,6 +210,8 @@ class SimulatedAgent:
             if change.action == AssignmentAction.ASSIGNMENT_ACTION_REMOVE:
                 self._drop(task.id)
             elif task.id in self._local:
+                was_told_to_stop = self._local[task.id].task.desired_state > task_states.RUNNING
+                assert not (was_told_to_stop and task_states.should_run(task)), "a stop was taken back"
                 self._local[task.id].task = task
                 self._drive(self._local[task.id])
             else:

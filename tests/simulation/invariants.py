@@ -41,7 +41,9 @@ class Invariants:
             return
         if new.status.state < old.status.state:
             self.broken.append(f"task {new.id}: observed state fell from {old.status.state} to {new.status.state}")
-        if new.desired_state < old.desired_state:
+        # A node that was down may keep a task. The agents check that they never see this.
+        is_kept = (old.desired_state, new.desired_state) == (task_states.SHUTDOWN, task_states.RUNNING)
+        if new.desired_state < old.desired_state and not (is_kept and not task_states.is_terminal(new)):
             self.broken.append(f"task {new.id}: desired state fell from {old.desired_state} to {new.desired_state}")
         if old.node_id and old.node_id != new.node_id:
             self.broken.append(f"task {new.id}: moved from {old.node_id} to {new.node_id}")

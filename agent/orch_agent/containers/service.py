@@ -157,7 +157,8 @@ async def _kill(
         if number != signal.SIGKILL:
             return calls.RelayResult()
     try:
-        await asyncio.wait_for(controller.output_closed.wait(), KILL_WAIT_S)
+        async with asyncio.timeout(KILL_WAIT_S):
+            await controller.output_closed.wait()
     except TimeoutError as error:
         raise RelayFailed("UNAVAILABLE", "the container has not exited yet; check it for blocked I/O") from error
     return calls.RelayResult(exit_code=controller.status.container.exit_code)

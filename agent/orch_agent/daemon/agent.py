@@ -313,6 +313,11 @@ class Agent:
         return self._session.status.connected
 
     @property
+    def knows_all_containers(self) -> bool:
+        """See `Worker.knows_all_containers`."""
+        return self._worker.knows_all_containers
+
+    @property
     def last_error(self) -> str:
         """The reason why there is no session. Empty while connected."""
         return "" if self.session_connected else self._session.status.last_error
@@ -408,7 +413,7 @@ class Agent:
     def node_changed(self, node: objects.Node) -> None:
         """Handles an update of this node's Node object. Any effect on tasks arrives as assignments."""
         log.debug("node.changed", availability=node.spec.availability)
-        self.local_view.node.CopyFrom(node)
+        self.local_view.node = node
         self._events.node_changed(node)
 
     def _report(self, task_id: str, status: TaskStatus) -> None:

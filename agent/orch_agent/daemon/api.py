@@ -172,5 +172,6 @@ def describe(member: ClusterNode) -> daemon.NodeInfoResponse:
         manager_socket=str(member.manager_socket) if member.is_manager else "",
         manager_running=member.manager is not None and member.manager.running,
         session_connected=connected,
+        knows_all_containers=member.agent.knows_all_containers,
         error=" ".join((failure or member.agent.last_error).split()),
     )

@@ -270,7 +270,10 @@ class ClusterNode:
     def managers_changed(self, addresses: tuple[str, ...]) -> None:
         """Saves the manager addresses for use after a restart."""
         self.membership = replace(self.membership, managers=addresses)
-        self._state.save(self.membership)
+        try:
+            self._state.save(self.membership)
+        except OSError as error:  # A full disk must not end the session. The leader sends the list after each start.
+            log.warning("node.managers_not_saved", why=str(error))
 
     def _dial(self, address: str) -> grpc.aio.Channel:
         self._session_identity = self.identity

@@ -112,15 +112,19 @@ class ImagePeers:
                 received = 0
                 source = dispatcher.ImageSource()
                 transfer = self.transfers[image_id] = calls.ImageTransfer(phase=calls.ImageTransfer.PHASE_PULLING)
-                async for part in dispatcher_pb2_grpc.RelayStub(channel).FetchImage(request):
-                    if part.HasField("source"):
-                        source = part.source
-                        transfer.peer = source.hostname
-                    received += len(part.data)
-                    transfer.done_bytes, transfer.total_bytes = received, max(received, source.estimated_bytes)
-                    if received > MAX_ARCHIVE_BYTES:
-                        raise RelayFailed("RESOURCE_EXHAUSTED", f"it is larger than {MAX_ARCHIVE_BYTES >> 30} GiB")
-                    await asyncio.to_thread(file.write, part.data)
+                call = dispatcher_pb2_grpc.RelayStub(channel).FetchImage(request)
+                try:
+                    async for part in call:
+                        if part.HasField("source"):
+                            source = part.source
+                            transfer.peer = source.hostname
+                        received += len(part.data)
+                        transfer.done_bytes, transfer.total_bytes = received, max(received, source.estimated_bytes)
+                        if received > MAX_ARCHIVE_BYTES:
+                            raise RelayFailed("RESOURCE_EXHAUSTED", f"it is larger than {MAX_ARCHIVE_BYTES >> 30} GiB")
+                        await asyncio.to_thread(file.write, part.data)
+                finally:
+                    call.cancel()
                 file.flush()
                 transfer.phase, transfer.total_bytes = calls.ImageTransfer.PHASE_UNPACKING, received
                 job: dict[str, object] = {

@@ -88,7 +88,8 @@ class ImageWorkers:
         self._disconnect()
         if process is not None:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(process.wait(), EXIT_TIMEOUT_S)
+                async with asyncio.timeout(EXIT_TIMEOUT_S):
+                    await process.wait()
 
     async def _start(self) -> socket.socket:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

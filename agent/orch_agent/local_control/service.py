@@ -78,7 +78,8 @@ class LocalControlService:
         yield control.WatchEvent(action=control.WATCH_ACTION_SNAPSHOT_END)
         while self._current_view() is view:
             with suppress(TimeoutError):
-                await asyncio.wait_for(changed.wait(), _WATCH_POLL_S)
+                async with asyncio.timeout(_WATCH_POLL_S):
+                    await changed.wait()
             changed, previous, current = view.events.next_change, current, snapshot()
             for key, item in current.items():
                 if item != previous.get(key):

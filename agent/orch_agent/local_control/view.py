@@ -34,7 +34,7 @@ def needs_manager(what: str) -> Unavailable:
     return Unavailable(f"cannot {what}", "this node is not a swarm manager", "run the command on a manager")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class LocalView:
     """The parts of a running agent that the local control API uses."""
 

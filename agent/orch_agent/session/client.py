@@ -225,6 +225,7 @@ class SessionClient:
             description=self._initial_description,
             highest_term=self.status.highest_term,
             version=self._version,
+            running_tasks=self._worker.running_task_ids(),
         )
         try:
             async with asyncio.timeout(ATTACH_WAIT_S):

@@ -78,7 +78,6 @@ class TaskController:
         self.known_since_s = time.monotonic()
         self._log = log.bind(task=task.id, service=task.service_name, slot=task.slot)
         self.tracker = StatusTracker(task, context.node_id, context.report, record=record, existing=existing)
-        self.status = self.tracker.status
         self.health = HealthView()
         self.output_closed = asyncio.Event()
         self.prepared: PreparedTask | None = None
@@ -95,6 +94,11 @@ class TaskController:
         self._exit: asyncio.Future[ContainerExit] = asyncio.get_running_loop().create_future()
 
     # ---- queries and events ------------------------------------------------------------------------
+
+    @property
+    def status(self) -> types.TaskStatus:
+        """The observed status. Do not keep it across an ``await``: the tracker replaces the message."""
+        return self.tracker.status
 
     @property
     def is_finished(self) -> bool:
@@ -354,7 +358,8 @@ class TaskController:
             change = (
                 self._change_networks() if is_standalone(self.task) else set_limits(self._context.runtime, self.task)
             )
-            self.status.limits.CopyFrom(await change)
+            result = await change
+            self.status.limits.CopyFrom(result)
             if not self.status.limits.error and not is_standalone(self.task):
                 self.tracker.set_message("limits changed", self.tracker.notice())
             self._context.records.try_write_status(self.task.id, self.status)

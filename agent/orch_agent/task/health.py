@@ -36,6 +36,7 @@ class HealthView:
     state: types.HealthState.ValueType = types.HEALTH_STATE_STARTING
     failing_streak: int = 0
     last_output: str = ""
+    was_probed: bool = False
 
 
 def plan_health(
@@ -94,15 +95,15 @@ def after_probe(plan: HealthPlan, view: HealthView, *, passed: bool, output: str
         output: the probe's output.
         age_s: the container's uptime when the probe started.
     """
-    output = output[-defaults.HEALTH_OUTPUT_BYTES :]
+    view = replace(view, last_output=output[-defaults.HEALTH_OUTPUT_BYTES :], was_probed=True)
     if passed:
-        return HealthView(types.HEALTH_STATE_HEALTHY, 0, output)
+        return replace(view, state=types.HEALTH_STATE_HEALTHY, failing_streak=0)
     if view.state == types.HEALTH_STATE_STARTING and age_s < plan.start_period_s:
-        return replace(view, last_output=output)
+        return view
     streak = view.failing_streak + 1
-    if streak >= plan.retries:
-        return HealthView(types.HEALTH_STATE_UNHEALTHY, streak, output)
-    return HealthView(view.state, streak, output)
+    return replace(
+        view, state=types.HEALTH_STATE_UNHEALTHY if streak >= plan.retries else view.state, failing_streak=streak
+    )
 
 
 def next_probe_in_s(plan: HealthPlan, view: HealthView, age_s: float) -> float:
@@ -114,7 +115,7 @@ def next_probe_in_s(plan: HealthPlan, view: HealthView, age_s: float) -> float:
     """
     if view.state == types.HEALTH_STATE_STARTING:
         quick_s = min(plan.interval_s, plan.start_interval_s)
-        if view.failing_streak == 0 and view.last_output == "" and age_s < 1.0:
+        if not view.was_probed:
             return min(quick_s / 10, 1.0)
         if age_s < plan.start_period_s:
             return quick_s

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import signal
 import time
 from collections.abc import Callable
@@ -66,6 +67,7 @@ class StatusTracker:
         self._node_id = node_id
         self._send = send
         self._log = log.bind(task=task.id, service=task.service_name, slot=task.slot)
+        #: Replaced by a copy after each change, because a protobuf message never frees what is overwritten in it.
         self.status = types.TaskStatus(state=types.TASK_STATE_ASSIGNED)
         if record is not None and record.status is not None:
             self.status.CopyFrom(record.status)
@@ -95,9 +97,8 @@ class StatusTracker:
 
     def report(self) -> None:
         """Sends a copy of the current status."""
-        snapshot = types.TaskStatus()
-        snapshot.CopyFrom(self.status)
-        self._send(self._task_id, snapshot)
+        self.status = copy.deepcopy(self.status)
+        self._send(self._task_id, copy.deepcopy(self.status))
 
     def set_message(self, summary: str, notice: str = "", *, is_warning: bool = False) -> None:
         """Sets the status message. Task lists show the notice, and the summary too if it is a warning."""
@@ -149,6 +150,7 @@ class StatusTracker:
                 last_probe_unix_ms=now_unix_ms(),
             )
         )
+        self.status = copy.deepcopy(self.status)
 
     def record_exit(self, exit_status: ContainerExit) -> None:
         """Records the container's exit status without reporting it."""

@@ -143,14 +143,16 @@ async def _run_helper(operation: str, arguments: Sequence[object], timeout_s: fl
     pipe = asyncio.subprocess.PIPE
     helper = await asyncio.create_subprocess_exec(*_HELPER, stdin=pipe, stderr=pipe)
     try:
-        _, reason = await asyncio.wait_for(helper.communicate(request), timeout_s)
+        async with asyncio.timeout(timeout_s):
+            _, reason = await helper.communicate(request)
     except TimeoutError:
         raise VolumeError(f"timed out after {timeout_s:g} s; check that this node can reach the server") from None
     finally:
         if helper.returncode is None:
             with contextlib.suppress(ProcessLookupError, TimeoutError):
                 helper.kill()
-                await asyncio.wait_for(helper.wait(), _KILL_WAIT_S)
+                async with asyncio.timeout(_KILL_WAIT_S):
+                    await helper.wait()
     if helper.returncode == -signal.SIGKILL:
         raise VolumeError("out of memory; set volume.nocopy to skip the image's files, or raise the quota")
     if helper.returncode:

@@ -21,6 +21,7 @@ from orch_agent.worker import offline_restarts
 from orch_agent.worker.reporter import StatusReporter
 from orch_builder.containers import step_containers
 from orch_model.ids import new_id
+from orch_model.services.modes import is_standalone
 from orch_model.services.restart import stop_wait_ms
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -90,6 +91,22 @@ class Worker:
     def has_adopted_tasks(self) -> bool:
         """Whether all containers that predate this agent have been adopted by a controller."""
         return self._adopted.is_set()
+
+    @property
+    def knows_all_containers(self) -> bool:
+        """Whether a container without a controller does not exist. A reboot erases the node's own records."""
+        standalone = (task for task in self.assigned.tasks.values() if is_standalone(task))
+        known = {controller.task.service_id for controller in self.controllers.values()}
+        is_informed = self.has_adopted_tasks and bool(self._assignments.result)
+        return is_informed and all(task.service_id in known for task in standalone)
+
+    def running_task_ids(self) -> list[str]:
+        """Returns the tasks that are running and have not been told to stop."""
+        if self.has_adopted_tasks:
+            tasks = [(each.task, each.status) for each in self.controllers.values()]
+        else:
+            tasks = [(record.task, record.status or record.task.status) for record in self._records.load()]
+        return [task.id for task, status in tasks if task.desired_state == status.state == types.TASK_STATE_RUNNING]
 
     # ---- from the leader ---------------------------------------------------------------------------
 

@@ -48,6 +48,12 @@ class ContactLost(Unavailable):
         super().__init__(f"lost contact with the manager at {manager}", why, _ADVICE)
 
 
+def outcome_unknown(cause: Unavailable) -> OutcomeUnknown:
+    """Returns the error for a loss of contact during or after a write, when repeating it is not safe."""
+    advice = "the outcome is unknown, and the change may have been made: check the state before repeating the command"
+    return OutcomeUnknown(cause.what, cause.why, advice)
+
+
 def probe_request(*, stale: bool = False) -> ListRequest:
     """Returns a read request that matches nothing and is permitted for every role."""
     return ListRequest(kind=OBJECT_KIND_STACK, filters=[Filter(key="name", values=["-"])], stale=stale)
@@ -211,8 +217,7 @@ class FailoverChannel:
             except ContactLost as error:
                 if can_repeat:
                     raise
-                advice = "the change may have been made: check the state before repeating the command"
-                raise OutcomeUnknown(error.what, error.why, advice) from error
+                raise outcome_unknown(error) from error
 
         async def invoke(request: Any, **options: Any) -> Any:
             if self._failed:
@@ -278,6 +283,41 @@ class FailoverChannel:
             if _is_unavailable(error) and manager == self._current:
                 self._failed = manager
             raise
+
+
+class WriteReportingChannel:
+    """A channel to a local socket that tells an interrupted write from a refused one, as `FailoverChannel` does.
+
+    Args:
+        channel: the socket's channel.
+        on_write: called after each successful write.
+    """
+
+    def __init__(self, channel: grpc.aio.Channel, on_write: Callable[[], None]) -> None:
+        self._channel = channel
+        self._on_write = on_write
+        self.unary_stream, self.stream_stream = channel.unary_stream, channel.stream_stream
+
+    def unary_unary(self, path: str, **codecs: Any) -> Callable[..., Any]:
+        """Returns a callable for a unary method."""
+
+        async def invoke(request: Any, **options: Any) -> Any:
+            call = self._channel.unary_unary(path, **codecs)(request, **options)
+            if _is_read(path, request):
+                return await call
+            try:
+                response = await call
+            except grpc.aio.AioRpcError as error:
+                details = error.details() or ""
+                if not _is_unavailable(error) or "\n" in details or never_connected(details):
+                    raise
+                raise outcome_unknown(
+                    Unavailable("lost contact with the cluster", "the connection was closed")
+                ) from error
+            self._on_write()
+            return response
+
+        return invoke
 
 
 def _is_unavailable(error: Unavailable | grpc.aio.AioRpcError) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 from orch._connection.connection import Connection
 from orch._containers.container import Container, ContainerNotStartedError, watch_container
@@ -21,7 +21,7 @@ from orch_proto.control_pb2 import CreateRequest, Spec
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import NetworkAttachmentConfig
-from orch_rpc.errors import AlreadyExists, NotFound, rpc_errors
+from orch_rpc.errors import AlreadyExists, NotFound, OutcomeUnknown, Unavailable, rpc_errors
 
 
 def container_spec(
@@ -89,6 +89,7 @@ class Containers:
         Raises:
             AlreadyExists: the name is taken.
             ContainerNotStartedError: it cannot run. It has already been removed.
+            OutcomeUnknown: contact was lost. The container may exist.
         """
         request = CreateRequest(spec=Spec(service=spec))
         for attachment in request.spec.service.task.networks:
@@ -99,13 +100,20 @@ class Containers:
         except AlreadyExists as error:
             reason = "the name is already in use by a container or service"
             raise AlreadyExists(error.what, reason, "remove it, or choose another name") from error
-        async with watch_container(self._connection, created.object.service.id) as container:
-            container.warnings += created.warnings
+        async with AsyncExitStack() as stack:
             try:
-                await container.prepare()
-            except ContainerNotStartedError:
-                await container.remove()
-                raise
+                container = await stack.enter_async_context(
+                    watch_container(self._connection, created.object.service.id)
+                )
+                container.warnings += created.warnings
+                try:
+                    await container.prepare()
+                except ContainerNotStartedError:
+                    await container.remove()
+                    raise
+            except Unavailable as error:
+                what = f"container {spec.annotations.name} was created, but its state is unknown"
+                raise OutcomeUnknown(what, error.why, "once a manager responds, start or remove it") from error
             yield container
 
     @asynccontextmanager

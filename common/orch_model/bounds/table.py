@@ -379,7 +379,11 @@ _RESULTS: Final[_Table] = {
     "FileChange": {"path": QUOTED},
 }
 _NODES: Final[_Table] = {
-    "SessionOpen": {**_fields(WORD, "node_id holds_assignments version"), "highest_term": SERIAL},
+    "SessionOpen": {
+        **_fields(WORD, "node_id holds_assignments version"),
+        "highest_term": SERIAL,
+        "running_tasks": Many(defaults.REQUEST_VALUES, WORD),
+    },
     "NodeDescription": {
         "hostname": Text(defaults.NODE_TEXT_LENGTH),
         "data_path_address": NAME,

@@ -8,7 +8,17 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import Denial, Internal, InvalidArgument, NotFound, OrchError, PermissionDenied, UserRole
+from orch import (
+    Denial,
+    Internal,
+    InvalidArgument,
+    NotFound,
+    OrchError,
+    OutcomeUnknown,
+    PermissionDenied,
+    Unavailable,
+    UserRole,
+)
 from orch_docker.documents import InvalidDocumentError
 from orch_gateway.backend import Backend
 from orch_gateway.docker import events, system, unsupported
@@ -76,6 +86,9 @@ async def _serve(route: ApiRoute, authenticate: Authenticate, http: web.Request)
     finally:
         if route.method not in {"GET", "HEAD"}:
             http.app[MIRRORS].note_write()
+    if isinstance(failure, Unavailable) and backend.has_written:  # 503 invites a retry
+        advice = "the outcome is unknown, because part of the request was carried out: check the state before retrying"
+        failure = OutcomeUnknown(failure.what, failure.why, advice)
     if isinstance(failure, PermissionDenied) and not failure.is_audited:
         await backend.report_denial(http.method, http.path, failure.denial or Denial.NOT_PERMITTED)
     if http.writer.output_size:

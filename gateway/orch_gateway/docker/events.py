@@ -68,7 +68,8 @@ async def _merged(backend: Backend, since_ns: int, until_ns: int) -> AsyncGenera
     try:
         with suppress(TimeoutError):
             while True:
-                item = await asyncio.wait_for(queue.get(), (until_ns - time.time_ns()) / 1e9 if until_ns else None)
+                async with asyncio.timeout((until_ns - time.time_ns()) / 1e9 if until_ns else None):
+                    item = await queue.get()
                 if isinstance(item, OrchError):
                     raise item
                 if since_ns <= max(now_ns, item.time_unix_ns):

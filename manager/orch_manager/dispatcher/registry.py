@@ -15,6 +15,7 @@ from orch_manager.dispatcher.data_paths import conflict_reason
 from orch_manager.dispatcher.descriptions import accepted_description
 from orch_manager.dispatcher.endpoints import EndpointCache, changes_endpoints, gets_traffic
 from orch_manager.dispatcher.liveness import Liveness
+from orch_manager.dispatcher.returning_tasks import keep_tasks
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.dispatcher.write_budget import WriteBudget
 from orch_manager.state import task_states
@@ -250,9 +251,9 @@ class SessionRegistry:
     # ---- registration --------------------------------------------------------------------------------
 
     async def register(
-        self, node_id: str, description: NodeDescription, address: str, highest_term: int
+        self, node_id: str, description: NodeDescription, address: str, highest_term: int, running: Sequence[str] = ()
     ) -> AgentSession:
-        """Opens a session for an agent and marks its node READY.
+        """Opens a session for an agent and marks its node READY. It keeps the `running` tasks that have not moved.
 
         Raises:
             Unavailable: this manager is not the leader.
@@ -264,7 +265,7 @@ class SessionRegistry:
         if highest_term > self.store.term:
             reason = f"the agent has seen term {highest_term}, but this leader is in term {self.store.term}"
             raise FailedPrecondition(f"cannot attach node {node_id}", reason, "attach to the current leader")
-        if self.store.get(Node, node_id) is None:
+        if (node := self.store.get(Node, node_id)) is None:
             advice = "join the cluster again: orch cluster join"
             raise NotFound(f"cannot attach node {node_id}", "it is not in the cluster", advice)
         current = self.sessions.pop(node_id, None)
@@ -272,10 +273,18 @@ class SessionRegistry:
             current.end("the node has attached again", reconnect=False)
             self.drains.drop_node(node_id)
         self.record_heartbeat(node_id)
-        reason = await self.store.update(
-            lambda transaction: self._write_ready(transaction, node_id, description, address), reason="node attached"
-        )
-        self._raise_on_conflict(node_id, reason)
+        if task_states.node_is_up(node):
+            running = ()  # If any of them is due to stop, an outage is not the reason.
+
+        def write(transaction: Transaction) -> tuple[str, Sequence[str]]:
+            conflict = self._write_ready(transaction, node_id, description, address)
+            return conflict, () if conflict else keep_tasks(transaction, node_id, running)
+
+        while True:
+            reason, running = await self.store.update(write, reason="node attached")
+            self._raise_on_conflict(node_id, reason)
+            if not running:
+                break
         session = AgentSession(self.ids.new(), node_id, NodeAssignments(node_id, self.store, self.endpoints))
         session.assignments.mark_everything()
         self.sessions[node_id] = session

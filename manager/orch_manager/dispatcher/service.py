@@ -289,7 +289,11 @@ class DispatcherService(DispatcherServicer):
         await self._registry.budget.admit_description(opening.node_id, opening.description)
         with translate_errors(f"cannot attach node {opening.node_id}"):
             session = await self._registry.register(
-                opening.node_id, opening.description, parse_peer(context.peer())[0], opening.highest_term
+                opening.node_id,
+                opening.description,
+                parse_peer(context.peer())[0],
+                opening.highest_term,
+                opening.running_tasks,
             )
         cluster = next(iter(self._registry.store.all(Cluster)), Cluster())
         try:

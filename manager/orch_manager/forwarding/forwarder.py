@@ -20,7 +20,7 @@ from orch_manager.forwarding.methods import Method
 from orch_proto import defaults
 from orch_rpc.addresses import parse_address
 from orch_rpc.authentication import caller_of
-from orch_rpc.errors import OutcomeUnknown, Unavailable
+from orch_rpc.errors import OutcomeUnknown, Unavailable, from_status
 from orch_rpc.tls import ManagerChannels
 from orch_rpc.tls_failures import never_connected
 from orch_support import loggers
@@ -116,7 +116,7 @@ class Forwarder:
                 self._raise_no_response(method, address, "another manager has taken over")
             return response.result()
         except grpc.aio.AioRpcError as error:
-            await self._raise_call_error(method, address, error, context)
+            self._raise_call_error(method, address, error)
         finally:
             moved.cancel()
             response.cancel()
@@ -156,7 +156,7 @@ class Forwarder:
             raise OutcomeUnknown(what, reason, "check the state before repeating the command") from None
         except grpc.aio.AioRpcError as error:
             try:
-                await self._raise_call_error(method, found.address, error, context)
+                self._raise_call_error(method, found.address, error)
             except _RetryableError as nothing:
                 raise Unavailable(
                     _failure_summary(method), "the leader is changing; nothing was done", "try again"
@@ -167,15 +167,13 @@ class Forwarder:
 
     # ---- error handling ------------------------------------------------------------------------------
 
-    async def _raise_call_error(
-        self, method: Method, address: str, error: grpc.aio.AioRpcError, context: _Context
-    ) -> NoReturn:
+    def _raise_call_error(self, method: Method, address: str, error: grpc.aio.AioRpcError) -> NoReturn:
         """Raises the appropriate error for a failed call.
 
         Raises:
             _RetryableError: the call had no effect.
             OutcomeUnknown: the call may have taken effect.
-            AbortError: the leader returned an error, which is passed on.
+            OrchError: the leader returned an error, which is passed on.
         """
         details = error.details() or ""
         trailing: Any = error.trailing_metadata() or ()
@@ -183,7 +181,7 @@ class Forwarder:
             raise _RetryableError(details) from error
         if error.code() is not grpc.StatusCode.UNAVAILABLE or "\n" in details:
             # The error came from the leader, whose messages have three lines. Pass it on unchanged.
-            await context.abort(error.code(), details)
+            raise from_status(error.code(), details) from error
         self._channels.drop(parse_address(address))
         if never_connected(details):
             raise _RetryableError(details) from error

@@ -50,8 +50,8 @@ class ManagerMetrics:
         self.filtered = CounterMetric(
             "orch_scheduler_filtered_total", "Nodes rejected by each filter.", ["filter"], registry=self.registry
         )
-        #: Failed tasks by service ID and reason. `StateCollector` exports them, and drops removed services.
-        self.failures: Counter[tuple[str, str]] = Counter()
+        #: Failed tasks by service ID and reason. `StateCollector` exports them.
+        self.failures: dict[str, Counter[str]] = {}
         self.proposals_failed = CounterMetric(
             "orch_raft_proposals_failed_total", "Writes that raised an error.", ["error"], registry=self.registry
         )
@@ -112,7 +112,11 @@ class ManagerMetrics:
     def task_failed(self, task: Task) -> None:
         """Counts a failed task."""
         reason = enum_word(FailureReason, task.status.reason)
-        self.failures[task.service_id, reason] += 1
+        self.failures.setdefault(task.service_id, Counter())[reason] += 1
+
+    def service_removed(self, service_id: str) -> None:
+        """Forgets the failures of a service."""
+        self.failures.pop(service_id, None)
 
 
 class RaftObserver(Observer):
@@ -182,7 +186,7 @@ class StateCollector:
         version: str,
         node_id: str,
         dropped: Counter[str],
-        failures: Counter[tuple[str, str]],
+        failures: dict[str, Counter[str]],
     ) -> None:
         self._store = store
         self._clock = clock
@@ -212,6 +216,7 @@ class StateCollector:
         for kind, count in self._store.counts().items():
             objects.add_metric([SCHEMA[kind].label], count)
         yield objects
+        yield GaugeMetricFamily("orch_store_watches", "Open watches on the store.", value=self._store.watch_count)
         dropped = CounterMetricFamily(
             "orch_dispatcher_statuses_dropped", "Task statuses that were rejected.", labels=["reason"]
         )
@@ -305,11 +310,12 @@ class StateCollector:
         family = CounterMetricFamily(
             "orch_service_task_failures_total", "Tasks that failed.", labels=["stack", "service", "reason"]
         )
-        for (service_id, reason), count in list(self._failures.items()):
+        for service_id, counts in list(self._failures.items()):
             service = self._store.get(Service, service_id)
-            if service is None or service.pending_delete:
-                del self._failures[service_id, reason]
-            else:
+            if service is None or service.pending_delete:  # perhaps removed under another leader
+                del self._failures[service_id]
+                continue
+            for reason, count in counts.items():
                 family.add_metric([*self._labels_of(service), reason], count)
         return family
 

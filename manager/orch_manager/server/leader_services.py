@@ -102,7 +102,10 @@ class LeaderServices:
         loops = (
             TimestampCorrector(self._clock),
             Orchestrator(
-                self._metrics.task_failed, lambda: round((self._clock.monotonic_s() - started_s) * 1000), ids=self._ids
+                self._metrics.task_failed,
+                lambda: round((self._clock.monotonic_s() - started_s) * 1000),
+                ids=self._ids,
+                on_removal=self._metrics.service_removed,
             ),
             Allocator(),
             Scheduler(self._metrics.scheduled),

@@ -254,6 +254,11 @@ class Store:
             watch.close()
             raise
 
+    @property
+    def watch_count(self) -> int:
+        """The number of open watches."""
+        return len(self._feed.watches)
+
     def signal(self, *kinds: Kind) -> ChangeSignal:
         """Returns a change signal for the given kinds, or for all kinds by default. The caller must close it."""
         return self._feed.signal(kinds)

@@ -25,6 +25,7 @@ from orch_raft.log.segment import (
     TEMP_SUFFIX,
     SegmentContents,
     SegmentWriter,
+    keep_reserve,
     read_segment,
     segment_name,
     segment_number,
@@ -114,7 +115,7 @@ class DurableLog:
         return LogContents(tuple(names), segments, marks[-1] if marks else None)
 
     def recover(self, snapshot_index: int, contents: LogContents | None = None) -> RecoveredLog:
-        """Validates and replays the segments, then truncates a torn tail.
+        """Validates and replays the segments, then erases a torn tail.
 
         Args:
             snapshot_index: Index of the latest snapshot, or 0 if a joining member has none yet.
@@ -226,16 +227,16 @@ class DurableLog:
             raise self._failed from error
 
     def close(self) -> None:
-        """Closes the current segment and frees its unused space."""
-        if self._writer is not None and self._failed is None:
-            self._writer.finish()
+        """Closes the current segment."""
+        if self._writer is not None:
+            self._writer.close()
         self._writer = None
 
     def _roll(self) -> None:
         if self._writer is not None:
             self._next_sequence = self._writer.sequence
             self._writer.finish()
-        self._writer = SegmentWriter(
+        self._writer = SegmentWriter.create(
             self._files,
             self._directory,
             self._keyring,
@@ -245,6 +246,7 @@ class DurableLog:
         )
         self._segments.append(_SegmentInfo(self._writer.path, self._next_number, self._keyring.current_id, 0))
         self._next_number += 1
+        keep_reserve(self._files, self._directory, self._options.largest_frame_bytes)
         self._observer.log_rolled(len(self._segments))
 
     def _check_chain(self, segments: Sequence[SegmentContents]) -> None:
@@ -286,7 +288,7 @@ class DurableLog:
         return tuple(entries)
 
     def _repair(self, segments: Sequence[SegmentContents], names: Sequence[str]) -> None:
-        """Truncates a torn tail and removes temporary files and an empty last segment."""
+        """Removes temporary files and an empty last segment, or else continues the last segment."""
         for name in names:
             if name.endswith(TEMP_SUFFIX):
                 self._files.remove(self._directory / name)
@@ -300,14 +302,11 @@ class DurableLog:
             self._files.sync_directory(self._directory)
             self._segments.pop()
             self._next_number = last.number
-        elif last.size_bytes > last.end_offset:
-            # Truncate and sync now: once another segment follows, a torn tail looks like corruption.
-            file = self._files.open(last.path)
-            try:
-                file.truncate(last.end_offset)
-                file.sync_data()
-            finally:
-                file.close()
+            return
+        self._writer = SegmentWriter.resume(self._files, last)
+        if last.key_id != self._keyring.current_id:  # a key rotation was interrupted
+            self.close()
+        keep_reserve(self._files, self._directory, self._options.largest_frame_bytes)
 
 
 def _replay_entry(entries: list[Entry], entry: Entry, segment: SegmentContents) -> None:

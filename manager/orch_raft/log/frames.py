@@ -3,7 +3,7 @@
 A frame holds one batch. It is aligned to 16 bytes and consists of a header, an encrypted body and padding:
 
     magic 4 | body length 4 | checksum of the rest 4 | checksum of the header 4
-    ciphertext and tag ... | zeros, then 0xEE, up to the next multiple of 16
+    nonce 12 | ciphertext and tag ... | zeros, then 0xEE, up to the next multiple of 16
 
 Unwritten space reads as zeros, and a disk writes whole 512-byte sectors in any order. A torn frame therefore contains
 an all-zero sector (which ciphertext never does), ends in a zero or extends past the end of the file. Any other mismatch
@@ -12,6 +12,7 @@ is corruption. So is a bad frame followed by a valid one, because each frame is 
 The header checksum covers the segment's salt and the frame's offset, so a moved or copied frame is invalid.
 """
 
+import os
 import struct
 from dataclasses import dataclass
 from enum import Enum
@@ -27,7 +28,8 @@ _HEADER = struct.Struct(">4sIII")
 _MAGIC = b"\xd7orL"
 _END_MARK = 0xEE
 _BOUND_TO = struct.Struct(">16sQ")
-_NONCE = struct.Struct(">4xQ")
+#: Nonces are random, because a restart writes again at the offset of a frame that was lost.
+_NONCE_BYTES = 12
 _SEQUENCE = struct.Struct(">Q")
 
 
@@ -72,10 +74,11 @@ class FrameCodec:
 
         Args:
             plain: The encoded batch.
-            offset: The frame's position in the segment. It is the nonce and must never be reused.
+            offset: The frame's position in the segment.
             sequence: The frame's sequence number, used as associated data.
         """
-        body = self._cipher.encrypt(_NONCE.pack(offset), plain, _SEQUENCE.pack(sequence))
+        nonce = os.urandom(_NONCE_BYTES)
+        body = nonce + self._cipher.encrypt(nonce, plain, _SEQUENCE.pack(sequence))
         pad_bytes = ALIGNMENT_BYTES - len(body) % ALIGNMENT_BYTES
         rest = body + bytes(pad_bytes - 1) + bytes((_END_MARK,))
         return self._header(len(body), crc32(rest), offset) + rest
@@ -99,8 +102,8 @@ class FrameCodec:
                 return NoFrame(Fault.TORN, "is incomplete")
             return NoFrame(Fault.CORRUPT, "does not match its checksum")
         try:
-            plain = self._cipher.decrypt(_NONCE.pack(offset), rest[:body_bytes], _SEQUENCE.pack(sequence))
-        except InvalidTag:
+            plain = self._cipher.decrypt(rest[:_NONCE_BYTES], rest[_NONCE_BYTES:body_bytes], _SEQUENCE.pack(sequence))
+        except (InvalidTag, ValueError):  # ValueError: too short for a nonce
             return NoFrame(Fault.CORRUPT, f"is not record {sequence} of this log, or was tampered with")
         return Frame(plain, end)
 
@@ -134,7 +137,7 @@ class FrameCodec:
 def sealed_bytes(plain_bytes: int) -> int:
     """Returns the frame size for a batch of `plain_bytes`."""
     tag_bytes = 16
-    return _end_offset(0, plain_bytes + tag_bytes)
+    return _end_offset(0, _NONCE_BYTES + plain_bytes + tag_bytes)
 
 
 def _end_offset(offset: int, body_bytes: int) -> int:

@@ -1,14 +1,16 @@
 """Log segments: preallocated files of frames.
 
-Every restart opens a new segment, so a frame's offset, which is its nonce, is never reused with the same key. The
-header is synced before the file is renamed into place, so an unreadable header always means corruption.
+A restart continues the last segment, so that it also works on a full disk. The header is synced before the file is
+renamed into place, so an unreadable header always means corruption.
 
     magic 8 | version 4 | key ID 8 | salt 16 | segment number 8 | first sequence 8 | zeros 8 | checksum 4
 """
 
+import errno
 import struct
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Self
 from zlib import crc32
 
 from orch_raft.errors import LogCorrupt
@@ -16,15 +18,19 @@ from orch_raft.log.files import Files, WritableFile
 from orch_raft.log.frames import Fault, Frame, FrameCodec, sealed_bytes
 from orch_raft.log.keys import Keyring, new_salt
 from orch_raft.log.records import BatchFormatError, WriteBatch, decode_batch, encode_batch
+from orch_support import loggers
 
+_log = loggers.get("raft")
 _HEADER = struct.Struct(">8sI8s16sQQ8xI")
 HEADER_BYTES = _HEADER.size
 _MAGIC = b"ORCHLOG\n"
-_VERSION = 1
+_VERSION = 2
 _PURPOSE = b"orch raft log segment"
 _SUFFIX = ".log"
 #: Suffix of a file that has not been renamed into place yet.
 TEMP_SUFFIX = ".tmp"
+_RESERVE = "reserve"
+_DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 
 assert HEADER_BYTES % 16 == 0
 
@@ -39,6 +45,9 @@ class _Header:
     def pack(self) -> bytes:
         body = _HEADER.pack(_MAGIC, _VERSION, self.key_id, self.salt, self.number, self.first_sequence, 0)[:-4]
         return body + crc32(body).to_bytes(4, "big")
+
+    def codec(self, keyring: Keyring, path: Path) -> FrameCodec:
+        return FrameCodec(keyring.cipher(self.key_id, self.salt, _PURPOSE, path), self.salt)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +66,7 @@ class SegmentContents:
     size_bytes: int
     #: Whether a torn write follows the last valid frame.
     torn: bool
+    codec: FrameCodec
 
     @property
     def next_sequence(self) -> int:
@@ -85,7 +95,7 @@ def read_segment(files: Files, path: Path, keyring: Keyring) -> SegmentContents:
     """
     raw = files.read(path)
     header = _read_header(raw, path)
-    codec = FrameCodec(keyring.cipher(header.key_id, header.salt, _PURPOSE, path), header.salt)
+    codec = header.codec(keyring, path)
     batches: list[WriteBatch] = []
     offset = HEADER_BYTES
     written_end = len(raw.rstrip(b"\0"))
@@ -104,7 +114,7 @@ def read_segment(files: Files, path: Path, keyring: Keyring) -> SegmentContents:
         raise LogCorrupt(path, offset, f"the record {found.reason}, but a valid one follows at byte {later}")
     torn = found.fault is Fault.TORN
     return SegmentContents(
-        path, header.number, header.key_id, header.first_sequence, tuple(batches), offset, len(raw), torn
+        path, header.number, header.key_id, header.first_sequence, tuple(batches), offset, len(raw), torn, codec
     )
 
 
@@ -121,25 +131,72 @@ def _read_header(raw: bytes, path: Path) -> _Header:
     return _Header(key_id, salt, number, first_sequence)
 
 
-class SegmentWriter:
-    """Appends frames to a new segment. The writer must not be used after it raises OSError."""
+def keep_reserve(files: Files, directory: Path, size_bytes: int) -> None:
+    """Sets space aside for one more segment, unless that is done already or the disk is full."""
+    path = directory / _RESERVE
+    if _RESERVE in files.list(directory):
+        if files.read(path, size_bytes - 1, 1):
+            return
+        files.remove(path)  # cut short by a crash
+    try:
+        files.create(path, size_bytes).close()
+    except OSError as error:
+        if error.errno not in _DISK_FULL:
+            raise
 
-    def __init__(
-        self, files: Files, directory: Path, keyring: Keyring, *, number: int, sequence: int, size_bytes: int
-    ) -> None:
-        self.number = number
-        self.path = directory / segment_name(number)
-        self.sequence = sequence
-        self._size_bytes = size_bytes
+
+def _allocate(files: Files, path: Path, size_bytes: int) -> tuple[WritableFile, int]:
+    """Returns a new file of zeros and its size. On a full disk, it is the reserve."""
+    try:
+        return files.create(path, size_bytes), size_bytes
+    except OSError as error:
+        if error.errno not in _DISK_FULL or _RESERVE not in files.list(path.parent):
+            raise
+    _log.error("raft.disk_full", directory=path.parent, advice="the log is using its reserve; free some space")
+    files.rename(path.with_name(_RESERVE), path)
+    return files.open(path), len(files.read(path))
+
+
+@dataclass(slots=True)
+class SegmentWriter:
+    """Appends frames to a segment. The writer must not be used after it raises OSError."""
+
+    path: Path
+    #: The sequence number of the next frame.
+    sequence: int
+    _file: WritableFile
+    _codec: FrameCodec
+    _offset: int
+    _size_bytes: int
+
+    @classmethod
+    def create(
+        cls, files: Files, directory: Path, keyring: Keyring, *, number: int, sequence: int, size_bytes: int
+    ) -> Self:
+        """Starts a new segment."""
+        path = directory / segment_name(number)
         header = _Header(keyring.current_id, new_salt(), number, sequence)
-        self._codec = FrameCodec(keyring.cipher(header.key_id, header.salt, _PURPOSE, self.path), header.salt)
-        self._offset = HEADER_BYTES
-        temp_path = self.path.with_suffix(TEMP_SUFFIX)
-        self._file: WritableFile = files.create(temp_path, size_bytes)
-        self._file.write(0, header.pack())
-        self._file.sync_data()
-        files.rename(temp_path, self.path)
+        temp_path = path.with_suffix(TEMP_SUFFIX)
+        file, size_bytes = _allocate(files, temp_path, size_bytes)
+        file.write(0, header.pack())
+        file.sync_data()
+        files.rename(temp_path, path)
         files.sync_directory(directory)
+        return cls(path, sequence, file, header.codec(keyring, path), HEADER_BYTES, size_bytes)
+
+    @classmethod
+    def resume(cls, files: Files, segment: SegmentContents) -> Self:
+        """Continues the last segment after erasing a torn write. This needs no free space."""
+        file = files.open(segment.path)
+        try:
+            if segment.torn:
+                file.write(segment.end_offset, bytes(segment.size_bytes - segment.end_offset))
+            # Sync now: once another frame or segment follows, a torn write looks like corruption.
+            file.sync_data()
+        except OSError:
+            file.close()
+            raise
+        return cls(segment.path, segment.next_sequence, file, segment.codec, segment.end_offset, segment.size_bytes)
 
     def has_room(self, plain_bytes: int) -> bool:
         """Returns whether a batch of `plain_bytes` fits."""
@@ -157,4 +214,8 @@ class SegmentWriter:
     def finish(self) -> None:
         """Frees the unused space and closes the file. Recovery does not depend on this, so it is not synced."""
         self._file.truncate(self._offset)
+        self._file.close()
+
+    def close(self) -> None:
+        """Closes the file. Its unused space stays allocated for the next start."""
         self._file.close()

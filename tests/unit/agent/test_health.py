@@ -90,3 +90,10 @@ def test_a_new_container_is_probed_soon() -> None:
     """The first probe does not wait for a full interval, so a healthy task reaches RUNNING quickly."""
     assert next_probe_in_s(PLAN, HealthView(), 0.0) <= 1.0
     assert next_probe_in_s(PLAN, HealthView(types.HEALTH_STATE_HEALTHY), 50.0) == PLAN.interval_s
+
+
+def test_a_late_first_probe_does_not_wait_for_the_interval() -> None:
+    """The first probe is prompt however old the container is. Later ones are not, even after a silent failure."""
+    plan = replace(PLAN, start_period_s=60)
+    assert next_probe_in_s(PLAN, HealthView(), 20.0) <= 1.0
+    assert next_probe_in_s(plan, probe(HealthView(), passed=False, age_s=0.5, plan=plan), 0.6) == plan.start_interval_s

@@ -60,7 +60,7 @@ def test_the_heartbeat_after_a_change_meets_both_periods(tmp_path: Path, old_ms:
                 dial=lambda _: channel,
                 describe=NodeDescription,
                 reporter=Mock(next_batch=asyncio.Event().wait),
-                worker=Mock(),
+                worker=Mock(running_task_ids=list),
                 calls=Mock(),
                 relay=Mock(),
                 handler=Mock(),

@@ -60,7 +60,7 @@ def test_an_outdated_session_is_replaced(tmp_path: Path) -> None:
                 dial=lambda _: channel,
                 describe=NodeDescription,
                 reporter=Mock(next_batch=asyncio.Event().wait),
-                worker=Mock(),
+                worker=Mock(running_task_ids=list),
                 calls=Mock(),
                 relay=Mock(),
                 handler=Mock(),

@@ -32,6 +32,7 @@ class SimulatedFile:
         self._disk.operate("write")
         content = self._inode.content
         if len(content) < offset_bytes + len(data):
+            self._disk.require_space()
             content.extend(bytes(offset_bytes + len(data) - len(content)))
         content[offset_bytes : offset_bytes + len(data)] = data
 
@@ -65,6 +66,8 @@ class SimulatedDisk:
     def __init__(self, power_loss_at: int | None = None, fail_at: int | None = None) -> None:
         self.power_loss_at = power_loss_at
         self.fail_at = fail_at
+        #: If set, files can be neither created nor extended.
+        self.is_full = False
         self.operations: list[str] = []
         self._directories: dict[Path, dict[str, Inode]] = {}
         self._durable_directories: dict[Path, list[dict[str, Inode]]] = {}
@@ -76,6 +79,11 @@ class SimulatedDisk:
             raise PowerLossError
         if len(self.operations) == self.fail_at:
             raise OSError(errno.EIO, "Input/output error")
+
+    def require_space(self) -> None:
+        """Fails if the disk is full."""
+        if self.is_full:
+            raise OSError(errno.ENOSPC, "No space left on device")
 
     def lock(self, path: Path) -> SimulatedLock:  # noqa: ARG002  # required by the protocol
         """Returns a lock, which is always available."""
@@ -106,6 +114,7 @@ class SimulatedDisk:
     def create(self, path: Path, preallocate_bytes: int = 0) -> SimulatedFile:
         """Creates a new file."""
         self.operate("create")
+        self.require_space()
         directory = self._directories[path.parent]
         if path.name in directory:
             raise FileExistsError(errno.EEXIST, "File exists", str(path))

@@ -520,3 +520,38 @@ def test_power_loss_while_releasing_leaves_no_gap() -> None:
             assert dying.operations.count("remove") >= 3
             return
     pytest.fail("the release never completed")
+
+
+def test_a_log_restarts_on_a_full_disk() -> None:
+    """Restarts need no free space, whether they follow a clean stop, a crash or a torn write."""
+    disk = make_disk()
+    log = make_log(disk)
+    log.recover(1)
+    log.append([entry(2)], HardState(1, 7, 1))
+    disk.is_full = True
+    for index in range(3, 15):
+        if index % 3 == 0:
+            log.close()
+        elif index % 3 == 1:
+            content = disk.inode(DIRECTORY / "0000000000000001.log").content
+            start = len(content.rstrip(b"\0")) + 512
+            content[start : start + 512] = b"x" * 512
+        log = make_log(disk)
+        assert log.recover(1).entries == tuple(map(entry, range(2, index)))
+        log.append([entry(index)])
+
+
+def test_a_full_disk_leaves_room_beyond_the_current_segment() -> None:
+    """The reserve takes over when a segment ends on a full disk, and is renewed once there is room."""
+    disk = make_disk()
+    log = make_log(disk)
+    log.recover(1)
+    log.append([entry(2)], HardState(1, 7, 1))
+    for _ in range(2):
+        disk.is_full, segments = True, len(log._segments)
+        while len(log._segments) == segments:
+            log.append([entry(log.last_index + 1, size=1000)])
+        written = log.last_index
+        disk = disk.after_power_loss(random.Random(0))
+        log = make_log(disk)
+        assert log.recover(1).entries[-1].index == written

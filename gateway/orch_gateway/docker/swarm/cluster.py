@@ -79,6 +79,7 @@ async def init(request: ApiRequest) -> web.Response:
         await backend.local_daemon.recover()
     else:
         raise Unavailable(_ALREADY_MEMBER)
+    backend.note_write()
     if locks:
         await backend.client.cluster.set_autolock(enabled=True)
     return web.json_response(node_id)

@@ -51,6 +51,7 @@ class Orchestrator:
         on_failure: called with each task that fails, for metrics.
         leader_for_ms: returns how long this manager has been the leader.
         ids: generates task IDs.
+        on_removal: called with the ID of each service that is deleted.
     """
 
     def __init__(
@@ -59,11 +60,13 @@ class Orchestrator:
         leader_for_ms: Callable[[], int] = lambda: 0,
         *,
         ids: IdSource | None = None,
+        on_removal: Callable[[str], None] = lambda _service_id: None,
     ) -> None:
         self._ids = ids or IdSource()
         self._dirty_nodes = False
         self._leader_for_ms = leader_for_ms
         self._on_failure = on_failure
+        self._on_removal = on_removal
         self._dirty: dict[str, None] = {}
         self._wake_ms: dict[str, int] = {}
         #: Services that wait for others.
@@ -101,6 +104,7 @@ class Orchestrator:
             self._waiting.discard(object_id)
             self._dirty.pop(object_id, None)
             self._wake_ms.pop(object_id, None)
+            self._on_removal(object_id)
         elif kind is Node:
             self._dirty_nodes = True
 

@@ -38,7 +38,9 @@ def removal_time_ms(context: ServiceContext) -> int | None:
         return context.service.meta.updated_at_unix_ms + defaults.UNSTARTED_CONTAINER_MS
     if last is None:
         return context.now_ms if spec.standalone_state == task_states.SHUTDOWN else None
-    return None if task_states.should_run(last) else context.now_ms
+    # A container on a node that is down may still be running.
+    may_return = spec.standalone_state == task_states.RUNNING and task_states.holds_resources(last)
+    return None if task_states.should_run(last) or may_return else context.now_ms
 
 
 def _last_task(context: ServiceContext) -> Task | None:

@@ -1,5 +1,4 @@
 """Assigns PENDING tasks to nodes, or records why no node is suitable."""
-# ruff: noqa: ARG002 - every loop has the same methods
 
 from __future__ import annotations
 
@@ -18,7 +17,7 @@ from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Cluster, Node, Task, VolumeCopy
+from orch_proto.objects_pb2 import Cluster, Node, Service, Task, VolumeCopy
 
 
 def _ignore(_seconds: float, _filtered: Counter[str]) -> None:
@@ -65,6 +64,9 @@ class Scheduler:
         elif isinstance(old, VolumeCopy):
             self._nodes.volumes.drop_copy(old)
             self._retry()
+        elif kind is Service and new is None:
+            for info in self._nodes.infos.values():
+                info.forget_failures(object_id)
 
     def _observe_task(self, task_id: str, old: StoreObject | None, task: Task | None) -> None:
         if task is None:

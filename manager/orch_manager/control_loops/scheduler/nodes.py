@@ -48,7 +48,7 @@ class NodeInfo:
         self.ports = PortIndex()
         self.cpu_free = 0
         self.memory_free_bytes = 0
-        self._failures: dict[tuple[str, int], deque[int]] = {}
+        self._failures: dict[str, dict[int, deque[int]]] = {}
         self.set_node(node)
 
     def set_node(self, node: Node) -> None:
@@ -98,16 +98,19 @@ class NodeInfo:
 
     def record_failure(self, service_id: str, spec_version: int, at_ms: int) -> None:
         """Remembers that a task of this service version failed here."""
-        times = self._failures.setdefault((service_id, spec_version), deque(maxlen=defaults.FAULTY_NODE_FAILURES))
-        times.append(at_ms)
+        since_ms = at_ms - defaults.FAULTY_NODE_WINDOW_MS
+        recent = {key: times for key, times in self._failures.get(service_id, {}).items() if times[-1] >= since_ms}
+        recent.setdefault(spec_version, deque(maxlen=defaults.FAULTY_NODE_FAILURES)).append(at_ms)
+        self._failures[service_id] = recent
+
+    def forget_failures(self, service_id: str) -> None:
+        """Forgets the failures of a removed service."""
+        self._failures.pop(service_id, None)
 
     def is_faulty(self, service_id: str, spec_version: int, now_ms: int) -> bool:
         """Returns whether this service version has recently failed here so often that the node ranks last."""
-        times = self._failures.get((service_id, spec_version))
+        times = self._failures.get(service_id, {}).get(spec_version)
         if times is None:
-            return False
-        if times[-1] < now_ms - defaults.FAULTY_NODE_WINDOW_MS:
-            del self._failures[(service_id, spec_version)]
             return False
         return len(times) == defaults.FAULTY_NODE_FAILURES and times[0] >= now_ms - defaults.FAULTY_NODE_WINDOW_MS
 

@@ -55,7 +55,11 @@ async def put_archive(request: ApiRequest) -> web.Response:
 async def _body(request: ApiRequest) -> AsyncGenerator[bytes]:
     timeout_s = defaults.GATEWAY_READ_TIMEOUT_MS / 1000
     try:
-        while data := await asyncio.wait_for(request.http.content.read(_CHUNK_BYTES), timeout_s):
+        while True:
+            async with asyncio.timeout(timeout_s):
+                data = await request.http.content.read(_CHUNK_BYTES)
+            if not data:
+                break
             yield data
     except (OSError, web.RequestPayloadError) as error:
         raise Cancelled("cannot copy to the container", "the archive did not arrive in full") from error

@@ -10,7 +10,7 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import FailedPrecondition, InvalidArgument, NotFound, UserRole
+from orch import FailedPrecondition, InvalidArgument, NotFound, Unavailable, UserRole
 from orch_docker.container_state import exit_code, has_ended, is_running
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers import standalone
@@ -140,7 +140,7 @@ async def _await_report(backend: Backend, task: Task, condition: Callable[[Task]
     try:
         async with asyncio.timeout(_REPORT_TIMEOUT_S):
             await wait_until(backend, task, condition)
-    except TimeoutError:
+    except (TimeoutError, Unavailable):  # The node has acted, whether or not a manager has heard of it.
         return False
     return True
 

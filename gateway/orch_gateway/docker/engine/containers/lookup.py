@@ -43,6 +43,7 @@ async def find_container(backend: Backend, reference: str) -> Task:
     Raises:
         NotFound: the client can see no such container.
         InvalidArgument: the reference is ambiguous.
+        Unavailable: only a manager could tell.
     """
     reference = reference.removeprefix("/")
     found = best_matches(reference, await local_containers(backend), _names_of)
@@ -57,6 +58,7 @@ async def find_container(backend: Backend, reference: str) -> Task:
     if len(found) > 1:
         raise InvalidArgument(f"several containers have the name or ID prefix {reference}", "", "use the full ID")
     if not found:
+        await backend.require_all_containers(reference)
         raise NotFound(f"No such container: {reference}")
     return found[0]
 

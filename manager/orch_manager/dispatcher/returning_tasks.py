@@ -1,0 +1,71 @@
+"""Lets a node that was down keep the tasks that it still runs, unless their slots have moved to other nodes.
+
+This is the only case in which a desired state moves back. No agent sees that, because the node reports only tasks that
+it has not been told to stop, and gets its assignments afterwards. See docs/decisions/0057-ageing.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from orch_manager.control_loops.orchestrator.decisions import ServiceContext
+from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
+from orch_manager.control_loops.orchestrator.slots import effective_version
+from orch_manager.state import task_states
+from orch_manager.store.schema import copy_of
+from orch_manager.store.transaction import Transaction
+from orch_model.services.modes import is_current_run, is_standalone, slot_of
+from orch_proto.objects_pb2 import Node, Service, Task
+from orch_support import loggers
+
+_log = loggers.get("dispatcher")
+
+
+def keep_tasks(transaction: Transaction, node_id: str, task_ids: Sequence[str]) -> Sequence[str]:
+    """Cancels the replacement of a ready node's running tasks. Returns those that did not fit into the transaction."""
+    node = transaction.get(Node, node_id)
+    rest: Sequence[str] = ()
+    for position, task_id in enumerate(task_ids):
+        task = transaction.get(Task, task_id)
+        if node is None or task is None or not _is_wanted(transaction, task, node):
+            continue
+        successors = [
+            other
+            for other in transaction.find(Task, slot=(task.service_id, task.slot))
+            if slot_of(other) == slot_of(task) and other.id != task.id and _follows(other, task)
+        ]
+        if any(other.node_id not in ("", node_id) or other.status.state > task_states.ASSIGNED for other in successors):
+            if any(other.running_since_unix_ms for other in successors):
+                _log.warning("task.ran_twice", task=task.id, service=task.service_name, slot=task.slot, node=node_id)
+            continue
+        # One place is for the node itself.
+        if transaction.staged and not transaction.has_room(len(successors) + 2):
+            rest = task_ids[position:]
+            break
+        for other in successors:
+            transaction.stage_delete(Task, other.id)
+        kept = copy_of(task)
+        kept.desired_state = task_states.RUNNING
+        task_states.set_message(kept, "kept running while its node was down")
+        transaction.stage(kept)
+    transaction.flush()
+    return rest
+
+
+def _is_wanted(transaction: Transaction, task: Task, node: Node) -> bool:
+    """Returns whether a task is due to stop, and the outage is the only reason left."""
+    if task.node_id != node.id or task.desired_state != task_states.SHUTDOWN or task_states.is_terminal(task):
+        return False
+    service = transaction.get(Service, task.service_id)
+    if service is None or service.pending_delete:
+        return False
+    if is_standalone(service):
+        is_current = is_current_run(task, service) and service.spec.standalone_state == task_states.RUNNING
+    else:
+        is_current = task.spec_version == effective_version(service)[1]
+    context = ServiceContext(service, (), {node.id: node}, transaction.now_unix_ms)
+    return is_current and not eviction_reason(task, context)[0]
+
+
+def _follows(other: Task, task: Task) -> bool:
+    return task_states.should_run(other) or other.meta.created_at_unix_ms > task.meta.created_at_unix_ms
