@@ -16,7 +16,7 @@ def holders_of(keys: set[str]) -> list[str]:
     """Returns the attributes of the manager's objects that have one of these keys, alone or in a tuple."""
     found = []
     for owner in gc.get_objects():
-        if not type(owner).__module__.startswith("orch_manager"):
+        if not str(type(owner).__module__).startswith("orch_manager"):
             continue
         for name in (*getattr(owner, "__dict__", ()), *getattr(type(owner), "__slots__", ())):
             value = getattr(owner, name, None)
@@ -33,6 +33,7 @@ def test_removed_services_leave_no_entries() -> None:
     async def scenario() -> None:
         cluster = await running_cluster(1057, stack(service("stays", 1)))
         spec = service("fails", 2, stack="gone")
+        cluster.behaviour.broken_env = "BROKEN=1"
         spec.task.container.env.append(cluster.behaviour.broken_env)
         await cluster.apply(stack(spec, name="gone"))
         await asyncio.sleep(3)

@@ -47,7 +47,10 @@ async def bring_back(cluster: SimulatedCluster) -> set[str]:
 
 @pytest.mark.parametrize(
     ("by", "replicas"),
-    [("volume", 2), ("constraint", 2), ("global", 2), ("memory", 2), ("constraint", defaults.TRANSACTION_CHANGES)],
+    [
+        *((by, 2) for by in ("volume", "constraint", "global", "memory")),
+        pytest.param("constraint", defaults.TRANSACTION_CHANGES, marks=pytest.mark.long),
+    ],
 )
 def test_tasks_that_could_not_move_are_kept(by: str, replicas: int) -> None:
     """The same tasks run after the outage, and their replacements are gone."""
@@ -95,7 +98,7 @@ def test_a_standalone_container_is_kept() -> None:
         cluster = await running_cluster(3, stack(service("web", 0)))
         spec = ServiceSpec(standalone_state=task_states.RUNNING)
         spec.annotations.name, spec.task.container.image = "once", "once:1"
-        spec.task.standalone.auto_remove = True
+        spec.task.standalone.auto_remove, spec.mode.replicated.replicas = True, 1
         spec.task.restart.condition = RESTART_CONDITION_NONE
         spec.task.placement.constraints.append("node.id==node0")
         await cluster.manager.control._objects.create(CreateRequest(spec=Spec(service=spec)))

@@ -283,10 +283,7 @@ def test_a_vote_lost_at_the_end_of_a_segment_is_noticed() -> None:
     path = DIRECTORY / disk.list(DIRECTORY)[0]
     end = len(bytes(disk.inode(path).content).rstrip(b"\0"))
     log.append([], HardState(5, 8, 1))
-    log.close()
-    again = make_log(disk)
-    again.recover(1)
-    again.append([entry(3)])
+    log.change_key(KEYS)  # starts another segment
     del disk.inode(path).content[end:]
     with pytest.raises(LogCorrupt, match=f"{path.name} at byte {end}: the last 1 records are missing"):
         make_log(disk).recover(1)
@@ -440,7 +437,7 @@ def follower_segment() -> tuple[SimulatedDisk, Path, FollowerWriter]:
     log = make_log(disk)
     log.recover(1)
     writer.write(log, seed=5, appends=9)
-    names = disk.list(DIRECTORY)
+    names = [name for name in disk.list(DIRECTORY) if name.endswith(".log")]
     assert len(names) == 1
     assert any(base > 1 for base, _, _ in writer.states)
     return disk, DIRECTORY / names[0], writer

@@ -1,0 +1,104 @@
+"""The Docker API says "no such container" and "retry" only if that is true."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestClient, TestServer
+
+from orch import Principal, Unavailable, UserRole
+from orch_gateway.backend import Backend, Upstreams
+from orch_gateway.docker.app import add_docker_api
+from orch_proto import control_pb2 as control
+from orch_proto import control_pb2_grpc, daemon_pb2_grpc
+from orch_proto.daemon_pb2 import NodeInfoResponse
+from orch_rpc.servers import new_server
+
+# ruff: noqa: N802 -- gRPC's names
+
+
+class Peer:
+    """A daemon or manager without containers, whose manager is lost during the write of a secret."""
+
+    def __init__(self, info: NodeInfoResponse) -> None:
+        self.info = info
+        self.is_writing = asyncio.Event()
+
+    def __getattr__(self, _name: str) -> Any:
+        async def unavailable(*_: object) -> None:
+            raise Unavailable("cannot serve the call", "there is no leader")
+
+        return unavailable
+
+    async def NodeInfo(self, *_: object) -> NodeInfoResponse:
+        return self.info
+
+    async def List(self, *_: object) -> control.ListResponse:
+        return control.ListResponse()
+
+    async def CallNodes(self, *_: object) -> control.CallNodesResponse:
+        return control.CallNodesResponse(answers=[control.NodeResponse()])
+
+    async def Create(self, request: control.CreateRequest, _context: object) -> control.CreateResponse:
+        if request.spec.HasField("secret"):
+            self.is_writing.set()
+            await asyncio.Event().wait()
+        return control.CreateResponse()
+
+
+@asynccontextmanager
+async def gateway(run_dir: Path, peer: Any, *, manager: bool) -> AsyncIterator[tuple[Any, grpc.aio.Server]]:
+    server, upstreams, app = new_server(), Upstreams(run_dir), web.Application()
+    control_pb2_grpc.add_ControlServicer_to_server(peer, server)
+    daemon_pb2_grpc.add_DaemonServicer_to_server(peer, server)
+    for name in ("orchd.sock", "manager.sock")[: 1 + manager]:
+        server.add_insecure_port(f"unix:{run_dir / name}")
+    await server.start()
+    add_docker_api(app, lambda _: Backend(upstreams, Principal("admin", UserRole.ADMIN)))
+    try:
+        async with TestClient(TestServer(app)) as client:
+            yield client, server
+    finally:
+        await server.stop(None)
+
+
+@pytest.mark.parametrize(
+    ("manager", "knows_all", "status"), [(False, True, 404), (False, False, 503), (True, False, 503), (True, True, 503)]
+)
+def test_a_container_that_may_exist_is_not_missing(
+    tmp_path: Path, *, manager: bool, knows_all: bool, status: int
+) -> None:
+    """``docker rm -f`` takes 404 for success, so neither a rebooted node nor a leaderless manager may say it."""
+
+    async def scenario() -> None:
+        peer = Peer(NodeInfoResponse(node_id="node", knows_all_containers=knows_all))
+        async with gateway(tmp_path, peer, manager=manager) as (client, _):
+            assert (await client.delete("/containers/stays?force=1")).status == status
+
+    asyncio.run(scenario())
+
+
+def test_no_retry_is_invited_after_a_write(tmp_path: Path) -> None:
+    """A failure before a write is 503. One after or during a write has an unknown outcome."""
+
+    async def scenario() -> None:
+        peer = Peer(NodeInfoResponse(node_id="node", session_connected=True))
+        async with gateway(tmp_path, peer, manager=True) as (client, server):
+            assert (await client.delete("/nodes/other")).status == 503
+            body = {"Image": "box:1", "HostConfig": {"NetworkMode": "none"}}
+            after = await client.post("/containers/create", json=body)
+            assert (after.status, "unknown" in await after.text()) == (500, True)
+            writing = asyncio.ensure_future(client.post("/secrets/create", json={"Name": "key", "Data": "eA=="}))
+            await peer.is_writing.wait()
+            await server.stop(None)
+            during = await writing
+            assert (during.status, "unknown" in await during.text()) == (500, True)
+
+    asyncio.run(scenario())
