@@ -106,7 +106,7 @@ class Worker:
             tasks = [(each.task, each.status) for each in self.controllers.values()]
         else:
             tasks = [(record.task, record.status or record.task.status) for record in self._records.load()]
-        return [task.id for task, status in tasks if task.desired_state == status.state == types.TASK_STATE_RUNNING]
+        return [task.id for task, status in tasks if task.desired_state <= status.state == types.TASK_STATE_RUNNING]
 
     # ---- from the leader ---------------------------------------------------------------------------
 
