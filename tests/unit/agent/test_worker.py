@@ -315,3 +315,30 @@ def test_offline_restarts_skip_a_task_that_raises(tmp_path: Path) -> None:
             cancel_controllers(node.worker)
 
     play(scenario)
+
+
+def test_a_restarted_agent_says_what_it_runs_and_knows(tmp_path: Path) -> None:
+    """It names the tasks that it was not told to stop, and vouches for its containers only once a leader has spoken."""
+
+    async def scenario() -> None:
+        runtime = ScriptedNode()
+        for desired in (types.TASK_STATE_READY, types.TASK_STATE_RUNNING, types.TASK_STATE_SHUTDOWN):
+            task = objects.Task(id=types.TaskState.Name(desired), desired_state=desired)
+            write_record(tmp_path, task, types.TASK_STATE_RUNNING)
+            runtime.there[task.id] = ContainerView(task.id, 4711, now_unix_ms(), None)
+        async with asyncio.TaskGroup() as group:
+            worker = make_node(tmp_path, group, runtime).worker
+            # A task is recorded before it starts, so its desired state may still be READY.
+            assert worker.running_task_ids() == ["TASK_STATE_READY", "TASK_STATE_RUNNING"]
+            await worker.runtime_connected()
+            assert worker.running_task_ids() == ["TASK_STATE_READY", "TASK_STATE_RUNNING"]
+            assert not worker.knows_all_containers
+            worker.apply_assignments(assigned())
+            assert worker.knows_all_containers
+            stopped = objects.Task(id="t1", service_id="s1", status=types.TaskStatus(state=types.TASK_STATE_COMPLETE))
+            stopped.spec.standalone.SetInParent()
+            worker.apply_assignments(assigned(stopped))
+            assert not worker.knows_all_containers
+            cancel_controllers(worker)
+
+    play(scenario)

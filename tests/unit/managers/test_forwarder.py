@@ -17,7 +17,7 @@ from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.forwarding.methods import METHODS
 from orch_raft.engine import EngineStatus, Member, Role
 from orch_rpc.addresses import Address
-from orch_rpc.errors import NotFound, OrchError, OutcomeUnknown, Unavailable, from_status
+from orch_rpc.errors import NotFound, OrchError, OutcomeUnknown, Unavailable
 
 WRITE = METHODS["/orch.v1.Control/Create"]
 READ = METHODS["/orch.v1.Control/PlanStack"]
@@ -55,10 +55,7 @@ class Channels:
 
 
 class Context:
-    """The context of a call over the local socket."""
-
-    code: grpc.StatusCode
-    details: str
+    """The context of a call over the local socket. It has no ``abort``, which fails once the caller has gone."""
 
     def time_remaining(self) -> float | None:
         return None
@@ -68,9 +65,6 @@ class Context:
 
     def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
         return ()
-
-    async def abort(self, code: grpc.StatusCode, details: str) -> None:
-        raise from_status(code, details)
 
 
 async def serve(handler: Behaviour) -> tuple[grpc.aio.Server, str]:
