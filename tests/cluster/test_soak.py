@@ -113,10 +113,9 @@ async def probes(clients: Clients) -> int:
 
 async def run_phase(clients: Clients, numbers: range) -> None:
     async def repeat(name: str) -> None:
-        started_s = time.monotonic()
         for number in numbers:
             await OPERATIONS[name](clients, number)
-        print(f"{name} {numbers}: {time.monotonic() - started_s:.0f} s", flush=True)
+        print(f"{time.strftime('%X')} {name}: {numbers.stop} of {COUNT}", flush=True)
 
     goal = await probes(clients) + LEAST_PROBES
     async with asyncio.TaskGroup() as group:
