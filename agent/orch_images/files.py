@@ -18,6 +18,7 @@ SPACE_CHECK_BYTES = 128 * 1024 * 1024
 _BLOCK_BYTES = 512  # the unit of st_blocks, regardless of the file system's block size (stat(2))
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.syncfs.argtypes = (ctypes.c_int,)
+_AT_FDCWD, _RENAME_EXCHANGE = -100, 2  # include/uapi/linux/fcntl.h and fs.h
 
 
 def require_space(path: Path | int, needed_bytes: int = 0) -> None:
@@ -42,6 +43,13 @@ def sync_tree(path: Path) -> None:
         if _libc.syncfs(descriptor) != 0:
             number = ctypes.get_errno()
             raise OSError(number, os.strerror(number), str(path))
+
+
+def exchange(first: Path, second: Path) -> None:
+    """Swaps two paths in one step, which a power loss cannot divide."""
+    if _libc.renameat2(_AT_FDCWD, bytes(first), _AT_FDCWD, bytes(second), _RENAME_EXCHANGE) != 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number), str(second))
 
 
 @contextlib.contextmanager

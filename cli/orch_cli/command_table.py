@@ -189,6 +189,9 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
         "Manage volumes",
         {
             "create": Subcommand("volume:CREATE", "Create a volume"),
+            "export": Subcommand("volume_transfer:EXPORT", "Write a volume to a tar archive"),
+            "import": Subcommand("volume_transfer:IMPORT", "Create or restore a volume from a tar archive"),
+            "move": Subcommand("volume_transfer:MOVE", "Move a volume and its users to another node"),
             "inspect": Subcommand("inspect:VOLUME", "Show details of volumes"),
             "prune": Subcommand("volume:PRUNE", "Remove unused volumes and their data"),
             "ls": Subcommand("volume:LS", "List volumes", aliases=("list",)),

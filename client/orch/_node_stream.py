@@ -9,13 +9,14 @@ from functools import partial
 from typing import Any, Final, Self
 
 from orch._connection.connection import Connection
-from orch_proto.control_pb2 import ExecRequest, ExecStart, SendToNodeRequest, SendToNodeStart
+from orch_proto.control_pb2 import ExecRequest, ExecStart, SendToNodeRequest, SendToNodeStart, TransferVolumeRequest
 from orch_proto.node_pb2 import RelayCall, RelayInput, RelayOutput, RelayResult
 from orch_rpc.errors import Cancelled, Unavailable, from_call_error, rpc_errors
 
 _QUEUE_FRAMES: Final = 4
 _NODE_CALL_TIMEOUT_S: Final = 4 * 3600.0  # generous, because images can be large
 _FRAME_BYTES: Final = 256 * 1024
+_Start = ExecRequest | SendToNodeRequest | TransferVolumeRequest
 
 
 class NodeStream:
@@ -25,7 +26,7 @@ class NodeStream:
     ``result``.
     """
 
-    def __init__(self, method: Callable[..., Any], start: ExecRequest | SendToNodeRequest, action: str) -> None:
+    def __init__(self, method: Callable[..., Any], start: _Start, action: str) -> None:
         self._action = action
         self._inputs: asyncio.Queue[RelayInput] = asyncio.Queue(_QUEUE_FRAMES)
         self._outputs: AsyncGenerator[RelayOutput] = method(self._requests(start))
@@ -51,7 +52,7 @@ class NodeStream:
             yield output
         yield output
 
-    async def _requests(self, request: ExecRequest | SendToNodeRequest) -> AsyncIterator[Any]:
+    async def _requests(self, request: _Start) -> AsyncIterator[Any]:
         try:
             while not self._has_ended:
                 yield request

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import builtins
 from collections.abc import Callable
 
 from orch._cluster import ClusterHandle
 from orch._examination import Examination, examine
+from orch._images.transfer import OnProgress
 from orch._objects import Objects, WriteResult, repeat_if_out_of_date
+from orch._volume_transfers import results
 from orch_proto import specs_pb2 as specs
-from orch_proto.control_pb2 import Spec, UpdateRequest
+from orch_proto.control_pb2 import Spec, UpdateRequest, VolumeTransfer
+from orch_proto.node_pb2 import TransferredVolume
 from orch_proto.objects_pb2 import Node
 
 
@@ -62,6 +66,24 @@ class Nodes(Objects[Node]):
         """
         change = specs.NodeSpec(availability=specs.NODE_AVAILABILITY_DRAIN)
         return await self.edit(reference, lambda spec: spec.MergeFrom(change), force=force)
+
+    async def move_volumes(
+        self, reference: str, *, force: bool = False, on_progress: OnProgress = None
+    ) -> builtins.list[TransferredVolume]:
+        """Moves a node's volumes to the least busy nodes that suit their users, so that it can be drained.
+
+        Args:
+            reference: the node. The copies of global services stay there.
+            force: skip the volumes that cannot move, with a notice for each.
+            on_progress: receives the progress.
+
+        Raises:
+            OrchError: as in `Volumes.move`. The volumes that have moved by then stay on their new nodes.
+        """
+        start = VolumeTransfer(
+            kind=VolumeTransfer.KIND_EVACUATE, source=await self._resolve_self(reference), force=force
+        )
+        return await results(self._connection, start, f"move the volumes of {reference}", on_progress)
 
     async def activate(self, reference: str) -> WriteResult[Node]:
         """Lets a drained or paused node accept tasks again."""

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import builtins
 import os
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from typing import Final
+from collections.abc import AsyncGenerator, AsyncIterable, Mapping, Sequence
+from contextlib import aclosing, suppress
+from typing import BinaryIO, Final
 
 from orch._cluster import ClusterHandle
 from orch._connection.connection import Connection
+from orch._images.transfer import OnProgress
 from orch._node_calls import NodeResult, ask_nodes, call_nodes
 from orch._nodes import Nodes
 from orch._objects import Objects
+from orch._volume_transfers import outputs, results
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, is_local_driver
 from orch_proto import node_pb2 as calls
-from orch_proto.control_pb2 import NodeResponse
+from orch_proto.control_pb2 import NodeResponse, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume, NodeCall
 from orch_proto.objects_pb2 import Volume
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, from_call_error
@@ -132,6 +134,81 @@ class Volumes:
         if not silent:
             await _Records(self._connection).remove_unless_in_stack(name)
         return silent
+
+    async def export(self, name: str, *, source: str = "", on_progress: OnProgress = None) -> AsyncGenerator[bytes]:
+        """Yields the chunks of a tar archive of a volume. It is complete only if the iteration ends without an error.
+
+        A notice warns if a task can write to the volume meanwhile.
+
+        Args:
+            name: the volume.
+            source: the node whose copy to read. Required if there are several.
+            on_progress: receives the progress.
+
+        Raises:
+            NotFound: no node has it.
+            FailedPrecondition: it has several copies, or driver options.
+            Unavailable: the node is unreachable, or the export was interrupted.
+        """
+        start = VolumeTransfer(kind=VolumeTransfer.KIND_EXPORT, name=name, source=source)
+        async with aclosing(outputs(self._connection, start, f"export volume {name}", on_progress)) as messages:
+            async for output in messages:
+                if output.data:
+                    yield output.data
+
+    async def import_archive(
+        self,
+        name: str,
+        archive: BinaryIO | AsyncIterable[bytes],
+        *,
+        node: str = "",
+        replaces: str = "",
+        force: bool = False,
+        on_progress: OnProgress = None,
+    ) -> calls.TransferredVolume:
+        """Creates a volume from a tar archive, or replaces its content. A bad archive changes nothing.
+
+        Args:
+            name: the volume.
+            archive: an open file or its chunks. It may be compressed.
+            node: where to put the data. The default is the volume's node, or for a new volume the manager's.
+            replaces: the node whose copy the new one supersedes. Required if there are several and `node` has none.
+            force: replace existing data. The tasks that use it are stopped and started again.
+            on_progress: receives the progress.
+
+        Raises:
+            InvalidArgument: the archive is incomplete, malformed or hostile.
+            FailedPrecondition: the volume is in use or not empty, and `force` is not set.
+            ResourceExhausted: the node lacks disk space.
+        """
+        start = VolumeTransfer(kind=VolumeTransfer.KIND_IMPORT, name=name, source=replaces, target=node, force=force)
+        return (await results(self._connection, start, f"import volume {name}", on_progress, archive))[0]
+
+    async def move(
+        self, name: str, node: str, *, source: str = "", force: bool = False, on_progress: OnProgress = None
+    ) -> builtins.list[calls.TransferredVolume]:
+        """Stops a volume's users, copies it to another node, and waits until they run there. The old copy stays.
+
+        If the call is interrupted or cancelled, the users start again by themselves, and it can be repeated.
+
+        Args:
+            name: the volume. The other volumes of its users move with it.
+            node: the node to move it to.
+            source: the node whose copy to move. Required if there are several.
+            force: replace data that the volume has on `node`. A superseded copy is replaced without it.
+            on_progress: receives the progress.
+
+        Returns:
+            The volumes that moved. There are none if it was already on the node.
+
+        Raises:
+            NotFound: no node has it.
+            FailedPrecondition: its users cannot run on the node, or it has several copies.
+            ResourceExhausted: the node lacks disk space.
+            Unavailable: a node is unreachable, or the move was interrupted.
+        """
+        start = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name=name, source=source, target=node, force=force)
+        return await results(self._connection, start, f"move volume {name}", on_progress)
 
     async def _ask(self, node: str) -> builtins.list[NodeResponse]:
         call = NodeCall(volume_list=calls.VolumeListCall())

@@ -22,7 +22,7 @@ from orch_model.access.task_access import PREFIX_LABEL, socket_access
 from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
 from orch_proto.specs_pb2 import ContainerSpec
-from orch_rpc.actions import kind_name
+from orch_rpc.actions import kind_name, transfer_name
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import Denial, PermissionDenied
 
@@ -138,6 +138,14 @@ _NODE_RELAYS: Final = {
     "registry_check": Callers.DEPLOYERS,
     _INPUT: Callers.DEPLOYERS,
 }
+_VOLUME_TRANSFERS: Final = {
+    **dict.fromkeys(("export", "import", "move", _INPUT), Callers.DEPLOYERS),
+    "evacuate": Callers.ADMINS,
+}
+
+
+def _volume_transfer(request: control.TransferVolumeRequest) -> str:
+    return transfer_name(request.start) if request.HasField("start") else _INPUT
 
 
 def _removed_kind(request: control.RemoveRequest) -> str:
@@ -205,6 +213,7 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
         Callers.DEPLOYERS,
         variants=Variants(_node_relay, _NODE_RELAYS),
     ),
+    "TransferVolume": _write(Callers.DEPLOYERS, variants=Variants(_volume_transfer, _VOLUME_TRANSFERS)),
 }
 _CA: Final[Mapping[str, AccessRule]] = {
     # Managers forward these calls on behalf of others.

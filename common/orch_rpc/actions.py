@@ -101,6 +101,12 @@ def kind_name(kind: types.ObjectKind.ValueType) -> str:
     return enum_word(types.ObjectKind, kind) if kind in types.ObjectKind.values() else f"kind {kind}"
 
 
+def transfer_name(transfer: control.VolumeTransfer) -> str:
+    """Returns the verb for a volume transfer, also for one that this version does not know."""
+    kinds = control.VolumeTransfer.Kind
+    return enum_word(kinds, transfer.kind) if transfer.kind and transfer.kind in kinds.values() else "transfer"
+
+
 def node_action(text: str, node: Node) -> AuditAction:
     """Returns an action on a node. Its name replaces ``{}`` in the text."""
     name = _name(node) or node.id
@@ -277,6 +283,15 @@ def _on_node(call: Any, reference: str, find: Finder, default: str) -> AuditActi
     )
 
 
+def _transfer_volume(request: control.TransferVolumeRequest, _find: Finder) -> AuditAction:
+    start = request.start
+    if start.kind == start.KIND_EVACUATE:
+        return AuditAction(f"move the volumes of {start.source}", f"node {start.source}")
+    nodes = "".join(f" {word} {node}" for word, node in (("from", start.source), ("to", start.target)) if node)
+    subject = f"volume {start.name}".strip()
+    return AuditAction(f"{transfer_name(start)} {subject}{nodes}{' by force' * start.force}", subject)
+
+
 def _on_named_node(text: str) -> _Describer:
     """Returns the describer for requests with the field `node_id`."""
 
@@ -321,6 +336,7 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Control/Logs": _logs,
     "Control/Exec": lambda request, _: task_action(request.start),
     "Control/SendToNode": lambda request, find: _on_node(request.start.call, request.start.node, find, "this node"),
+    "Control/TransferVolume": _transfer_volume,
     "CA/GetRootCertificate": "read the root certificate",
     "CA/IssueNodeCertificate": lambda request, _: AuditAction(
         f"join {request.hostname or 'a node'} with a token" if request.token else "renew a node's certificate"

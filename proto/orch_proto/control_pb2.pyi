@@ -1912,3 +1912,90 @@ class SendToNodeRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
 Global___SendToNodeRequest: _TypeAlias = SendToNodeRequest  # noqa: Y015
+
+@_typing.final
+class VolumeTransfer(_message.Message):
+    """Nodes are given by name or ID."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[VolumeTransfer._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_UNSPECIFIED: VolumeTransfer._Kind.ValueType  # 0
+        KIND_EXPORT: VolumeTransfer._Kind.ValueType  # 1
+        """The archive is returned in data frames."""
+        KIND_IMPORT: VolumeTransfer._Kind.ValueType  # 2
+        """The archive follows in data frames, after `ready`."""
+        KIND_MOVE: VolumeTransfer._Kind.ValueType  # 3
+        KIND_EVACUATE: VolumeTransfer._Kind.ValueType  # 4
+        """Moves all volumes off `source`, each to a node that suits its users."""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_UNSPECIFIED: VolumeTransfer.Kind.ValueType  # 0
+    KIND_EXPORT: VolumeTransfer.Kind.ValueType  # 1
+    """The archive is returned in data frames."""
+    KIND_IMPORT: VolumeTransfer.Kind.ValueType  # 2
+    """The archive follows in data frames, after `ready`."""
+    KIND_MOVE: VolumeTransfer.Kind.ValueType  # 3
+    KIND_EVACUATE: VolumeTransfer.Kind.ValueType  # 4
+    """Moves all volumes off `source`, each to a node that suits its users."""
+
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    kind: Global___VolumeTransfer.Kind.ValueType
+    name: _builtins.str
+    source: _builtins.str
+    """The node whose copy is read or superseded. Required only if there are several."""
+    target: _builtins.str
+    """The node that gets the data. If it is empty, the leader chooses."""
+    force: _builtins.bool
+    """Import and move: replace existing data. Evacuate: skip the volumes that cannot move."""
+    def __init__(
+        self,
+        *,
+        kind: Global___VolumeTransfer.Kind.ValueType = ...,
+        name: _builtins.str = ...,
+        source: _builtins.str = ...,
+        target: _builtins.str = ...,
+        force: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "kind", b"kind", "name", b"name", "source", b"source", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeTransfer: _TypeAlias = VolumeTransfer  # noqa: Y015
+
+@_typing.final
+class TransferVolumeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_FIELD_NUMBER: _builtins.int
+    INPUT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def start(self) -> Global___VolumeTransfer: ...
+    @_builtins.property
+    def input(self) -> _node_pb2.RelayInput: ...
+    def __init__(
+        self,
+        *,
+        start: Global___VolumeTransfer | None = ...,
+        input: _node_pb2.RelayInput | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "message", b"message", "start", b"start"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "message", b"message", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["start", "input"]  # noqa: Y015
+    _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
+
+Global___TransferVolumeRequest: _TypeAlias = TransferVolumeRequest  # noqa: Y015

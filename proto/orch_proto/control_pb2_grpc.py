@@ -145,6 +145,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.SendToNodeRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_node__pb2.RelayOutput.FromString,
                 _registered_method=True)
+        self.TransferVolume = channel.stream_stream(
+                '/orch.v1.Control/TransferVolume',
+                request_serializer=orch__proto_dot_control__pb2.TransferVolumeRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_node__pb2.RelayOutput.FromString,
+                _registered_method=True)
 
 
 class ControlServicer:
@@ -294,6 +299,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def TransferVolume(self, request_iterator, context):
+        """Exports, imports or moves a volume. Cancelling the call before the switch leaves the volume as it was.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ControlServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -405,6 +417,11 @@ def add_ControlServicer_to_server(servicer, server):
             'SendToNode': grpc.stream_stream_rpc_method_handler(
                     servicer.SendToNode,
                     request_deserializer=orch__proto_dot_control__pb2.SendToNodeRequest.FromString,
+                    response_serializer=orch__proto_dot_node__pb2.RelayOutput.SerializeToString,
+            ),
+            'TransferVolume': grpc.stream_stream_rpc_method_handler(
+                    servicer.TransferVolume,
+                    request_deserializer=orch__proto_dot_control__pb2.TransferVolumeRequest.FromString,
                     response_serializer=orch__proto_dot_node__pb2.RelayOutput.SerializeToString,
             ),
     }
@@ -1001,6 +1018,33 @@ class Control:
             target,
             '/orch.v1.Control/SendToNode',
             orch__proto_dot_control__pb2.SendToNodeRequest.SerializeToString,
+            orch__proto_dot_node__pb2.RelayOutput.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def TransferVolume(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/orch.v1.Control/TransferVolume',
+            orch__proto_dot_control__pb2.TransferVolumeRequest.SerializeToString,
             orch__proto_dot_node__pb2.RelayOutput.FromString,
             options,
             channel_credentials,

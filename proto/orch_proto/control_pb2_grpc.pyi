@@ -70,6 +70,8 @@ class ControlStub:
     """Runs a command in a task. Also carries the copy, processes, pause and attach calls."""
     SendToNode: _grpc.StreamStreamMultiCallable[_control_pb2.SendToNodeRequest, _node_pb2.RelayOutput]
     """Relays an image operation, such as load, import or build, and its data to a node."""
+    TransferVolume: _grpc.StreamStreamMultiCallable[_control_pb2.TransferVolumeRequest, _node_pb2.RelayOutput]
+    """Exports, imports or moves a volume. Cancelling the call before the switch leaves the volume as it was."""
 
 @_typing.type_check_only
 class ControlAsyncStub(ControlStub):
@@ -108,6 +110,8 @@ class ControlAsyncStub(ControlStub):
     """Runs a command in a task. Also carries the copy, processes, pause and attach calls."""
     SendToNode: _aio.StreamStreamMultiCallable[_control_pb2.SendToNodeRequest, _node_pb2.RelayOutput]  # type: ignore[assignment]
     """Relays an image operation, such as load, import or build, and its data to a node."""
+    TransferVolume: _aio.StreamStreamMultiCallable[_control_pb2.TransferVolumeRequest, _node_pb2.RelayOutput]  # type: ignore[assignment]
+    """Exports, imports or moves a volume. Cancelling the call before the switch leaves the volume as it was."""
 
 class ControlServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -275,5 +279,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.RelayOutput], _abc.AsyncIterator[_node_pb2.RelayOutput]]:
         """Relays an image operation, such as load, import or build, and its data to a node."""
+
+    @_abc_1.abstractmethod
+    def TransferVolume(
+        self,
+        request_iterator: _MaybeAsyncIterator[_control_pb2.TransferVolumeRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_node_pb2.RelayOutput], _abc.AsyncIterator[_node_pb2.RelayOutput]]:
+        """Exports, imports or moves a volume. Cancelling the call before the switch leaves the volume as it was."""
 
 def add_ControlServicer_to_server(servicer: ControlServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1979,6 +1979,183 @@ class CopyInCall(_message.Message):
 Global___CopyInCall: _TypeAlias = CopyInCall  # noqa: Y015
 
 @_typing.final
+class VolumeReadCall(_message.Message):
+    """Sent only by the leader. The node reports the size and waits for `proceed`. It sends a tar archive in data frames and
+    a report with warnings. With `exact`, a report with the fingerprint follows.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    exact: _builtins.bool
+    """For a move: no task may use the volume, and device nodes and privileged attributes are included."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        exact: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeReadCall: _TypeAlias = VolumeReadCall  # noqa: Y015
+
+@_typing.final
+class VolumeWriteCall(_message.Message):
+    """Sent only by the leader. The node reports whether the volume is empty, and unpacks the archive that follows beside it.
+    It reports again when that is on disk, and replaces the volume after `proceed`.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NAME_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
+    REPLACE_FIELD_NUMBER: _builtins.int
+    NEEDED_BYTES_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    exact: _builtins.bool
+    """As in VolumeReadCall. The second report has the fingerprint."""
+    replace: _builtins.bool
+    """The volume may have files."""
+    needed_bytes: _builtins.int
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        exact: _builtins.bool = ...,
+        replace: _builtins.bool = ...,
+        needed_bytes: _builtins.int = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "labels", b"labels", "name", b"name", "needed_bytes", b"needed_bytes", "replace", b"replace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeWriteCall: _TypeAlias = VolumeWriteCall  # noqa: Y015
+
+@_typing.final
+class VolumeReport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    IS_EMPTY_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    size_bytes: _builtins.int
+    is_empty: _builtins.bool
+    fingerprint: _builtins.str
+    """A checksum of all names, metadata and content."""
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        size_bytes: _builtins.int = ...,
+        is_empty: _builtins.bool = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        fingerprint: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "is_empty", b"is_empty", "labels", b"labels", "size_bytes", b"size_bytes", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeReport: _TypeAlias = VolumeReport  # noqa: Y015
+
+@_typing.final
+class TransferredVolume(_message.Message):
+    """A volume that was exported, imported or moved. Nodes are given by their host names."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    RESTARTED_SERVICES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    source: _builtins.str
+    """The node that was read, or whose copy is now superseded. Empty if there is none."""
+    target: _builtins.str
+    """The node that was written. Empty for an export."""
+    size_bytes: _builtins.int
+    @_builtins.property
+    def restarted_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The services and containers that were stopped and started again."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        source: _builtins.str = ...,
+        target: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+        restarted_services: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "restarted_services", b"restarted_services", "size_bytes", b"size_bytes", "source", b"source", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TransferredVolume: _TypeAlias = TransferredVolume  # noqa: Y015
+
+@_typing.final
 class ProcessesCall(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2249,6 +2426,8 @@ class RelayCall(_message.Message):
     IMAGE_FETCH_FIELD_NUMBER: _builtins.int
     REGISTRY_CHECK_FIELD_NUMBER: _builtins.int
     IMAGE_PRUNE_FIELD_NUMBER: _builtins.int
+    VOLUME_READ_FIELD_NUMBER: _builtins.int
+    VOLUME_WRITE_FIELD_NUMBER: _builtins.int
     client: _builtins.str
     """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it."""
     stack_prefix: _builtins.str
@@ -2293,6 +2472,10 @@ class RelayCall(_message.Message):
     def registry_check(self) -> Global___RegistryCheckCall: ...
     @_builtins.property
     def image_prune(self) -> Global___ImagePruneCall: ...
+    @_builtins.property
+    def volume_read(self) -> Global___VolumeReadCall: ...
+    @_builtins.property
+    def volume_write(self) -> Global___VolumeWriteCall: ...
     def __init__(
         self,
         *,
@@ -2318,12 +2501,14 @@ class RelayCall(_message.Message):
         image_fetch: Global___ImageFetchCall | None = ...,
         registry_check: Global___RegistryCheckCall | None = ...,
         image_prune: Global___ImagePruneCall | None = ...,
+        volume_read: Global___VolumeReadCall | None = ...,
+        volume_write: Global___VolumeWriteCall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "client", b"client", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "stack_prefix", b"stack_prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "client", b"client", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "stack_prefix", b"stack_prefix", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["copy_out", "copy_in", "processes", "pause", "attach", "kill", "path_stat", "changes", "logs", "exec", "image_load", "image_import", "image_build", "image_pull", "image_push", "image_save", "image_fetch", "registry_check", "image_prune"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["copy_out", "copy_in", "processes", "pause", "attach", "kill", "path_stat", "changes", "logs", "exec", "image_load", "image_import", "image_build", "image_pull", "image_push", "image_save", "image_fetch", "registry_check", "image_prune", "volume_read", "volume_write"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
@@ -2363,6 +2548,7 @@ class RelayInput(_message.Message):
     SIGNAL_FIELD_NUMBER: _builtins.int
     CANCEL_FIELD_NUMBER: _builtins.int
     DETACH_FIELD_NUMBER: _builtins.int
+    PROCEED_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     """at most 256 KiB"""
     end_of_data: _builtins.bool
@@ -2370,6 +2556,8 @@ class RelayInput(_message.Message):
     cancel: _builtins.bool
     detach: _builtins.bool
     """Exec only: keep the command running after the caller disconnects."""
+    proceed: _builtins.bool
+    """From the leader only: take the next step of a volume transfer."""
     @_builtins.property
     def resize(self) -> Global___TerminalSize: ...
     def __init__(
@@ -2381,12 +2569,13 @@ class RelayInput(_message.Message):
         signal: _builtins.int = ...,
         cancel: _builtins.bool = ...,
         detach: _builtins.bool = ...,
+        proceed: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "data", b"data", "detach", b"detach", "end_of_data", b"end_of_data", "input", b"input", "resize", b"resize", "signal", b"signal"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "data", b"data", "detach", b"detach", "end_of_data", b"end_of_data", "input", b"input", "proceed", b"proceed", "resize", b"resize", "signal", b"signal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "data", b"data", "detach", b"detach", "end_of_data", b"end_of_data", "input", b"input", "resize", b"resize", "signal", b"signal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "data", b"data", "detach", b"detach", "end_of_data", b"end_of_data", "input", b"input", "proceed", b"proceed", "resize", b"resize", "signal", b"signal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_input: _TypeAlias = _typing.Literal["data", "end_of_data", "resize", "signal", "cancel", "detach"]  # noqa: Y015
+    _WhichOneofReturnType_input: _TypeAlias = _typing.Literal["data", "end_of_data", "resize", "signal", "cancel", "detach", "proceed"]  # noqa: Y015
     _WhichOneofArgType_input: _TypeAlias = _typing.Literal["input", b"input"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_input) -> _WhichOneofReturnType_input | None: ...
 
@@ -2451,10 +2640,14 @@ class RelayOutput(_message.Message):
     ATTACHED_FIELD_NUMBER: _builtins.int
     IMAGE_TRANSFER_FIELD_NUMBER: _builtins.int
     PUSHED_FIELD_NUMBER: _builtins.int
+    VOLUME_FIELD_NUMBER: _builtins.int
+    TRANSFERRED_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
     ready: _builtins.bool
     """the node accepted the call and is waiting for data"""
     data: _builtins.bytes
     """at most 256 KiB"""
+    warning: _builtins.str
     @_builtins.property
     def log_line(self) -> Global___LogLine: ...
     @_builtins.property
@@ -2475,6 +2668,10 @@ class RelayOutput(_message.Message):
     def image_transfer(self) -> Global___ImageTransfer: ...
     @_builtins.property
     def pushed(self) -> Global___ManifestDescriptor: ...
+    @_builtins.property
+    def volume(self) -> Global___VolumeReport: ...
+    @_builtins.property
+    def transferred(self) -> Global___TransferredVolume: ...
     def __init__(
         self,
         *,
@@ -2489,12 +2686,15 @@ class RelayOutput(_message.Message):
         attached: Global___AttachedStreams | None = ...,
         image_transfer: Global___ImageTransfer | None = ...,
         pushed: Global___ManifestDescriptor | None = ...,
+        volume: Global___VolumeReport | None = ...,
+        transferred: Global___TransferredVolume | None = ...,
+        warning: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_line", b"log_line", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_line", b"log_line", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_line", b"log_line", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_line", b"log_line", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_output: _TypeAlias = _typing.Literal["log_line", "exec_output", "build_progress", "result", "error", "ready", "log_lines", "data", "attached", "image_transfer", "pushed"]  # noqa: Y015
+    _WhichOneofReturnType_output: _TypeAlias = _typing.Literal["log_line", "exec_output", "build_progress", "result", "error", "ready", "log_lines", "data", "attached", "image_transfer", "pushed", "volume", "transferred", "warning"]  # noqa: Y015
     _WhichOneofArgType_output: _TypeAlias = _typing.Literal["output", b"output"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_output) -> _WhichOneofReturnType_output | None: ...
 
@@ -2608,7 +2808,7 @@ Global___RelayResult: _TypeAlias = RelayResult  # noqa: Y015
 
 @_typing.final
 class ImageTransfer(_message.Message):
-    """Progress of an image download or upload. Nodes keep it in memory; it never enters the Raft log."""
+    """Progress of an image or volume transfer. Nodes keep it in memory; it never enters the Raft log."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2623,6 +2823,8 @@ class ImageTransfer(_message.Message):
         PHASE_UNPACKING: ImageTransfer._Phase.ValueType  # 2
         PHASE_COMPRESSING: ImageTransfer._Phase.ValueType  # 3
         PHASE_PUSHING: ImageTransfer._Phase.ValueType  # 4
+        PHASE_COPYING: ImageTransfer._Phase.ValueType  # 210
+        PHASE_VERIFYING: ImageTransfer._Phase.ValueType  # 211
 
     class Phase(_Phase, metaclass=_PhaseEnumTypeWrapper): ...
     PHASE_UNSPECIFIED: ImageTransfer.Phase.ValueType  # 0
@@ -2630,12 +2832,15 @@ class ImageTransfer(_message.Message):
     PHASE_UNPACKING: ImageTransfer.Phase.ValueType  # 2
     PHASE_COMPRESSING: ImageTransfer.Phase.ValueType  # 3
     PHASE_PUSHING: ImageTransfer.Phase.ValueType  # 4
+    PHASE_COPYING: ImageTransfer.Phase.ValueType  # 210
+    PHASE_VERIFYING: ImageTransfer.Phase.ValueType  # 211
 
     PHASE_FIELD_NUMBER: _builtins.int
     PEER_FIELD_NUMBER: _builtins.int
     DONE_BYTES_FIELD_NUMBER: _builtins.int
     TOTAL_BYTES_FIELD_NUMBER: _builtins.int
     LAYER_FIELD_NUMBER: _builtins.int
+    VOLUME_FIELD_NUMBER: _builtins.int
     phase: Global___ImageTransfer.Phase.ValueType
     peer: _builtins.str
     """The registry, or the host name of the other node."""
@@ -2644,6 +2849,8 @@ class ImageTransfer(_message.Message):
     """An estimate for transfers between nodes and for compression. Never less than done_bytes."""
     layer: _builtins.str
     """Short ID of the layer that the figures describe; empty if they describe the whole image."""
+    volume: _builtins.str
+    """The volume that the figures describe instead of an image."""
     def __init__(
         self,
         *,
@@ -2652,10 +2859,11 @@ class ImageTransfer(_message.Message):
         done_bytes: _builtins.int = ...,
         total_bytes: _builtins.int = ...,
         layer: _builtins.str = ...,
+        volume: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_bytes", b"done_bytes", "layer", b"layer", "peer", b"peer", "phase", b"phase", "total_bytes", b"total_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_bytes", b"done_bytes", "layer", b"layer", "peer", b"peer", "phase", b"phase", "total_bytes", b"total_bytes", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1326,18 +1326,22 @@ class VolumeHold(_message.Message):
 
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     TARGET_NODE_ID_FIELD_NUMBER: _builtins.int
+    IS_NEW_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     target_node_id: _builtins.str
     """The node that a move copies to. Empty for an import."""
+    is_new: _builtins.bool
+    """The record was created only for this hold, and is dropped if the import fails."""
     def __init__(
         self,
         *,
         operation_id: _builtins.str = ...,
         target_node_id: _builtins.str = ...,
+        is_new: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "target_node_id", b"target_node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_new", b"is_new", "operation_id", b"operation_id", "target_node_id", b"target_node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

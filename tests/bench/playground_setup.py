@@ -26,10 +26,10 @@ services:
 
 
 @contextmanager
-def bench_playground() -> Iterator[Playground]:
-    """Runs a temporary single-node playground."""
+def bench_playground(workers: int = 0) -> Iterator[Playground]:
+    """Runs a temporary playground with one manager."""
     with tempfile.TemporaryDirectory() as directory:
-        playground = Playground(f"bench-{os.getpid()}", unique_subnet(2), Path(directory))
+        playground = Playground(f"bench-{os.getpid()}", unique_subnet(2), Path(directory), workers=workers)
         playground.up()
         try:
             busybox = shutil.which("busybox")

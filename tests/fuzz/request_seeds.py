@@ -122,6 +122,7 @@ def _simple(method: str, first_field: str) -> dict[str, Any]:
         "Control/CallNodes": {"call": {"volume_list": {}}},
         "Control/Logs": {"targets": ["shop_web"]},
         "Control/Exec": {"start": {"target": "shop_web", "call": {"command": ["true"]}}},
+        "Control/TransferVolume": {"start": {"kind": "KIND_MOVE", "name": "shop_data", "target": WORKER}},
         "Control/SendToNode": {"start": {"node": WORKER, "call": {"image_load": {}}}},
         "CA/NodeCertificateStatus": {"node_id": WORKER},
         "Relay/Open": {"hello": {"node_id": WORKER}},

@@ -54,6 +54,7 @@ from orch_agent.task.record import TaskRecords
 from orch_agent.task.setup.mounts import mounts_volume
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeStore
+from orch_agent.volumes.transfers import VolumeTransfers
 from orch_agent.worker.disk_limits import enforce_disk_limits
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
@@ -259,6 +260,7 @@ class Agent:
             builds=self._builds,
             peers=peers,
             collection=self._collection,
+            volumes=VolumeTransfers(self._volumes, self._volume_users),
             record_event=self._record_event,
         )
         self._calls = NodeCallHandler(

@@ -28,6 +28,7 @@ from orch_agent.session.calls import call_error, image_summary, unix_ms
 from orch_agent.session.client_threads import run_for_client
 from orch_agent.task.controller import TaskController
 from orch_agent.task.preparation import TaskPreparer
+from orch_agent.volumes.transfers import VolumeTransfers
 from orch_images.model import ImageInfo
 from orch_images.registry.credentials import decode_login, encode_login
 from orch_images.registry.errors import RegistryDenied
@@ -65,6 +66,7 @@ class RelayServer:
         builds: serves builds.
         peers: fetches images from other nodes.
         collection: removes unused images.
+        volumes: reads and writes whole volumes.
     """
 
     def __init__(
@@ -80,8 +82,10 @@ class RelayServer:
         builds: BuildServer,
         peers: ImagePeers,
         collection: ImageGarbageCollector,
+        volumes: VolumeTransfers,
         record_event: EventSink,
     ) -> None:
+        self._volumes = volumes
         self._node = node
         self._images = images
         self._preparer = preparer
@@ -172,6 +176,8 @@ class RelayServer:
                 await self._serve_image_job(stream, {**job, **scope})
             case "image_build":
                 await self._builds.serve(stream, scope, for_admin=not call.client)
+            case "volume_read" | "volume_write":
+                await self._volumes.serve(call, ClientStream(stream))
             case kind if kind in KINDS:
                 await self._containers.serve(call, stream)
             case kind:

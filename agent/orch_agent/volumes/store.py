@@ -6,7 +6,9 @@ unless `nocopy` is set. The layout on disk is `NAME/_data` and `NAME/volume.json
 
 import contextlib
 import json
+import os
 import secrets
+import stat
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -135,6 +137,59 @@ class VolumeStore:
                 raise VolumeInUse(f"volume {name} is mounted by {', '.join(using)}; remove the service first")
             directory.rename(trash)
         sync_directory(self._root)
+        files.remove_tree(trash)
+
+    def is_empty(self, name: str) -> bool:
+        """Returns whether a volume has no files or does not exist."""
+        with contextlib.suppress(FileNotFoundError), os.scandir(self._directory(name) / _DATA) as children:
+            return next(children, None) is None
+        return True
+
+    def stage(self, name: str) -> Path:
+        """Returns an empty directory for a volume's next data, with its present owner and mode. `discard` it later."""
+        present, data = self._directory(name) / _DATA, self._root / f".staging-{secrets.token_hex(8)}" / _DATA
+        data.mkdir(parents=True)
+        data.parent.chmod(0o700)
+        data.chmod(0o755)
+        with contextlib.suppress(FileNotFoundError):
+            status = present.stat()
+            os.chown(data, status.st_uid, status.st_gid)
+            data.chmod(stat.S_IMODE(status.st_mode))
+        return data
+
+    def commit(
+        self,
+        name: str,
+        staged: Path,
+        *,
+        labels: Mapping[str, str],
+        replace: bool,
+        users: Callable[[str], Sequence[str]],
+    ) -> None:
+        """Makes staged and synced data the volume's, in one step. Without `labels`, it keeps its own.
+
+        Raises:
+            VolumeInUse: a task has mounted the volume.
+            VolumeError: it has files, and `replace` is not set.
+        """
+        directory = self._directory(name)
+        with files.locked(self._root / ".lock"):
+            if using := users(name):
+                raise VolumeInUse(f"volume {name} is mounted by {', '.join(using)}; try again")
+            if not replace and not self.is_empty(name):
+                raise VolumeError(f"volume {name} is not empty; to replace its data, add --force")
+            exists = directory.exists()
+            kept = self._read(name, directory).labels if exists else {}
+            _write_metadata(staged.parent, labels or kept, durable=True)
+            (files.exchange if exists else os.rename)(staged.parent, directory)
+            sync_directory(self._root)
+
+    def discard(self, staged: Path) -> None:
+        """Removes what `stage` created or `commit` replaced."""
+        trash = self._root / f".staging-{secrets.token_hex(8)}"
+        # A commit that is still under way must not install a directory that is being emptied.
+        with files.locked(self._root / ".lock"), contextlib.suppress(FileNotFoundError):
+            staged.parent.rename(trash)
         files.remove_tree(trash)
 
     def _create(self, directory: Path, labels: Mapping[str, str], *, durable: bool) -> None:

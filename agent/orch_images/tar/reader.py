@@ -21,7 +21,7 @@ _SIZE_MAX = 2**62
 _TIME_MAX_S = 2**63 // 10**9
 _SPARSE_MAP = "GNU.sparse.map"
 _GNU_NUMBER_BYTES = 12
-_XATTR_PREFIX = "SCHILY.xattr."
+XATTR_PREFIX = "SCHILY.xattr."
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
 
 
@@ -65,6 +65,8 @@ class TarEntry:
     target: str = ""
     device: tuple[int, int] = (0, 0)
     xattrs: Mapping[str, bytes] = field(default_factory=dict)
+    #: The "access" and "default" ACLs in the text form that ``tar --acls`` writes.
+    acls: Mapping[str, bytes] = field(default_factory=dict)
     #: The parts of a file that the archive stores, in order. They cover `size` unless the file is sparse.
     extents: tuple[sparse.Extent, ...] = ()
 
@@ -78,14 +80,17 @@ class TarStream:
         limits: UnpackLimits,
         *,
         rest: Callable[[bytes], object] | None = None,
+        strict: bool = False,
     ) -> None:
         """Reads from `source`, which is already decompressed.
 
-        The archive may end after any entry without an end marker, as Docker and containerd allow.
+        The archive may end after any entry without an end marker, as Docker and containerd allow. With
+        `strict`, it must have the marker, and only zeros may follow.
         `rest` receives, in order, every byte that `read` does not return to the caller.
         """
         self._source = source
         self._limits = limits
+        self._strict = strict
         self._rest = rest or (lambda _data: None)
         self._buffer = b""
         self._position = 0
@@ -201,6 +206,8 @@ class TarStream:
     def _header(self) -> bytes | None:
         block = self._exactly(BLOCK_BYTES)
         if not block:
+            if self._strict:
+                raise _malformed("it is truncated before its end marker" if self._entries else "it is empty")
             return None
         if len(block) < BLOCK_BYTES:
             raise _malformed("it is truncated in the middle of a header")
@@ -217,7 +224,9 @@ class TarStream:
     def _drain(self) -> None:
         """Reads the padding after the end marker, so that it is included in the digest."""
         while True:
-            self._rest(self._buffer[self._position :])
+            self._rest(rest := self._buffer[self._position :])
+            if self._strict and rest.count(0) < len(rest):
+                raise _malformed("data follows its end marker")
             self._fill()
             if not self._buffer:
                 return
@@ -294,8 +303,9 @@ class TarStream:
             target=_decode(raw_target),
             device=device,
             extents=(sparse.Extent(0, size),) if kind is TarEntryKind.FILE else (),
+            acls={kind: pax[key] for kind in ("access", "default") if (key := f"SCHILY.acl.{kind}") in pax},
             xattrs={
-                key.removeprefix(_XATTR_PREFIX): value for key, value in pax.items() if key.startswith(_XATTR_PREFIX)
+                key.removeprefix(XATTR_PREFIX): value for key, value in pax.items() if key.startswith(XATTR_PREFIX)
             },
         )
 
@@ -322,7 +332,7 @@ def _ustar_name(header: bytes) -> bytes:
 def _check_sum(block: bytes) -> None:
     stored = _number(block[148:156], "checksum")
     blank = block[:148] + b" " * 8 + block[156:]
-    if stored == sum(blank):
+    if stored == sum(blank.replace(b"\0", b"")):
         return
     # Some old writers summed signed characters.
     if stored != sum(byte - 256 if byte > 127 else byte for byte in blank):

@@ -23,6 +23,7 @@ from orch_cli.options.values import parse_filters, parse_pairs
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.objects import to_json
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
+from orch_cli.output.transfers import print_volumes, transfer_display
 from orch_cli.output.units import format_memory
 from orch_model.enums import enum_word
 from orch_model.generic_resources import values_by_kind
@@ -171,10 +172,15 @@ def _configure_references(parser: argparse.ArgumentParser) -> None:
 def _configure_drain(parser: argparse.ArgumentParser) -> None:
     _configure_references(parser)
     _add_force(parser)
+    parser.add_argument("--move-volumes", action="store_true", help="first move the node's volumes to other nodes")
 
 
 async def _run_drain(arguments: argparse.Namespace) -> int:
     async def drain(cluster: orch.Client, reference: str) -> None:
+        if arguments.move_volumes:
+            with transfer_display() as show:
+                moved = await cluster.nodes.move_volumes(reference, force=arguments.force, on_progress=show)
+            print_volumes("Moved", moved)
         warn(*(await cluster.nodes.drain(reference, force=arguments.force)).warnings)
 
     return await apply_to_references(drain, arguments)

@@ -1,25 +1,31 @@
-"""Shows the progress of image transfers."""
+"""Shows the progress of image and volume transfers."""
 
 from __future__ import annotations
 
 import shutil
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final, TextIO
 
 from orch import TransferProgress
-from orch_cli.errors import format_error
+from orch_cli.errors import format_error, note
 from orch_cli.output.escaping import redraw
 from orch_cli.output.listing import truncate
-from orch_cli.output.units import format_elapsed
+from orch_cli.output.units import format_elapsed, format_size
 from orch_model.enums import enum_word
-from orch_proto.node_pb2 import ImageTransfer
+from orch_proto.node_pb2 import ImageTransfer, TransferredVolume
 
 #: Seconds between lines with new byte counts when the output is not a terminal.
 LOG_INTERVAL_S: Final = 2.0
 _UNITS: Final = ((10**9, "GB"), (10**6, "MB"), (10**3, "kB"))
+_PREPOSITIONS: Final = {
+    ImageTransfer.PHASE_PUSHING: "to",
+    ImageTransfer.PHASE_COPYING: "to",
+    ImageTransfer.PHASE_VERIFYING: "on",
+}
+_BAR_WIDTH: Final = 20
 
 
 def phase_name(transfer: ImageTransfer) -> str:
@@ -31,11 +37,11 @@ def phase_name(transfer: ImageTransfer) -> str:
 
 def describe_transfer(transfer: ImageTransfer) -> str:
     """Returns a description such as ``pulling image from node-1, 120 of 416 MB``."""
-    text = f"{phase_name(transfer)} {f'layer {transfer.layer}' if transfer.layer else 'image'}"
+    text = f"{phase_name(transfer)} {transfer.volume or (f'layer {transfer.layer}' if transfer.layer else 'image')}"
     if transfer.peer and transfer.phase != ImageTransfer.PHASE_COMPRESSING:
-        text += f" {'to' if transfer.phase == ImageTransfer.PHASE_PUSHING else 'from'} {transfer.peer}"
+        text += f" {_PREPOSITIONS.get(transfer.phase, 'from')} {transfer.peer}"
     if not transfer.total_bytes:
-        return text
+        return f"{text}, {format_size(transfer.done_bytes)}" if transfer.volume else text
     scale, unit = next((pair for pair in _UNITS if transfer.total_bytes >= 10 * pair[0]), (1, "B"))
     done = "" if transfer.phase == ImageTransfer.PHASE_UNPACKING else f"{transfer.done_bytes // scale} of "
     return f"{text}, {done}{transfer.total_bytes // scale} {unit}"
@@ -49,9 +55,11 @@ class TransferDisplay:
     Args:
         stream: the output stream.
         quiet: whether to suppress all output.
+        logs: whether to print byte counts if the stream is not a terminal.
     """
 
-    def __init__(self, stream: TextIO, *, quiet: bool = False) -> None:
+    def __init__(self, stream: TextIO, *, quiet: bool = False, logs: bool = True) -> None:
+        self._logs = logs
         self._stream = stream
         self._quiet = quiet
         self._started_s = time.monotonic()
@@ -68,6 +76,8 @@ class TransferDisplay:
         elif error := progress.error:
             self.message(format_error(f"node {progress.node}: {error.what}", error.why, error.advice))
         else:
+            if not progress.node:
+                self._lines.pop("", None)  # the step that it counted is over
             self.message(progress.message)
 
     def message(self, text: str) -> None:
@@ -79,12 +89,14 @@ class TransferDisplay:
         now_s = time.monotonic()
         line = f"{node}{': ' if node else ''}{describe_transfer(transfer)} ({format_elapsed(now_s - self._started_s)})"
         if self._stream.isatty():
+            if transfer.volume and transfer.total_bytes:
+                line = f"[{'=' * (_BAR_WIDTH * transfer.done_bytes // transfer.total_bytes):{_BAR_WIDTH}}] {line}"
             self._lines[node] = line
             self._write("")
             return
         step = (transfer.phase, transfer.layer, transfer.done_bytes == transfer.total_bytes)
         last_step, logged_s = self._logged.get(node, (None, 0.0))
-        if step != last_step or now_s - logged_s >= LOG_INTERVAL_S:
+        if self._logs and (step != last_step or now_s - logged_s >= LOG_INTERVAL_S):
             self._logged[node] = step, now_s
             self.message(line)
 
@@ -105,10 +117,18 @@ class TransferDisplay:
 
 
 @contextmanager
-def transfer_display(*, quiet: bool = False) -> Iterator[Callable[[TransferProgress], None]]:
+def transfer_display(*, quiet: bool = False, logs: bool = True) -> Iterator[Callable[[TransferProgress], None]]:
     """Yields the function that shows a transfer on standard error, and removes its byte counts at the end."""
-    display = TransferDisplay(sys.stderr, quiet=quiet)
+    display = TransferDisplay(sys.stderr, quiet=quiet, logs=logs)
     try:
         yield display.show
     finally:
         display.finish()
+
+
+def print_volumes(verb: str, volumes: Iterable[TransferredVolume]) -> None:
+    """Says where volumes were written, and how to remove their old copies."""
+    for volume in volumes:
+        print(f"{verb} {volume.name} to {volume.target} ({format_size(volume.size_bytes)}).", flush=True)
+        if volume.source:
+            note(f"The old copy stays until you run: orch volume rm --node {volume.source} {volume.name}")

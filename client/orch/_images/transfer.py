@@ -54,13 +54,24 @@ async def outputs(
         upload: the call's input.
     """
     async with node_stream(connection, call, action, node) as stream:
-        stream.upload(upload if isinstance(upload, bytes | AsyncIterable) else _read(upload))
+        stream.upload(as_chunks(upload))
         async for output in stream:
-            if output.WhichOneof("output") not in ("build_progress", "image_transfer"):
+            if not report_progress(output, on_progress):
                 yield output
-            elif on_progress:
-                counts = output.image_transfer if output.HasField("image_transfer") else None
-                on_progress(TransferProgress(output.build_progress.text, counts))
+
+
+def report_progress(output: RelayOutput, on_progress: OnProgress) -> bool:
+    """Passes a message on if it is progress, and returns whether it was."""
+    is_progress = output.WhichOneof("output") in ("build_progress", "image_transfer")
+    if is_progress and on_progress:
+        counts = output.image_transfer if output.HasField("image_transfer") else None
+        on_progress(TransferProgress(output.build_progress.text, counts))
+    return is_progress
+
+
+def as_chunks(upload: BinaryIO | AsyncIterable[bytes] | bytes) -> AsyncIterable[bytes] | bytes:
+    """Returns a call's input in a form that `NodeStream.upload` takes."""
+    return upload if isinstance(upload, bytes | AsyncIterable) else _read(upload)
 
 
 async def transfer(

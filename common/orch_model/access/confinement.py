@@ -287,6 +287,8 @@ _CALLS: Final[_Table] = {
     "ExecStart": _allowed("target call task_call"),
     "SendToNodeRequest": _allowed("start input"),
     "SendToNodeStart": _allowed("node call"),
+    "TransferVolumeRequest": _allowed("start input"),
+    "VolumeTransfer": _allowed("kind name source target force"),
     "NodeCall": {
         **_allowed("call_id client"),  # the server overwrites these
         **_allowed("image_list image_inspect image_resolve image_transfers"),
@@ -297,9 +299,9 @@ _CALLS: Final[_Table] = {
         **_allowed("client stack_prefix reserved_images"),  # the server overwrites these
         **_allowed("exec attach copy_in copy_out path_stat changes kill pause processes"),
         **_allowed("image_build image_fetch image_import image_load image_pull registry_check"),
-        **_forbidden("logs image_push image_save image_prune"),
+        **_forbidden("logs image_push image_save image_prune volume_read volume_write"),
     },
-    "RelayInput": _allowed("data end_of_data resize signal cancel detach"),
+    "RelayInput": {**_allowed("data end_of_data resize signal cancel detach"), **_forbidden("proceed")},
     "TerminalSize": _allowed("rows columns"),
     "RegistryLogin": _allowed("registry username password identity_token"),
     "RegistryCheckCall": _allowed("login"),

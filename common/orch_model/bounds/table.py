@@ -254,6 +254,7 @@ _CONTROL: Final[_Table] = {
     "LogsRequest": {"targets": Many(1000, REFERENCE), "stack": REFERENCE},
     "ExecStart": {"target": REFERENCE},
     "SendToNodeStart": {"node": REFERENCE},
+    "VolumeTransfer": {"name": NAME, **_fields(REFERENCE, "source target")},
     "HealthCheckRequest": {"service": NAME},
 }
 _CALLS: Final[_Table] = {
@@ -276,6 +277,8 @@ _CALLS: Final[_Table] = {
     "VolumeCreateCall": {"name": NAME, "labels": LABELS, "options": OPTIONS},
     "VolumePruneCall": {"keep": Many(1000, PATH)},
     "VolumeRemoveCall": {"name": REFERENCE},
+    "VolumeReadCall": {"name": NAME},
+    "VolumeWriteCall": {"name": NAME, "needed_bytes": SIZE, "labels": LABELS},
     "TaskStatsCall": {"task_ids": Many(defaults.LIST_ENTRIES, WORD)},
     "NetworkExamineCall": {"examination_id": WORD, "nodes": Many(1024), "data_path_port": PORT},
     "ExaminedNode": _fields(REFERENCE, "node_id hostname data_path_address manager_address"),
@@ -318,7 +321,7 @@ _RESULTS: Final[_Table] = {
     "ImageResolveResult": {"pinned_reference": QUOTED, "platforms": FOUND},
     "ManifestDescriptor": {**_fields(QUOTED, "digest media_type"), "size_bytes": MEASURED},
     "ImageTransfersResult": {"transfers": FOUND._replace(key=QUOTED)},
-    "ImageTransfer": {**_fields(QUOTED, "peer layer"), **_fields(MEASURED, "done_bytes total_bytes")},
+    "ImageTransfer": {**_fields(QUOTED, "peer layer volume"), **_fields(MEASURED, "done_bytes total_bytes")},
     "VolumeListResult": {"volumes": FOUND},
     "LocalVolume": {
         **_fields(QUOTED, "name driver mountpoint node_id node_hostname damage"),
@@ -327,6 +330,12 @@ _RESULTS: Final[_Table] = {
         "used_by": QUOTED_LIST,
     },
     "VolumePruneResult": {"deleted": QUOTED_LIST, "freed_bytes": MEASURED},
+    "VolumeReport": {"size_bytes": SIZE, "labels": QUOTED_MAP, "fingerprint": WORD, "warnings": Many(16, PATH)},
+    "TransferredVolume": {
+        **_fields(QUOTED, "name source target"),
+        "size_bytes": SIZE,
+        "restarted_services": QUOTED_LIST,
+    },
     "TaskStatsResult": {"stats": FOUND},
     "TaskStats": {
         "task_id": WORD,
@@ -360,7 +369,7 @@ _RESULTS: Final[_Table] = {
     "PeerProbe": {"node_id": REFERENCE, "path_mtu_bytes": UINT32, "closed_ports": Many(16, UINT32)},
     "PortsTryResult": {"trials": FOUND},
     "PortTrial": {"holder": QUOTED},
-    "RelayOutput": {"data": Data(defaults.MESSAGE_BYTES)},
+    "RelayOutput": {"data": Data(defaults.MESSAGE_BYTES), "warning": QUOTED},
     "ExecOutput": _fields(Data(defaults.MESSAGE_BYTES), "stdout stderr"),
     "BuildProgress": {"text": QUOTED},
     "LogLines": {"lines": FOUND},

@@ -176,7 +176,7 @@ class Protection:
             elif isinstance(new, Service) and not new.pending_delete:
                 self._check_mounts(new.spec.task.container, f"cannot deploy service {name_of(new)}")
             for volume in (item for item in (old, new) if isinstance(item, Volume)):
-                self._check_volume(name_of(volume), "change")
+                self.check_volume(name_of(volume), "change")
 
     def check_entry(self, task: Task) -> None:
         """Checks a call that enters, reads or signals a task's container."""
@@ -196,9 +196,9 @@ class Protection:
     def check_node_call(self, call: NodeCall) -> None:
         """Checks a short call to the nodes."""
         if call.HasField("volume_remove"):
-            self._check_volume(call.volume_remove.name, "remove")
+            self.check_volume(call.volume_remove.name, "remove")
         if call.volume_create.options:
-            self._check_volume(call.volume_create.name, "define")
+            self.check_volume(call.volume_create.name, "define")
         if call.HasField("image_tag"):
             self.check_image(call.image_tag.target, "replace")
         if call.HasField("image_remove"):
@@ -226,7 +226,8 @@ class Protection:
             if (_full_name(mount.source), mount.image.digest) in chosen:
                 mount.image.digest = ""
 
-    def _check_volume(self, name: str, verb: str) -> None:
+    def check_volume(self, name: str, verb: str) -> None:
+        """Checks a call that reads, changes or removes a volume."""
         if owner := self._data.volume_owner(name):
             raise self._denial(f"cannot {verb} volume {name}", owner)
 

@@ -122,6 +122,7 @@ class StackScope:
             "Control/Remove": self._remove,
             "Control/ScaleServices": self._scale,
             "Control/CallNodes": self._call_nodes,
+            "Control/TransferVolume": self._transfer_volume,
             "Control/Logs": self._logs,
             "Control/Exec": self._exec,
         }
@@ -193,6 +194,11 @@ class StackScope:
             call = request.call.volume_create
             spec = VolumeSpec(annotations=Annotations(name=call.name, labels=call.labels), driver_options=call.options)
             self._definition(prefix, spec)
+
+    def _transfer_volume(self, prefix: str, request: control.TransferVolumeRequest) -> None:
+        """Checks the named volume. The handler checks its users, and the volumes that move with it."""
+        if request.HasField("start"):
+            self._require_names(prefix, Volume, [request.start.name])
 
     def _logs(self, prefix: str, request: control.LogsRequest) -> None:
         if request.stack:

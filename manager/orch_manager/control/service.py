@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import aclosing
 from functools import partial
 from typing import Any, Final
 
@@ -21,6 +22,7 @@ from orch_manager.control.stacks.service import StackApi
 from orch_manager.control.streams import StreamApi
 from orch_manager.control.threads import in_thread
 from orch_manager.control.volume_calls import VolumeCalls
+from orch_manager.control.volume_transfers.service import VolumeTransferApi
 from orch_manager.control.watching import watch
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
@@ -56,6 +58,7 @@ class ControlService(ControlServicer):
         streams: handles logs, exec and image data.
         calls: sends requests to nodes.
         volumes: completes the calls about volumes.
+        transfers: exports, imports and moves volumes.
         cluster: handles cluster-level requests.
         audit: reads the audit log.
     """
@@ -69,6 +72,7 @@ class ControlService(ControlServicer):
         streams: StreamApi,
         calls: NodeCallClient,
         volumes: VolumeCalls,
+        transfers: VolumeTransferApi,
         cluster: ClusterApi,
         audit: AuditReader,
     ) -> None:
@@ -78,6 +82,7 @@ class ControlService(ControlServicer):
         self._streams = streams
         self._calls = calls
         self._volumes = volumes
+        self._transfers = transfers
         self._cluster = cluster
         self._audit = audit
         self.event_history = EventHistory()
@@ -253,6 +258,13 @@ class ControlService(ControlServicer):
         del request_iterator
         async for output in self._streams.send_to_node(context):
             yield output
+
+    async def TransferVolume(self, request_iterator: Any, context: _Context) -> AsyncIterator[RelayOutput]:
+        """Exports, imports or moves a volume."""
+        del request_iterator
+        async with aclosing(self._transfers.serve(context)) as outputs:
+            async for output in outputs:
+                yield output
 
 
 def is_stale(context: _Context) -> bool:

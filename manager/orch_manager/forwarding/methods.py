@@ -84,6 +84,7 @@ _LEADER_WRITES: Final = (
     "Control/CallNodes",
     "Control/Exec",
     "Control/SendToNode",
+    "Control/TransferVolume",
     "CA/IssueNodeCertificate",
     "CA/IssueUserCertificate",
     "CA/RemoveUser",
@@ -96,7 +97,15 @@ _LEADER_WRITES: Final = (
 
 #: Methods whose response comes from nodes or from Raft membership instead of the store.
 _NO_LEADER_CHECK: Final = frozenset(
-    ("Control/Logs", "Control/CallNodes", "Control/Exec", "Control/SendToNode", "Raft/Join", "Raft/Leave")
+    (
+        "Control/Logs",
+        "Control/CallNodes",
+        "Control/Exec",
+        "Control/SendToNode",
+        "Control/TransferVolume",
+        "Raft/Join",
+        "Raft/Leave",
+    )
 )
 
 

@@ -30,6 +30,7 @@ from orch_manager.control.stacks.service import StackApi
 from orch_manager.control.streams import StreamApi
 from orch_manager.control.threads import in_thread
 from orch_manager.control.volume_calls import VolumeCalls
+from orch_manager.control.volume_transfers.service import VolumeTransferApi
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.dispatcher.service import DispatcherService
@@ -138,21 +139,22 @@ class Manager:
         self._changes = MembershipChanger(self.store.engine)
         self._roles = Roles(self.store.engine)
         reconciler = MembershipReconciler(self.store, self._changes, self._roles)
+        calls = NodeCallClient(self.registry)
+        self._certificates = CertificateCheck(self.store, self._clock)
+        broker = RelayBroker(self.registry, self._certificates.is_revoked_user)
+        transfers = VolumeTransferApi(self.registry, broker, calls, options.node_id)
         self.leader_services = LeaderServices(
             self.store,
             self.registry,
             self.metrics,
             clock=self._clock,
             ids=self._ids,
-            extra_services={"managers": reconciler.run},
+            extra_services={"managers": reconciler.run, "volume-holds": transfers.holds.release_abandoned},
         )
         self._channels = ManagerChannels(options.identity) if options.identity is not None else None
         peers = Peers(self._channels.get) if self._channels is not None else None
         audit_files = AuditFiles(options.audit_dir)
         self._audit = AuditLog(audit_files, options.node_id, self._clock.unix_ms)
-        calls = NodeCallClient(self.registry)
-        self._certificates = CertificateCheck(self.store, self._clock)
-        broker = RelayBroker(self.registry, self._certificates.is_revoked_user)
         permits = NodePermits()
         delivery = ImageDelivery(self.store, broker, calls, permits)
         self._relays = RelayService(self.store, broker, delivery, permits)
@@ -161,6 +163,7 @@ class Manager:
             self.store,
             stacks=StackApi(self.store, calls, clock=self._clock, ids=self._ids),
             volumes=VolumeCalls(self.store, calls, self._ids),
+            transfers=transfers,
             objects=ObjectApi(
                 self.store, calls, NodeRules(self._roles, self._changes), clock=self._clock, ids=self._ids
             ),

@@ -33,6 +33,15 @@ NODE_POLICY: Final = _group.add_text(
 VOLUME_MOUNT_TIMEOUT_MS: Final = _group.add(
     "mounting or unmounting a volume", 60_000, "ms", "limit", "a task fails if its file server does not respond"
 )
+VOLUME_TRANSFERS: Final = _group.add(
+    "exports, imports and moves of volumes on a node", 16, "count", "limit", "each has a process"
+)
+VOLUME_TRANSFER_IDLE_MS: Final = _group.add(
+    "silence of a node that copies a volume", 900_000, "ms", "limit", "a slow disk syncs its whole cache at the end"
+)
+VOLUME_DEPTH: Final = _group.add(
+    "depth of directories in a volume that is copied", 255, "count", "limit", "each level keeps two descriptors open"
+)
 VOLUME_COPY_TIMEOUT_MS: Final = _group.add(
     "copying image content to a mounted volume", 600_000, "ms", "limit", "many small files over a slow network"
 )

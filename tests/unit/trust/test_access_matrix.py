@@ -36,7 +36,7 @@ EXPECTED = {
     **dict.fromkeys(READ_ONLY_CALLS, Callers.READERS),
     **dict.fromkeys(FOR_LIMITED, Callers.DEPLOYERS),
     **dict.fromkeys(FOR_UNLIMITED, Callers.UNLIMITED_DEPLOYERS),
-    "logs": Callers.NOBODY,
+    **dict.fromkeys(("logs", "volume_read", "volume_write"), Callers.NOBODY),
 }
 
 

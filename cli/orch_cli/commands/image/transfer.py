@@ -5,20 +5,17 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import sys
-from collections.abc import AsyncIterator, Callable, Iterator
-from pathlib import Path
-from typing import BinaryIO, Final
+from collections.abc import AsyncIterator, Callable
+from typing import Final
 
 import orch
+from orch_cli.archives import archive_output, open_archive
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, note, path_errors
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_target_node
 from orch_cli.output.transfers import transfer_display
-from orch_cli.terminal import standard_input
 from orch_model.images.references import image_reference_problem
-from orch_support.state_files import replacing
 
 # ---- pull, push --------------------------------------------------------------------------------------------
 
@@ -83,37 +80,16 @@ def _configure_save(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_save(arguments: argparse.Namespace) -> int:
-    if not arguments.output and sys.stdout.isatty():
-        raise UsageError("standard output is a terminal", "an archive cannot be written to it", "use -o FILE or a pipe")
-    async with connect(arguments) as cluster:
-        with _atomic_output(arguments.output) as file:
-            async with contextlib.aclosing(cluster.images.save(*arguments.references, node=arguments.node)) as chunks:
+    with archive_output(arguments.output, durable=False) as file:
+        async with connect(arguments) as cluster:
+            chunks = cluster.images.save(*arguments.references, node=arguments.node)
+            async with contextlib.aclosing(chunks):
                 async for chunk in chunks:
                     await asyncio.to_thread(file.write, chunk)
     return EXIT_OK
 
 
-@contextlib.contextmanager
-def _atomic_output(path: str) -> Iterator[BinaryIO]:
-    """Yields a file that atomically replaces ``path`` on success, or standard output if the path is empty."""
-    if not path:
-        yield sys.stdout.buffer
-        sys.stdout.buffer.flush()
-        return
-    with path_errors(f"write {path}"), replacing(Path(path).absolute(), durable=False) as file:
-        yield file
-
-
 # ---- load, import -----------------------------------------------------------------------------
-
-
-def _open(path: str) -> contextlib.AbstractContextManager[BinaryIO | AsyncIterator[bytes]]:
-    if path == "-":
-        if sys.stdin.isatty():
-            raise UsageError("standard input is a terminal", "expected an archive", "specify a file, or use a pipe")
-        return contextlib.nullcontext(standard_input())
-    with path_errors(f"read {path}"):
-        return open(path, "rb")
 
 
 def _configure_load(parser: argparse.ArgumentParser) -> None:
@@ -126,7 +102,7 @@ def _configure_load(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_load(arguments: argparse.Namespace) -> int:
-    with _open(arguments.input or arguments.archive or "-") as archive:
+    with open_archive(arguments.input or arguments.archive or "-") as archive:
         async with _transferring(arguments) as (images, show):
             loaded = await images.load(archive, node=arguments.node, on_progress=show)
     for image in loaded:
@@ -157,7 +133,7 @@ def _configure_import(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_import(arguments: argparse.Namespace) -> int:
-    with _open(arguments.archive) as archive:
+    with open_archive(arguments.archive) as archive:
         async with _transferring(arguments) as (images, show):
             image = await images.import_archive(
                 archive,

@@ -1,0 +1,239 @@
+"""Serves the relayed calls that read and write whole volumes. node.proto describes their messages."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import grpc
+
+from orch_agent.client_stream import ClientStream
+from orch_agent.errors import RelayFailed
+from orch_agent.volumes.store import Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
+from orch_agent.volumes.unpacking import NoSpace, require_space
+from orch_kernel.interpreter import python_module
+from orch_proto import defaults
+from orch_proto import node_pb2 as calls
+from orch_support.fair_share import FairSlots
+
+_EXIT_TIMEOUT_S: Final = 60.0
+
+
+class _Helper:
+    """A running `archive_helper`. Its progress goes straight to the caller."""
+
+    def __init__(self, process: asyncio.subprocess.Process, client: ClientStream) -> None:
+        assert process.stdin is not None
+        assert process.stdout is not None
+        assert process.stderr is not None
+        self.input, self.output, self._events = process.stdin, process.stdout, process.stderr
+        self._client = client
+
+    async def report(self) -> calls.VolumeReport:
+        """Returns the helper's next report, or raises RelayFailed with its error."""
+        last_line = ""
+        while line := await self._events.readline():
+            if not line.startswith(b"{"):
+                last_line = line.decode(errors="replace").strip()
+            elif "progress" in (event := json.loads(line)):
+                await self._client.send(calls.RelayOutput(image_transfer=calls.ImageTransfer(**event["progress"])))
+            elif "report" in event:
+                return calls.VolumeReport(**event["report"])
+            else:
+                raise RelayFailed(event["code"], event["error"].encode(errors="replace").decode())
+        raise RelayFailed("INTERNAL", f"the process that copies the volume ended: {last_line or 'it was killed'}")
+
+
+@asynccontextmanager
+async def _helper(work: str, directory: Path, client: ClientStream, *, exact: bool) -> AsyncIterator[_Helper]:
+    request = json.dumps({"work": work, "directory": os.path.realpath(directory), "exact": exact})  # noqa: ASYNC240
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(
+        *python_module("orch_agent.volumes.archive_helper", request),
+        stdin=pipe,
+        stdout=pipe,
+        stderr=pipe,
+        limit=defaults.RELAY_CHUNK_BYTES,
+        start_new_session=True,
+    )
+    try:
+        yield _Helper(process, client)
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()
+        async with asyncio.timeout(_EXIT_TIMEOUT_S):
+            await process.communicate()  # unread output would keep `wait` from returning
+
+
+@asynccontextmanager
+async def _tasks() -> AsyncIterator[asyncio.TaskGroup]:
+    """Yields a task group that raises its first exception as it is."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            yield group
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+
+
+class _Inputs:
+    """The caller's frames. One task reads them until the end, because cancelling a read would drop the node's reply."""
+
+    def __init__(self, client: ClientStream) -> None:
+        self._frames: asyncio.Queue[calls.RelayInput] = asyncio.Queue(1)
+        self._is_wanted = True
+        self.listening = asyncio.create_task(self._listen(client), name="volume-caller")
+
+    async def _listen(self, client: ClientStream) -> None:
+        with suppress(grpc.aio.AioRpcError):
+            while (frame := await client.next_input()) is not None:
+                if self._is_wanted:
+                    await self._frames.put(frame)
+        if self._is_wanted:
+            await self._frames.put(calls.RelayInput(cancel=True))
+
+    async def next(self, *kinds: str) -> calls.RelayInput:
+        """Returns the next frame, or raises RelayFailed if it is not of one of the kinds."""
+        if (frame := await self._frames.get()).WhichOneof("input") not in kinds:
+            raise RelayFailed("CANCELLED", "the transfer was interrupted")
+        return frame
+
+    def discard(self) -> None:
+        """Drops all further frames."""
+        self._is_wanted = False
+        with suppress(asyncio.QueueEmpty):
+            self._frames.get_nowait()
+
+
+class VolumeTransfers:
+    """The handler of `VolumeReadCall` and `VolumeWriteCall`.
+
+    Args:
+        volumes: the node's volumes.
+        users: returns the tasks that mount a volume.
+    """
+
+    def __init__(self, volumes: VolumeStore, users: Callable[[str], Sequence[str]]) -> None:
+        self._volumes = volumes
+        self._users = users
+        self._slots = FairSlots(defaults.VOLUME_TRANSFERS)
+        #: The volume of each staging directory that may still be committed.
+        self._writes: dict[Path, str] = {}
+
+    async def serve(self, call: calls.RelayCall, client: ClientStream) -> None:
+        """Serves a call, and sends its result or error. After an error, no volume has changed."""
+        refusal = RelayFailed("RESOURCE_EXHAUSTED", "it has too many volume transfers; try again when one has ended")
+        inputs, last = _Inputs(client), calls.RelayOutput(result=calls.RelayResult())
+        try:
+            try:
+                with self._slots.hold(call.client, refusal):
+                    if call.HasField("volume_read"):
+                        await self._read(call.volume_read, client, inputs)
+                    else:
+                        await self._write(call.volume_write, client, inputs)
+            except (RelayFailed, VolumeError, OSError) as error:
+                last = calls.RelayOutput(error=calls.CallError(code=_code(error), message=str(error)))
+            inputs.discard()
+            await client.send(last)
+            await client.finish(inputs.listening)
+        finally:
+            inputs.listening.cancel()
+
+    async def _read(self, call: calls.VolumeReadCall, client: ClientStream, inputs: _Inputs) -> None:
+        volume = await asyncio.to_thread(self._volumes.inspect, call.name)
+        identity = await asyncio.to_thread(_identity, volume)
+
+        async def require_intact() -> None:
+            if await asyncio.to_thread(_identity, volume) != identity:
+                raise VolumeError("the volume was removed or replaced while it was read; try again")
+            if call.exact and (users := self._users(call.name)):
+                raise VolumeInUse(f"{', '.join(users)} has not stopped; try again")
+
+        async with _helper("pack", Path(volume.path), client, exact=call.exact) as helper:
+            report = await helper.report()
+            report.labels.update(volume.labels)
+            report.is_empty = await asyncio.to_thread(self._volumes.is_empty, call.name)
+            await client.send(calls.RelayOutput(volume=report))
+            await inputs.next("proceed")
+            await require_intact()
+            helper.input.write(b"\n")
+            async with _tasks() as group:
+                packing = group.create_task(_outcome(helper.report()), name="volume-pack")
+                # The last chunk waits for the checks, so that a failed archive lacks its end marker.
+                held = b""
+                while data := await helper.output.read(defaults.RELAY_CHUNK_BYTES - len(held)):
+                    ready, held = (both := held + data)[:-1024], both[-1024:]
+                    await client.send(calls.RelayOutput(data=ready))
+            await require_intact()
+            if isinstance(packed := packing.result(), RelayFailed):
+                raise packed
+            await client.send(calls.RelayOutput(data=held))
+            await client.send(calls.RelayOutput(volume=packed))
+            if call.exact:
+                report = await helper.report()
+                await require_intact()
+                await client.send(calls.RelayOutput(volume=report))
+
+    async def _write(self, call: calls.VolumeWriteCall, client: ClientStream, inputs: _Inputs) -> None:
+        is_empty = await asyncio.to_thread(self._volumes.is_empty, call.name)
+        staged = await asyncio.to_thread(self._volumes.stage, call.name)
+        self._writes[staged] = call.name
+
+        def claim(name: str) -> Sequence[str]:
+            """Runs under the store's lock, so that the write of a former leader cannot land on top of a later one."""
+            if staged not in self._writes:
+                raise VolumeError("another import or move has replaced the volume meanwhile; try again")
+            for other in [path for path, volume in list(self._writes.items()) if volume == name]:
+                self._writes.pop(other, None)
+            return self._users(name)
+
+        try:
+            await asyncio.to_thread(require_space, staged, call.needed_bytes)
+            async with _helper("unpack", staged, client, exact=call.exact) as helper, _tasks() as group:
+                await client.send(calls.RelayOutput(volume=calls.VolumeReport(is_empty=is_empty)))
+                group.create_task(_feed(inputs, helper.input), name="volume-unpack")
+                await client.send(calls.RelayOutput(volume=await helper.report()))
+            await asyncio.to_thread(
+                self._volumes.commit, call.name, staged, labels=call.labels, replace=call.replace, users=claim
+            )
+        finally:
+            self._writes.pop(staged, None)
+            # After a commit, this removes the previous data. Nobody needs to wait for that.
+            asyncio.get_running_loop().run_in_executor(None, self._volumes.discard, staged)
+
+
+async def _feed(inputs: _Inputs, pipe: asyncio.StreamWriter) -> None:
+    """Passes the archive to the helper, and returns when the caller proceeds."""
+    with suppress(BrokenPipeError, ConnectionResetError):  # the helper reports why
+        while not (frame := await inputs.next("data", "end_of_data")).end_of_data:
+            pipe.write(frame.data)
+            await pipe.drain()
+        pipe.close()
+        await inputs.next("proceed")
+
+
+async def _outcome(report: Awaitable[calls.VolumeReport]) -> calls.VolumeReport | RelayFailed:
+    """Returns an error instead of raising it. That would cancel a write, and with it the stream."""
+    try:
+        return await report
+    except RelayFailed as error:
+        return error
+
+
+def _code(error: Exception) -> str:
+    if isinstance(error, RelayFailed):
+        return error.code
+    if isinstance(error, NoSpace):
+        return "RESOURCE_EXHAUSTED"
+    return "NOT_FOUND" if isinstance(error, VolumeNotFound) else "FAILED_PRECONDITION"
+
+
+def _identity(volume: Volume) -> int:
+    try:
+        return Path(volume.path).stat().st_ino
+    except FileNotFoundError:
+        return 0

@@ -1,0 +1,249 @@
+"""Unpacks an untrusted tar archive into a new directory that nothing else uses.
+
+The rules are stricter than those for layers, because a backup must be restored as it is or not at all: a name outside
+the directory, a path through a link, a device node and a missing end marker are all refused. Memory does not grow with
+the archive.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import struct
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+from urllib.parse import unquote
+
+from orch_agent.volumes.reading import is_device, keeps_xattr
+from orch_agent.volumes.store import VolumeError
+from orch_images import files
+from orch_images.digests import ByteSource
+from orch_images.errors import ArchiveRefused, DiskFull
+from orch_images.layers.safe_path import NEW_FILE, SafeRoot
+from orch_images.limits import UnpackLimits
+from orch_images.tar.compression import open_decompressed
+from orch_images.tar.reader import TarEntry, TarEntryKind, TarStream
+from orch_proto import defaults
+
+#: Only the disk limits the size and the number of files.
+_LIMITS: Final = UnpackLimits(
+    entries=1 << 62,
+    unpacked_bytes=1 << 96,
+    path_bytes=256 * (defaults.VOLUME_DEPTH + 1),
+    extended_header_bytes=4 * defaults.MIB,
+)
+#: After this much, the free space is checked and the kernel is asked to start writing.
+_STEP_BYTES: Final = 8 * defaults.MIB
+_ENTRY_BYTES: Final = 4096
+_DEFAULT_ACL: Final = "system.posix_acl_default"
+# include/uapi/linux/posix_acl.h: the tag of an entry by its type, and by whether it names a user or a group.
+_ACL_TAGS: Final = {
+    ("user", False): 0x01, ("user", True): 0x02, ("group", False): 0x04, ("group", True): 0x08,
+    ("mask", False): 0x10, ("other", False): 0x20,
+}  # fmt: skip
+_NODE_TYPES: Final = {
+    TarEntryKind.FIFO: stat.S_IFIFO,
+    TarEntryKind.CHARACTER_DEVICE: stat.S_IFCHR,
+    TarEntryKind.BLOCK_DEVICE: stat.S_IFBLK,
+}
+_Parts = tuple[str, ...]
+
+
+class NoSpace(VolumeError):  # noqa: N818
+    """Raised when the data would not leave the node its reserve of disk space."""
+
+
+def require_space(directory: Path | int, needed_bytes: int) -> None:
+    """Checks that data fits on the file system of a path or a descriptor.
+
+    Raises:
+        NoSpace: it does not, or the inodes run out.
+    """
+    found = os.statvfs(directory)
+    advice = "free some space there (orch system df), or choose another node"
+    if found.f_favail < found.f_files // 100:
+        raise NoSpace(f"its disk cannot hold more files; {advice}")
+    try:
+        files.require_space(directory, needed_bytes)
+    except DiskFull:
+        needed = f"{needed_bytes >> 20} MiB and a reserve" if needed_bytes > _STEP_BYTES else "the data"
+        free_mib = found.f_bavail * found.f_frsize >> 20
+        raise NoSpace(f"its disk has {free_mib} MiB left, which is not enough for {needed}; {advice}") from None
+
+
+def unpack(source: ByteSource, directory: str, *, exact: bool, on_data: Callable[[int], None]) -> None:
+    """Unpacks a plain or compressed archive. The other arguments are as in `reading.pack`.
+
+    Raises:
+        ImageError: the archive is incomplete, malformed or hostile.
+        NoSpace: it does not fit.
+    """
+    with SafeRoot(directory) as root:
+        entries = TarStream(open_decompressed(source)[1], _LIMITS, strict=True)
+        _Unpacker(root, entries, on_data, exact=exact).run()
+
+
+class _Unpacker:
+    def __init__(self, root: SafeRoot, entries: TarStream, on_data: Callable[[int], None], *, exact: bool) -> None:
+        self._root = root
+        self._entries = entries
+        self._on_data = on_data
+        self._exact = exact
+        self._unchecked_bytes = 0
+        #: The directories from the root to the current one. Each gets its metadata when the archive leaves it, because
+        #: new files would change its time and inherit its default ACL.
+        self._open: list[tuple[_Parts, TarEntry]] = []
+
+    def run(self) -> None:
+        try:
+            for entry in self._entries:
+                name = entry.name
+                self._count(_ENTRY_BYTES)
+                self._place(entry)
+            while self._open:
+                self._leave()
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                require_space(self._root.directory((), create=False), 0)
+            where = f"cannot unpack {name[:200]!r}" if self._open else "cannot unpack the archive"
+            raise VolumeError(f"{where}: {error.strerror}") from error
+        if not self._entries.entries:
+            raise ArchiveRefused("the archive has no entries; check that it is the right file")
+
+    def _count(self, size_bytes: int) -> bool:
+        """Checks the free space once per step, and returns whether it did."""
+        self._unchecked_bytes += size_bytes
+        if self._unchecked_bytes < _STEP_BYTES:
+            return False
+        self._unchecked_bytes = 0
+        require_space(self._root.directory((), create=False), _STEP_BYTES)
+        return True
+
+    def _place(self, entry: TarEntry) -> None:
+        parts = _split(entry.name)
+        if entry.kind is TarEntryKind.DIRECTORY:
+            self._enter(parts)
+            self._open[-1] = parts, entry
+            return
+        if not parts or (is_device(entry) and not self._exact):
+            raise _refused(entry.name, "it is a device node" if parts else "the top must be a directory")
+        if entry.kind is TarEntryKind.HARD_LINK and _split(entry.target) == parts:
+            return  # GNU tar writes this for a file that is listed twice
+        parent, name = self._enter(parts[:-1]), parts[-1]
+        try:
+            self._create(entry, parent, name)
+        except FileExistsError:  # as in tar, the later entry wins
+            parent = self._enter(parts[:-1])
+            os.unlink(name, dir_fd=parent)
+            self._create(entry, parent, name)
+
+    def _enter(self, parts: _Parts) -> int:
+        """Makes a directory the current one, creating it if necessary, and returns its descriptor."""
+        while self._open and self._open[-1][0] != parts[: len(self._open) - 1]:
+            self._leave()
+        for depth in range(len(self._open), len(parts) + 1):
+            descriptor = self._root.directory(parts[:depth], create=True)
+            # The archive may have been here before, or may not list this directory.
+            status, xattrs = os.fstat(descriptor), {}
+            with suppress(OSError):
+                xattrs[_DEFAULT_ACL] = os.getxattr(descriptor, _DEFAULT_ACL)
+                os.removexattr(descriptor, _DEFAULT_ACL)
+            present = TarEntry("", TarEntryKind.DIRECTORY, stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid)
+            self._open.append((parts[:depth], replace(present, mtime_ns=status.st_mtime_ns, xattrs=xattrs)))
+        return self._root.directory(parts, create=False)
+
+    def _leave(self) -> None:
+        parts, entry = self._open[-1]
+        self._set_metadata(self._root.directory(parts, create=False), entry)
+        self._open.pop()
+
+    def _create(self, entry: TarEntry, parent: int, name: str) -> None:
+        if entry.kind is TarEntryKind.FILE:
+            self._write(entry, os.open(name, NEW_FILE, 0o600, dir_fd=parent))
+            return
+        if entry.kind is TarEntryKind.HARD_LINK:
+            parent = os.dup(parent)  # `SafeRoot` may close it
+            try:
+                source_parent, source = self._root.parent("/".join(_split(entry.target)))
+                os.link(source, name, src_dir_fd=source_parent, dst_dir_fd=parent, follow_symlinks=False)
+            finally:
+                os.close(parent)
+            return
+        if entry.kind is TarEntryKind.SYMLINK:
+            os.symlink(entry.target, name, dir_fd=parent)
+        else:
+            os.mknod(name, _NODE_TYPES[entry.kind], os.makedev(*entry.device), dir_fd=parent)
+        os.chown(name, entry.uid, entry.gid, dir_fd=parent, follow_symlinks=False)
+        if entry.kind is not TarEntryKind.SYMLINK:
+            os.chmod(name, entry.mode, dir_fd=parent)
+        os.utime(name, ns=(entry.mtime_ns, entry.mtime_ns), dir_fd=parent, follow_symlinks=False)
+
+    def _write(self, entry: TarEntry, descriptor: int) -> None:
+        try:
+            if entry.size > _STEP_BYTES:
+                require_space(descriptor, sum(extent.size for extent in entry.extents))
+            end = 0
+            for offset, data in self._entries.chunks(entry):
+                end = offset
+                while end < offset + len(data):
+                    end += os.pwrite(descriptor, data[end - offset :], end)
+                self._on_data(len(data))
+                if self._count(max(len(data), _ENTRY_BYTES)):
+                    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # shortens the final sync
+            if end < entry.size:
+                os.ftruncate(descriptor, entry.size)
+            self._set_metadata(descriptor, entry)
+        finally:
+            os.close(descriptor)
+
+    def _set_metadata(self, descriptor: int, entry: TarEntry) -> None:
+        """Sets the owner first, because chown clears setuid bits and capabilities."""
+        os.fchown(descriptor, entry.uid, entry.gid)
+        os.fchmod(descriptor, entry.mode)
+        for name, value in _attributes(entry).items():
+            if keeps_xattr(name, exact=self._exact) and "\0" not in name:
+                try:
+                    os.setxattr(descriptor, name, value)
+                except OSError as error:
+                    why = f"cannot set the attribute {name[:100]!r} of {entry.name[:200]!r}: {error.strerror}"
+                    raise VolumeError(f"{why}; choose a node whose file system supports it") from error
+        os.utime(descriptor, ns=(entry.mtime_ns, entry.mtime_ns))
+
+
+def _attributes(entry: TarEntry) -> Mapping[str, bytes]:
+    """Returns an entry's extended attributes, including the ACLs that ``tar --acls`` writes as text."""
+    found = {unquote(name): value for name, value in entry.xattrs.items()}
+    for kind, text in entry.acls.items():
+        if text.strip() and (name := f"system.posix_acl_{kind}") not in found:
+            found[name] = _encode_acl(entry, text.decode(errors="replace"))
+    return found
+
+
+def _encode_acl(entry: TarEntry, text: str) -> bytes:
+    rules = []
+    try:
+        for line in text.replace(",", "\n").splitlines():
+            kind, who, access, *number = line.partition("#")[0].strip().split(":")
+            bits = sum(bit for letter, bit in zip("rwx", (4, 2, 1), strict=True) if letter in access)
+            rules.append((_ACL_TAGS[kind, bool(who)], int(number[0] if number else who) if who else 2**32 - 1, bits))
+        return struct.pack("<I", 2) + b"".join(struct.pack("<HHI", tag, bits, who) for tag, who, bits in sorted(rules))
+    except (ValueError, KeyError, struct.error):
+        why = f"cannot unpack {entry.name[:200]!r}: its ACL has names instead of IDs, or is malformed"
+        raise ArchiveRefused(f"{why}; create the archive with tar --xattrs and without --acls") from None
+
+
+def _split(name: str) -> _Parts:
+    parts = tuple(part for part in name.split("/") if part not in ("", "."))
+    if name.startswith("/") or ".." in parts:
+        raise _refused(name, "the path leads out of the volume")
+    if len(parts) > defaults.VOLUME_DEPTH:
+        raise _refused(name, f"it is more than {defaults.VOLUME_DEPTH} directories deep")
+    return parts
+
+
+def _refused(name: str, reason: str) -> ArchiveRefused:
+    return ArchiveRefused(f"the archive has the entry {name[:200]!r}, but {reason}; create it again without that entry")

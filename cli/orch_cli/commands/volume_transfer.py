@@ -1,0 +1,89 @@
+"""``orch volume export|import|move``: backs up, restores and moves volumes."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+from typing import Final
+
+from orch_cli.archives import archive_output, open_archive
+from orch_cli.connection import connect
+from orch_cli.errors import EXIT_OK
+from orch_cli.handler import CommandHandler
+from orch_cli.output.transfers import print_volumes, transfer_display
+
+
+def _add_common(parser: argparse.ArgumentParser, *, source: bool = True) -> None:
+    parser.add_argument("name", metavar="VOLUME")
+    if source:
+        text = "the node whose copy to use, if there are several"
+        parser.add_argument("--from", dest="source", default="", metavar="NODE", help=text)
+    parser.add_argument("-q", "--quiet", action="store_true", help="do not show progress")
+
+
+def _configure_export(parser: argparse.ArgumentParser) -> None:
+    _add_common(parser)
+    parser.add_argument("file", metavar="FILE", nargs="?", default="", help="the same as --output")
+    parser.add_argument("-o", "--output", default="", metavar="FILE", help="file to write (default: stdout)")
+
+
+async def _run_export(arguments: argparse.Namespace) -> int:
+    path = arguments.output or arguments.file
+    with archive_output(path, durable=True) as file, transfer_display(quiet=arguments.quiet, logs=False) as show:
+        async with connect(arguments) as cluster:
+            chunks = cluster.volumes.export(arguments.name, source=arguments.source, on_progress=show)
+            async with contextlib.aclosing(chunks):
+                async for chunk in chunks:
+                    await asyncio.to_thread(file.write, chunk)
+    return EXIT_OK
+
+
+def _configure_import(parser: argparse.ArgumentParser) -> None:
+    _add_common(parser, source=False)
+    parser.add_argument("file", metavar="FILE", nargs="?", default="", help="tar archive, which may be compressed")
+    parser.add_argument("-i", "--input", default="", metavar="FILE", help="the same as FILE (default: stdin)")
+    parser.add_argument("--node", default="", help="the node to write to (default: where the volume is)")
+    parser.add_argument(
+        "--replaces", default="", metavar="NODE", help="with --node: the copy to supersede, if there are several"
+    )
+    parser.add_argument(
+        "-f", "--force", action="store_true", help="replace existing data, and restart the tasks that use it"
+    )
+
+
+async def _run_import(arguments: argparse.Namespace) -> int:
+    path = arguments.input or arguments.file or "-"
+    with open_archive(path) as archive, transfer_display(quiet=arguments.quiet, logs=False) as show:
+        async with connect(arguments) as cluster:
+            imported = await cluster.volumes.import_archive(
+                arguments.name,
+                archive,
+                node=arguments.node,
+                replaces=arguments.replaces,
+                force=arguments.force,
+                on_progress=show,
+            )
+    print_volumes("Imported", [imported])
+    return EXIT_OK
+
+
+def _configure_move(parser: argparse.ArgumentParser) -> None:
+    _add_common(parser)
+    parser.add_argument("node", metavar="NODE", help="the node to move it to")
+    parser.add_argument("-f", "--force", action="store_true", help="replace data that the volume has on that node")
+
+
+async def _run_move(arguments: argparse.Namespace) -> int:
+    with transfer_display(quiet=arguments.quiet) as show:
+        async with connect(arguments) as cluster:
+            moved = await cluster.volumes.move(
+                arguments.name, arguments.node, source=arguments.source, force=arguments.force, on_progress=show
+            )
+    print_volumes("Moved", moved)
+    return EXIT_OK
+
+
+EXPORT: Final = CommandHandler(_configure_export, _run_export)
+IMPORT: Final = CommandHandler(_configure_import, _run_import)
+MOVE: Final = CommandHandler(_configure_move, _run_move)

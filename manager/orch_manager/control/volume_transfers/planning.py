@@ -1,0 +1,230 @@
+"""Decides which copies a transfer involves, who uses them, and where they can go. Nothing here changes the store."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+
+from orch_manager.authorization.ownership import out_of_scope, owns, owns_name
+from orch_manager.authorization.protection import Protection
+from orch_manager.control_loops.scheduler.constraints import first_violated
+from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
+from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
+from orch_manager.state import task_states
+from orch_manager.state.objects import cluster_rules
+from orch_manager.state.volume_copies import CURRENT, copy_on, local_volumes, node_name
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import StoreReader
+from orch_model.services.modes import is_standalone
+from orch_model.templates.placeholders import NodeFacts, expand, slot_name
+from orch_model.volumes.drivers import file_system_of
+from orch_proto.objects_pb2 import Node, Service, Task, Volume, VolumeCopy
+from orch_rpc.callers import Caller
+from orch_rpc.errors import FailedPrecondition
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The copies that one switch changes."""
+
+    #: The first part of error messages, such as "cannot move volume shop_data".
+    what: str
+    volumes: tuple[str, ...]
+    #: The ID of the node whose copies become superseded. For an import that supersedes none, the same as `target`.
+    source: str
+    target: str
+    force: bool
+
+
+def users(reader: StoreReader, volumes: Collection[str], *node_ids: str) -> list[Task]:
+    """Returns the tasks on some nodes that mount one of the volumes, including those that are still stopping."""
+    tasks = (task for node_id in dict.fromkeys(node_ids) for task in reader.find(Task, node_id=node_id))
+    return [task for task in tasks if task_states.holds_resources(task) and set(local_volumes(task)) & {*volumes}]
+
+
+def names(tasks: Sequence[Task]) -> str:
+    """Lists the first few tasks for a message."""
+    found = sorted({task.service_name if is_standalone(task) else slot_name(task) for task in tasks})
+    return ", ".join(found[:3]) + (f" and {len(found) - 3} more" if len(found) > 3 else "")
+
+
+def writers(reader: StoreReader, volume: str, node_id: str) -> list[Task]:
+    """Returns the tasks that can change a copy."""
+    return [
+        task
+        for task in users(reader, [volume], node_id)
+        for mount in task.spec.container.mounts
+        if not mount.read_only and expand(mount.source, task, NodeFacts("", "")) == volume
+    ]
+
+
+def has_file_system(reader: StoreReader, volume: str) -> bool:
+    """Returns whether a volume has driver options. Its directory on the node is then not where its data is."""
+    mounts = (mount for service in reader.all(Service) for mount in service.spec.task.container.mounts)
+    return any(record.spec.driver_options for record in reader.find(Volume, name=volume)) or any(
+        mount.source == volume and file_system_of(mount) for mount in mounts
+    )
+
+
+def check_access(reader: StoreReader, caller: Caller, verb: str, volumes: Collection[str], *node_ids: str) -> None:
+    """Checks that a caller may read or replace some copies, and restart their users.
+
+    Raises:
+        PermissionDenied: it may not.
+        FailedPrecondition: a volume has driver options.
+    """
+    protection, prefix = Protection(reader, caller), caller.stack_prefix
+    for volume in volumes:
+        if prefix and not owns_name(reader, prefix, Volume, volume):
+            raise out_of_scope(prefix, f"volume {volume}")
+        protection.check_volume(volume, verb)
+        if has_file_system(reader, volume):
+            why = "it has driver options, so its data is on a file system that only tasks mount"
+            advice = f"copy its files with a task, such as: orch run --rm -v {volume}:/data busybox tar c -C /data ."
+            raise FailedPrecondition(f"cannot {verb} volume {volume}", why, advice)
+    for task in users(reader, volumes, *node_ids):
+        if prefix and verb != "export" and not owns(reader, prefix, task):
+            raise out_of_scope(prefix, f"a task that uses volume {', '.join(volumes)}")
+        protection.check_entry(task)
+
+
+def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> list[Task]:
+    """Returns a task for each user or replica that needs a node's copies, with its service's present placement.
+
+    The task of a replica that is not on the node now is only an example, and has no ID.
+    """
+    found = {}
+    for task in filter(task_states.should_run, users(reader, volumes, node_id)):
+        if service := reader.get(Service, task.service_id):
+            found[task.service_name, task.slot] = edited = copy_of(task)
+            edited.spec.placement.CopyFrom(service.spec.task.placement)
+    copies = filter(None, (copy_on(reader, volume, node_id) for volume in volumes))
+    for volume, entry in ((copy.volume, entry) for copy in copies for entry in copy.replicas):
+        for service in reader.find(Service, name=entry.service_name):
+            for slot in entry.slots:
+                example = task_states.new_task(service, slot, task_id="", now_ms=0, term=0)
+                if volume in local_volumes(example):
+                    found.setdefault((entry.service_name, slot), example)
+    return list(found.values())
+
+
+def with_companions(reader: StoreReader, volume: str, node_id: str) -> tuple[str, ...]:
+    """Returns a volume and those that must move with it, because a task needs them on the same node."""
+    group = [volume]
+    for member in group:
+        needed = {name for task in dependents(reader, [member], node_id) if task.slot for name in local_volumes(task)}
+        copies = (copy_on(reader, name, node_id) for name in sorted(needed.difference(group)))
+        group.extend(copy.volume for copy in copies if copy and copy.state == CURRENT)
+    return tuple(group)
+
+
+def is_bound_to_node(reader: StoreReader, volume: str, node_id: str) -> bool:
+    """Returns whether only global services use a copy. Each of their nodes has its own."""
+    tasks = dependents(reader, [volume], node_id)
+    return bool(tasks) and not any(task.slot for task in tasks)
+
+
+def movable_volumes(reader: StoreReader, node_id: str) -> list[str]:
+    """Returns the volumes that a drain takes off a node."""
+    current = (copy.volume for copy in reader.find(VolumeCopy, node_id=node_id) if copy.state == CURRENT)
+    return sorted(
+        name for name in current if not is_bound_to_node(reader, name, node_id) and not has_file_system(reader, name)
+    )
+
+
+def check_users(reader: StoreReader, plan: Plan) -> None:
+    """Checks that the tasks that use the copies may be stopped.
+
+    Raises:
+        FailedPrecondition: they may not.
+    """
+    if not plan.force and (using := users(reader, plan.volumes, plan.target)):
+        why = f"its copy on {node_name(reader, plan.target)} is in use by {names(using)}"
+        raise FailedPrecondition(plan.what, why, "to stop them, replace the data and start them again, add --force")
+    for task in filter(task_states.should_run, users(reader, plan.volumes, plan.source, plan.target)):
+        if task.spec.standalone.auto_remove and task_states.node_is_up(reader.get(Node, task.node_id)):
+            why = f"container {task.service_name} uses it, and was started with --rm, so it cannot be restarted"
+            raise FailedPrecondition(plan.what, why, "wait until it has finished, or stop it")
+
+
+def check_target(reader: StoreReader, plan: Plan) -> None:
+    """Checks that the users of the source's copies can run on the target.
+
+    Raises:
+        FailedPrecondition: they cannot.
+    """
+    tasks = dependents(reader, plan.volumes, plan.source) if plan.source != plan.target else []
+    if tasks and (obstacle := _obstacle(tasks, _node_infos(reader, [plan.target])[0])):
+        raise FailedPrecondition(plan.what, *obstacle)
+
+
+def suitable_targets(reader: StoreReader, what: str, volumes: Collection[str], source: str) -> list[str]:
+    """Returns the nodes that could take a node's copies and their users, the least busy first.
+
+    Without a source, the users are the services that mount the volumes.
+
+    Raises:
+        FailedPrecondition: there is none.
+    """
+    tasks = dependents(reader, volumes, source) if source else list(_future_users(reader, volumes))
+    found, obstacles = [], []
+    for info in _node_infos(reader, [node.id for node in reader.all(Node) if node.id != source]):
+        name, copies = info.node.description.hostname, [copy_on(reader, each, info.node.id) for each in volumes]
+        if reason := task_states.unschedulable_reason(info.node):
+            obstacles.append((2, f"{name} is {reason}", "add or activate a node"))
+        elif any(copy and copy.state == CURRENT for copy in copies):
+            obstacles.append((1, f"{name} has a copy of its own", "add a node"))
+        elif obstacle := _obstacle(tasks, info):
+            obstacles.append((0, *obstacle))
+        else:
+            found.append((info.total, name, info.node.id))
+    if not found:
+        obstacles.sort()
+        why = "; ".join(why for _, why, _ in obstacles[:3]) or "the cluster has no other node"
+        raise FailedPrecondition(what, f"no node can take it: {why}", obstacles[0][2] if obstacles else "add a node")
+    return [node_id for *_, node_id in sorted(found)]
+
+
+def _future_users(reader: StoreReader, volumes: Collection[str]) -> Iterator[Task]:
+    for service in reader.all(Service):
+        example = task_states.new_task(service, 1, task_id="", now_ms=0, term=0)
+        if not is_standalone(service) and set(local_volumes(example)).intersection(volumes):
+            yield example
+
+
+def _node_infos(reader: StoreReader, node_ids: Sequence[str]) -> list[NodeInfo]:
+    nodes = NodeSet(cluster_rules(reader))
+    for node_id in node_ids:
+        nodes.put_node(reader.get(Node, node_id) or Node(id=node_id))
+        for task in filter(task_states.should_run, reader.find(Task, node_id=node_id)):
+            nodes.put_task(task, 0)
+    return list(nodes.infos.values())
+
+
+def _obstacle(tasks: Sequence[Task], info: NodeInfo) -> tuple[str, str] | None:
+    """Adds tasks to a node. Returns why one cannot run there, and what to do."""
+    node = info.node.description.hostname
+    for task in (task for task in tasks if task.slot):
+        requirements = Requirements.from_task(task)
+        for kind, check in FILTERS:
+            if not (reason := check(requirements, info)) or (kind == "resource" and not task.id):
+                continue
+            advice = _constraint_advice(task, info.node) if kind == "constraint" else "choose another node"
+            return f"{task.service_name} cannot run on {node} ({reason})", advice
+        if task.id:
+            info.put(task)
+    return None
+
+
+def _constraint_advice(task: Task, node: Node) -> str:
+    if is_standalone(task):
+        return f"remove the container first: orch rm --force {task.service_name}"
+    broken = first_violated(tuple(task.spec.placement.constraints), node)
+    key, equals, value = (part.strip() for part in broken.partition("=="))
+    if equals and key.startswith("node.labels."):
+        label = f"{key.removeprefix('node.labels.')}={value}"
+        return f"give the node the label first: orch node update --label-add {label} {node.description.hostname}"
+    return (
+        "tasks stay with their data, so you can drop the constraint from the stack file, or with: "
+        f"orch service update --constraint-rm '{broken}' {task.service_name}"
+    )

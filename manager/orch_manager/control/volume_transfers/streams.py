@@ -1,0 +1,145 @@
+"""The streams of one transfer: to the client, and to the nodes that read and write."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+from orch_manager.dispatcher.registry import SessionRegistry
+from orch_manager.relay.broker import Relay, RelayBroker
+from orch_manager.state.volume_copies import node_name
+from orch_proto import defaults
+from orch_proto.node_pb2 import BuildProgress, ImageTransfer, RelayCall, RelayInput, RelayOutput, VolumeReport
+from orch_rpc.errors import Unavailable, from_call_error
+
+_QUEUE_FRAMES: Final = 16
+_WATCH_S: Final = 0.5
+_REPEAT: Final = "no data was lost; repeat the command when the node is ready"
+
+
+class NodeEnd:
+    """A node's end of a transfer."""
+
+    def __init__(self, relay: Relay) -> None:
+        self.relay = relay
+        #: The node's reports in order. An empty one stands for its result.
+        self.reports: asyncio.Queue[VolumeReport] = asyncio.Queue(_QUEUE_FRAMES)
+        #: Receives the archive.
+        self.on_data: Callable[[bytes], Awaitable[None]] | None = None
+        #: If set, the node's progress is shown with these names and this total.
+        self.shown: ImageTransfer | None = None
+
+    async def write(self, data: bytes) -> None:
+        """Sends a part of the archive."""
+        await self.relay.send(RelayInput(data=data))
+
+    async def step(self, *, end_of_data: bool = False) -> VolumeReport:
+        """Tells the node to take its next step, and returns its report."""
+        await self.relay.send(RelayInput(end_of_data=True) if end_of_data else RelayInput(proceed=True))
+        return await self.reports.get()
+
+
+class TransferStreams:
+    """Runs a transfer beside the client's stream, so that a client that stops reading does not stall a move."""
+
+    def __init__(self, registry: SessionRegistry, broker: RelayBroker) -> None:
+        self._registry = registry
+        self._broker = broker
+        self._outputs: asyncio.Queue[RelayOutput | None] = asyncio.Queue(_QUEUE_FRAMES)
+        self._group = asyncio.TaskGroup()
+        self._active_s = 0.0
+
+    async def run(self, work: Coroutine[Any, Any, None]) -> AsyncGenerator[RelayOutput]:
+        """Yields what `work` sends. It is cancelled when the iteration ends or a node fails."""
+
+        async def supervise() -> BaseException | None:
+            failure = None
+            try:
+                async with self._group:
+                    await work
+            except ExceptionGroup as errors:
+                failure = errors.exceptions[0]
+            await self._outputs.put(None)
+            return failure
+
+        task = asyncio.create_task(supervise(), name="volume-transfer")
+        try:
+            while (output := await self._outputs.get()) is not None:
+                yield output
+            if failure := await task:
+                raise failure
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+            work.close()
+
+    async def send(self, output: RelayOutput) -> None:
+        """Sends a message to the client, waiting if it is slow."""
+        await self._outputs.put(output)
+
+    def say(self, text: str) -> None:
+        """Tells the client about a step, unless it has stopped reading."""
+        if not self._outputs.full():
+            self._outputs.put_nowait(RelayOutput(build_progress=BuildProgress(text=text)))
+
+    @asynccontextmanager
+    async def open(self, what: str, node_id: str, call: RelayCall) -> AsyncIterator[tuple[NodeEnd, VolumeReport]]:
+        """Starts a call on a node, and yields its end with its first report.
+
+        Raises:
+            OrchError: the node is unreachable or refuses. Later failures end the whole transfer.
+        """
+        while self._broker.is_awaited(node_id):  # noqa: ASYNC110 -- ends when it connects or is marked down
+            await asyncio.sleep(_WATCH_S)
+        name, session = node_name(self._registry.store, node_id), self._registry.sessions.get(node_id)
+        if session is None:
+            raise Unavailable(what, f"node {name} is unreachable", "repeat the command when it is ready: orch node ls")
+        async with self._broker.open(node_id, call) as relay:
+            self._active_s = self._registry.clock.monotonic_s()
+            tasks = [self._group.create_task(self._watch(what, node_id, session))]
+            try:
+                end, outputs = NodeEnd(relay), relay.outputs()
+                first = await self._next(what, name, outputs)
+                tasks.append(self._group.create_task(self._pump(what, name, outputs, end, tasks[0])))
+                yield end, first.volume
+            finally:
+                for task in tasks:
+                    task.cancel()
+
+    async def _next(self, what: str, name: str, outputs: AsyncIterator[RelayOutput]) -> RelayOutput:
+        output = await anext(outputs, None)
+        self._active_s = self._registry.clock.monotonic_s()
+        if output is None or output.error.code == "UNAVAILABLE":
+            raise Unavailable(what, f"the connection to node {name} was lost", _REPEAT)
+        if output.HasField("error"):
+            why, _, advice = output.error.message.rpartition("; ")
+            kind = type(from_call_error(output.error.code, ""))
+            raise kind(what, f"on {name}: {why or advice}", advice if why else "")
+        return output
+
+    async def _pump(
+        self, what: str, name: str, outputs: AsyncIterator[RelayOutput], end: NodeEnd, watching: asyncio.Task[None]
+    ) -> None:
+        while not (output := await self._next(what, name, outputs)).HasField("result"):
+            if output.HasField("volume"):
+                await end.reports.put(output.volume)
+            elif output.data and end.on_data:
+                await end.on_data(output.data)
+            elif output.HasField("image_transfer") and end.shown is not None and self._outputs.qsize() < 8:
+                counts = ImageTransfer(phase=output.image_transfer.phase, done_bytes=output.image_transfer.done_bytes)
+                counts.MergeFrom(end.shown)
+                counts.total_bytes = counts.total_bytes and max(counts.total_bytes, counts.done_bytes)
+                self._outputs.put_nowait(RelayOutput(image_transfer=counts))
+        watching.cancel()
+        await end.reports.put(VolumeReport())
+
+    async def _watch(self, what: str, node_id: str, session: object) -> None:
+        """Fails when the node's session ends. A node that loses power does not close its streams."""
+        limit_s, name = defaults.VOLUME_TRANSFER_IDLE_MS / 1000, node_name(self._registry.store, node_id)
+        while self._registry.sessions.get(node_id) is session:
+            if self._registry.clock.monotonic_s() - self._active_s > limit_s:
+                raise Unavailable(what, f"nothing was copied for {limit_s:g} s", f"check the disk of node {name}")
+            await asyncio.sleep(_WATCH_S)
+        raise Unavailable(what, f"the connection to node {name} was lost", _REPEAT)

@@ -1,0 +1,139 @@
+"""The leader's part of moves and imports: checks, stopping and restarting users, and abandoned holds."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from orch_manager.control.volume_transfers import planning
+from orch_manager.control.volume_transfers.holds import Holds
+from orch_manager.control.volume_transfers.planning import Plan
+from orch_manager.state import task_states
+from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, copies_of
+from orch_proto.control_pb2 import CreateRequest, Spec
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, RESTART_CONDITION_NONE
+from orch_rpc.authorization import calling_as
+from orch_rpc.callers import Caller, CallerKind, UserRole
+from orch_rpc.errors import FailedPrecondition, PermissionDenied
+from simulation.cluster import MIB, SimulatedCluster
+from simulation.test_volume_affinity import database, deploy, places, simulated, tasks
+
+MOVE = Plan("cannot move", ("data",), "node2", "node1", force=False)
+
+
+def holds(cluster: SimulatedCluster) -> Holds:
+    return cluster.manager.control._transfers.holds
+
+
+def states(cluster: SimulatedCluster, volume: str = "data") -> dict[str, int]:
+    return {copy.node_id: copy.state for copy in copies_of(cluster.store, volume)}
+
+
+def running(cluster: SimulatedCluster) -> list[tuple[str, str]]:
+    found = (task for task in cluster.store.all(Task) if task.status.state == task_states.RUNNING)
+    return sorted((task.service_name, task.node_id) for task in found)
+
+
+@simulated
+async def test_every_kind_of_user_stops_and_follows_the_data(cluster: SimulatedCluster) -> None:
+    """That needs no restart policy, uses no attempt and creates no version."""
+    job, container = database("job"), database("box")
+    job.mode.replicated_job.total_completions = job.mode.replicated_job.max_concurrent = 1
+    container.task.standalone.SetInParent()
+    container.task.ClearField("networks")
+    container.standalone_state = task_states.RUNNING
+    for spec in (job, container, service := database("once")):
+        spec.ClearField("update")
+        spec.task.restart.condition = RESTART_CONDITION_NONE
+        await cluster.manager.control._objects.create(CreateRequest(spec=Spec(service=spec)))
+    await asyncio.sleep(5)
+    names = sorted(["shop_db", *(spec.annotations.name for spec in (job, container, service))])
+    assert running(cluster) == [(name, "node2") for name in names]
+    versions = [each.spec_version for each in cluster.store.all(Service)]
+    with holds(cluster).operation() as operation:
+        await holds(cluster).take(MOVE, operation)
+        await asyncio.sleep(600)
+        assert not running(cluster)
+        assert "is being moved" in tasks(cluster)[0].status.message
+        await holds(cluster).prepare_switch(MOVE, operation)
+        await holds(cluster).switch(MOVE, operation)
+    await asyncio.sleep(5)
+    assert running(cluster) == [(name, "node1") for name in names]
+    assert states(cluster) == {"node1": CURRENT, "node2": SUPERSEDED}
+    assert versions == [each.spec_version for each in cluster.store.all(Service)]
+    assert not any(task.restart_count for task in cluster.store.all(Task))
+
+
+@simulated
+async def test_a_failed_move_gives_the_copy_back(cluster: SimulatedCluster) -> None:
+    """What the target may have received by then is superseded, and a second move has to wait for the first."""
+    with holds(cluster).operation() as operation:
+        await holds(cluster).take(MOVE, operation)
+        with holds(cluster).operation() as other, pytest.raises(FailedPrecondition, match="is being moved"):
+            await holds(cluster).take(MOVE, other)
+        await holds(cluster).prepare_switch(MOVE, operation)
+    await cluster.converge(within_s=5)
+    assert places(cluster) == ["node2"]
+    assert states(cluster) == {"node1": SUPERSEDED, "node2": CURRENT}
+
+
+@simulated
+async def test_a_new_leader_releases_the_holds_of_the_old_one(cluster: SimulatedCluster) -> None:
+    """The users start again without a command, an unfinished import leaves no record, and a late switch fails."""
+    with holds(cluster).operation() as operation:
+        await holds(cluster).take(MOVE, operation)
+        await holds(cluster).take(Plan("cannot import", ("new",), "node0", "node0", force=False), operation)
+        await cluster.stop()
+        await cluster.start()
+        await cluster.converge(within_s=10)
+        with pytest.raises(FailedPrecondition, match="the leader has changed"):
+            await holds(cluster).switch(MOVE, operation)
+    assert places(cluster) == ["node2"]
+    assert not states(cluster, "new")
+
+
+@simulated
+async def test_the_users_must_fit_on_the_target(cluster: SimulatedCluster) -> None:
+    """Constraints count even while the service is scaled to 0, and reservations while it runs."""
+    await deploy(cluster, database(replicas=0, on="node2"))
+    with pytest.raises(FailedPrecondition, match=r"shop_db cannot run on node1.*node.id==node2"):
+        planning.check_target(cluster.store, MOVE)
+    large, other = database(), database("other", volume="other", on="node1")
+    for spec in (large, other):
+        spec.task.resources.reservations.memory_bytes = 600 * MIB
+    await deploy(cluster, large, other)
+    with pytest.raises(FailedPrecondition, match="insufficient memory"):
+        planning.check_target(cluster.store, MOVE)
+    assert planning.suitable_targets(cluster.store, "cannot move", ["data"], "node2") == ["node0"]
+
+
+@simulated
+async def test_the_volumes_of_one_task_move_together(cluster: SimulatedCluster) -> None:
+    """That includes those of the other users of these volumes, but not the copies of a global service."""
+    both, archiver, agent = database(), database("archiver", volume="wal"), database("agent", volume="state")
+    both.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="wal", target="/wal")
+    archiver.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="old", target="/old")
+    getattr(agent.mode, "global").SetInParent()
+    await deploy(cluster, both)
+    await deploy(cluster, both, archiver, agent)
+    assert planning.with_companions(cluster.store, "data", "node2") == ("data", "wal", "old")
+    assert planning.movable_volumes(cluster.store, "node2") == ["data", "old", "wal"]
+
+
+@simulated
+async def test_a_deployer_cannot_reach_other_or_protected_volumes(cluster: SimulatedCluster) -> None:
+    """The prefix limits the volumes and the users, and a privileged service protects its data."""
+    deployer, limited = (Caller(CallerKind.USER, "dave", "cluster", UserRole.DEPLOY, each) for each in ("", "data"))
+    planning.check_access(cluster.store, deployer, "export", ["data"], "node2")
+    for volume in ("data", "other"):
+        with pytest.raises(PermissionDenied, match="not part of your stacks"):
+            planning.check_access(cluster.store, limited, "import", [volume], "node2")
+    privileged = database(replicas=0)
+    privileged.task.container.privileges.privileged = True
+    calling_as(Caller(CallerKind.USER, "ada", "cluster", UserRole.ADMIN))
+    await deploy(cluster, privileged)
+    for verb in ("export", "import", "move"):
+        with pytest.raises(PermissionDenied, match="only an admin"):
+            planning.check_access(cluster.store, deployer, verb, ["data"])
