@@ -14,6 +14,7 @@ from orch._containers.container import Container, ContainerNotStartedError
 from orch._containers.handle import Containers, container_spec
 from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
 from orch._convergence.pulls import TaskTransfer
+from orch._convergence.removal import RemovalTimeoutError
 from orch._convergence.wait import NotConvergedError, Outcome, Progress
 from orch._daemon import Daemon, connect_daemon
 from orch._examination import Examination
@@ -29,7 +30,7 @@ from orch._registries import Registries
 from orch._secrets_configs import Configs, DataObjects, Secrets
 from orch._services import Services
 from orch._stack_files import StackFileError, check_stack, load_stack
-from orch._stacks import Deployment, RemovalTimeoutError, StackRemoval, Stacks
+from orch._stacks import Deployment, StackRemoval, Stacks
 from orch._tasks.handle import Tasks
 from orch._tasks.process import ExecResult, Process
 from orch._tasks.stats import StatsSample

@@ -3,17 +3,32 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 
 from orch._cluster import ClusterHandle
+from orch._convergence.goals import DrainGoal, moving_services
+from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
 from orch._examination import Examination, examine
 from orch._images.transfer import OnProgress
-from orch._objects import Objects, WriteResult, repeat_if_out_of_date
+from orch._objects import Objects, WriteResult, as_filters, repeat_if_out_of_date
 from orch._volume_transfers import results
+from orch_proto import defaults
 from orch_proto import specs_pb2 as specs
-from orch_proto.control_pb2 import Spec, UpdateRequest, VolumeTransfer
+from orch_proto.control_pb2 import Filter, Spec, UpdateRequest, VolumeTransfer
 from orch_proto.node_pb2 import TransferredVolume
-from orch_proto.objects_pb2 import Node
+from orch_proto.objects_pb2 import Node, Task
+from orch_rpc.errors import FailedPrecondition
+from orch_support.clock import now_unix_ms
+
+
+class _StoredTasks(Objects[Task]):
+    _type = Task
+
+
+def _of_services(identifiers: set[str]) -> list[Filter]:
+    """Returns the filters that select some services, or all of them if the request would be too large."""
+    return as_filters(service=identifiers) if len(identifiers) <= defaults.FILTER_VALUES else []
 
 
 class Nodes(Objects[Node]):
@@ -59,7 +74,7 @@ class Nodes(Objects[Node]):
         return await repeat_if_out_of_date(attempt)
 
     async def drain(self, reference: str, *, force: bool = False) -> WriteResult[Node]:
-        """Starts moving all tasks off a node, and keeps new ones away. `Tasks.list` shows those that remain.
+        """Starts moving all tasks off a node, and keeps new ones away. `wait_drained` waits for the result.
 
         Raises:
             FailedPrecondition: data in local volumes would be left behind, and `force` is not set.
@@ -84,6 +99,44 @@ class Nodes(Objects[Node]):
             kind=VolumeTransfer.KIND_EVACUATE, source=await self._resolve_self(reference), force=force
         )
         return await results(self._connection, start, f"move the volumes of {reference}", on_progress)
+
+    async def follow_drain(self, *nodes: str | Node, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
+        """Yields the progress of the services that leave drained nodes. The last value has the `Outcome`.
+
+        A drain has converged when the programs on the nodes have exited, and their replacements run elsewhere.
+
+        Args:
+            *nodes: names, IDs, or nodes, such as the `WriteResult.value` of `drain`.
+            timeout_s: the time limit in seconds.
+
+        Raises:
+            FailedPrecondition: a node is not being drained.
+        """
+        since_unix_ms, stored = now_unix_ms(), _StoredTasks(self._connection)
+        found = [await self.get(each) if isinstance(each, str) else each for each in nodes]
+        subject, node_ids = ", ".join(node.description.hostname for node in found), [node.id for node in found]
+        if any(node.spec.availability != specs.NODE_AVAILABILITY_DRAIN for node in found):
+            raise FailedPrecondition(f"cannot wait for the drain of {subject}", "it has not been started")
+        tasks: dict[str, list[Task]] = {}
+        if on_nodes := await stored.list(brief=True, node=node_ids):
+            for task in await stored.list(*_of_services({task.service_id for task in on_nodes}), brief=True):
+                tasks.setdefault(task.service_id, []).append(task)
+        if not (moving := moving_services(on_nodes, tasks)):
+            yield Progress((), outcome=Outcome.CONVERGED)
+            return
+        goal, filters = DrainGoal(node_ids, moving, since_unix_ms), _of_services(moving)
+        updates = follow_progress(self._connection, f"the drain of {subject}", filters, goal, timeout_s=timeout_s)
+        async with aclosing(updates):
+            async for progress in updates:
+                yield progress
+
+    async def wait_drained(self, *nodes: str | Node, timeout_s: float = WAIT_TIMEOUT_S) -> Progress:
+        """Returns the last value of `follow_drain`, which has the same arguments and errors.
+
+        Raises:
+            NotConvergedError: the outcome is not `Outcome.CONVERGED`.
+        """
+        return await require_converged(self.follow_drain(*nodes, timeout_s=timeout_s), "the drain", "orch ps")
 
     async def activate(self, reference: str) -> WriteResult[Node]:
         """Lets a drained or paused node accept tasks again."""

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Final
 
 from orch._convergence.evaluation import ServiceConvergence
-from orch._convergence.removal import RELEASE_TIMEOUT_S, wait_for_release
+from orch._convergence.goals import Goal
+from orch._convergence.removal import RELEASE_TIMEOUT_S, require_removed, wait_for_release
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
 from orch._objects import Objects, WriteResult, as_filters, repeat_if_out_of_date
 from orch._registries import credentials_for
@@ -146,9 +147,32 @@ class Services(Objects[Service]):
         """Replaces all tasks of a service in a rolling update. Raises `NotFound` if there is no such service."""
         return await self._update(UpdateRequest(id=reference, restart=True), reference)
 
-    async def remove(self, reference: str) -> None:
-        """Removes a service without waiting for its tasks to stop. Raises `NotFound` if there is no such service."""
-        await self._remove(reference)
+    async def remove(self, service: str | Service, *, wait: bool = True) -> Service:
+        """Removes a service, and returns it as it was.
+
+        Args:
+            service: a name or ID, or a service.
+            wait: return only when its programs have exited. `follow_removal` also shows the progress.
+
+        Raises:
+            NotFound: there is no such service.
+            RemovalTimeoutError: it still has tasks after 10 minutes.
+            NotConvergedError: it was removed, but a node that is down may still run one of its tasks.
+        """
+        stored = Service() if isinstance(service, str) else service
+        if isinstance(service, str):
+            with suppress(NotFound):  # the removal tells a missing service from a forbidden one
+                stored = await self.get(service)
+        await self._remove(service if isinstance(service, str) else service.id)
+        if wait:
+            await require_removed(self.follow_removal(stored), f"the service {_name(stored)}")
+        return stored
+
+    def follow_removal(self, *services: Service, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
+        """Yields the progress of the services that `remove` has returned, until they and their tasks are gone."""
+        identifiers = [service.id for service in services]
+        goal, subject = Goal((), now_unix_ms(), identifiers), ", ".join(map(_name, services))
+        return follow_progress(self._connection, subject, as_filters(service=identifiers), goal, timeout_s=timeout_s)
 
     async def wait(
         self,
@@ -176,9 +200,7 @@ class Services(Objects[Service]):
         names = frozenset(map(_name, found))
         filters = as_filters(service=[*(each.id for each in found), *names])
         subject = ", ".join(sorted(names))
-        updates = follow_progress(
-            self._connection, subject, filters, names=names, since_unix_ms=since_unix_ms, timeout_s=timeout_s
-        )
+        updates = follow_progress(self._connection, subject, filters, Goal(names, since_unix_ms), timeout_s=timeout_s)
         async with aclosing(updates):
             async for progress in updates:
                 is_done = rolling_back and progress.outcome is Outcome.ROLLED_BACK and not _is_paused(progress)

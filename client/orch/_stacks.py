@@ -8,14 +8,14 @@ import os
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 from orch._cluster import ClusterHandle
 from orch._connection.notices import Notice
-from orch._convergence.removal import RELEASE_TIMEOUT_S, wait_for_release, wait_until_gone
-from orch._convergence.wait import WAIT_TIMEOUT_S, Progress, follow_progress, require_converged
-from orch._convergence.watch import StackState, follow
+from orch._convergence.goals import Goal
+from orch._convergence.removal import RELEASE_TIMEOUT_S, require_removed, wait_for_release, wait_until_gone
+from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
 from orch._images.handle import BuildStatus, Images
 from orch._images.transfer import TransferProgress
 from orch._objects import Objects, as_filters
@@ -38,11 +38,11 @@ from orch_proto.control_pb2 import (
 )
 from orch_proto.objects_pb2 import Stack
 from orch_proto.specs_pb2 import ClusterSpec
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_STACK
 from orch_rpc.errors import (
     FailedPrecondition,
     InvalidArgument,
     NotFound,
-    OrchError,
     OutcomeUnknown,
     Unavailable,
     rpc_errors,
@@ -51,7 +51,6 @@ from orch_support.clock import now_unix_ms
 
 _SOURCE_BYTES: Final = 256 * 1024  # larger stack files are not stored in the history
 _PRUNE_TIMEOUT_S: Final = defaults.DEPLOY_PRUNE_WAIT_MS / 1000
-_REMOVE_TIMEOUT_S: Final = 120.0  # longer than any usual grace period
 
 
 @dataclass(frozen=True)
@@ -88,10 +87,6 @@ class StackRemoval:
     changes: Sequence[ObjectChange]
     #: The names of the stack's volumes. They and their data are kept.
     kept_volumes: tuple[str, ...]
-
-
-class RemovalTimeoutError(OrchError):
-    """Raised when a removed stack still exists at the time limit. Its removal continues."""
 
 
 class Stacks(Objects[Stack]):
@@ -181,6 +176,7 @@ class Stacks(Objects[Stack]):
 
         Values arrive after each change, and up to ten times a second without one. A service has converged when its
         tasks have passed their health check or stayed up for ``update_config.monitor``; a job, when it has completed.
+        The programs that the deploy replaces, scales down or prunes must have exited too.
 
         Args:
             stack: the result of `deploy`, or a name. A name stands for the stack's latest version, whoever deployed
@@ -193,14 +189,11 @@ class Stacks(Objects[Stack]):
         """
         if isinstance(stack, str):
             stack = _latest_deployment(await self.get(stack))
-        updates = follow_progress(
-            self._connection,
-            stack.name,
-            as_filters(stack=[stack.id, stack.name]),
-            names=frozenset(stack.services),
-            since_unix_ms=stack.started_at_unix_ms,
-            timeout_s=timeout_s,
-        )
+        removed = (change for change in stack.changes if change.change == CHANGE_KIND_REMOVE)
+        pruned = [change.id for change in removed if change.kind == OBJECT_KIND_SERVICE]
+        goal = Goal(stack.services, stack.started_at_unix_ms, pruned)
+        filters = as_filters(stack=[stack.id, stack.name])
+        updates = follow_progress(self._connection, f"the stack {stack.name}", filters, goal, timeout_s=timeout_s)
         async with aclosing(updates):
             async for progress in updates:
                 yield progress
@@ -272,7 +265,8 @@ class Stacks(Objects[Stack]):
 
         Raises:
             NotFound: there is no such stack.
-            RemovalTimeoutError: they still exist after 120 seconds.
+            RemovalTimeoutError: they still exist after 10 minutes.
+            NotConvergedError: the stack was removed, but a node that is down may still run one of its tasks.
         """
         stack = Stack()
         with suppress(NotFound):  # the removal tells a missing stack from a forbidden one
@@ -285,24 +279,29 @@ class Stacks(Objects[Stack]):
             await self.wait_removed(removal)
         return removal
 
-    async def wait_removed(self, removal: StackRemoval, *, timeout_s: float = _REMOVE_TIMEOUT_S) -> None:
+    async def follow_removal(
+        self, removal: StackRemoval, *, timeout_s: float = WAIT_TIMEOUT_S
+    ) -> AsyncGenerator[Progress]:
+        """Yields the progress of a removed stack's services, until they and the stack are gone."""
+        deadline_s = time.monotonic() + timeout_s
+        goal, filters = Goal((), now_unix_ms(), [removal.id]), as_filters(stack=[removal.id, removal.name])
+        updates = follow_progress(self._connection, f"the stack {removal.name}", filters, goal, timeout_s=timeout_s)
+        stack = ObjectChange(kind=OBJECT_KIND_STACK, id=removal.id, name=removal.name)
+        async with aclosing(updates):
+            async for progress in updates:
+                left_s = min(deadline_s - time.monotonic(), _PRUNE_TIMEOUT_S)
+                is_empty = progress.outcome and not progress.services
+                is_late = is_empty and await wait_until_gone(self._connection, [stack], left_s)
+                yield replace(progress, outcome=Outcome.TIMED_OUT) if is_late else progress
+
+    async def wait_removed(self, removal: StackRemoval, *, timeout_s: float = WAIT_TIMEOUT_S) -> None:
         """Waits until a removed stack and its tasks are gone.
 
         Raises:
             RemovalTimeoutError: they still exist after `timeout_s` seconds.
+            NotConvergedError: a node that is down may still run one of the tasks.
         """
-        state, filters = StackState(removal.name), as_filters(stack=[removal.id, removal.name])
-        async with aclosing(follow(self._connection, state, filters, time.monotonic() + timeout_s)) as changes:
-            async for _ in changes:
-                is_gone = state.stack is None or state.stack.id != removal.id
-                tasks = (task for own in state.tasks.values() for task in own.values())
-                if is_gone and not any(task.stack_id in ("", removal.id) for task in tasks):
-                    return
-        raise RemovalTimeoutError(
-            f"the stack {removal.name} has not been removed yet",
-            f"{max(state.task_count(), 1)} tasks are left after {timeout_s:g} s",
-            f"the removal continues; `orch stack ps {removal.name}` shows what is left",
-        )
+        await require_removed(self.follow_removal(removal, timeout_s=timeout_s), f"the stack {removal.name}")
 
     async def _loaded(self, stack: str | os.PathLike[str] | LoadedStack) -> LoadedStack:
         if isinstance(stack, LoadedStack):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 
 from orch_docker.documents import Json, object_header, omit_empty, timestamp_ms
 from orch_docker.fields import write_fields
@@ -12,6 +12,7 @@ from orch_docker.service_fields import ENDPOINT, GENERIC_RESOURCE, PORT_STATUS, 
 from orch_model.enums import enum_word
 from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import JOB_MODES, concurrent_tasks, desired_tasks, is_global, is_job, monitor_ms
+from orch_model.services.task_counts import count_tasks
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Network, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
@@ -92,12 +93,12 @@ def with_defaults(original: ServiceSpec) -> ServiceSpec:
     return spec
 
 
-def service_status_document(service: Service, tasks: Sequence[Task]) -> Json:
-    """Returns the task counts of a service, given all its tasks."""
+def service_status_document(service: Service, tasks: Sequence[Task], down: Container[str]) -> Json:
+    """Returns the task counts of a service, given all its tasks and the IDs of the nodes that are down."""
     completed = count_slots(service, tasks)[SlotState.COMPLETED] if is_job(service) else 0
     desired = (desired_tasks(service) or 0) - completed if is_global(service) else concurrent_tasks(service.spec)
     return {
-        "RunningTasks": sum(task.status.state == TASK_STATE_RUNNING == task.desired_state for task in tasks),
+        "RunningTasks": count_tasks(service, tasks, down).running,
         "DesiredTasks": max(desired, 0),
         "CompletedTasks": completed,
     }

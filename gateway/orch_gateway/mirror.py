@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 from orch import OrchError
 from orch_docker.documents import Json
 from orch_gateway.backend import Backend
+from orch_model.services.task_counts import down_nodes
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
 
 _Rendered = TypeVar("_Rendered", Service, Task)
@@ -47,6 +48,11 @@ class MirroredState:
         for task in self.tasks.values():
             grouped.get(task.service_id, []).append(task)
         return grouped
+
+    @cached_property
+    def down(self) -> dict[str, Node]:
+        """The nodes that are down."""
+        return down_nodes(self.nodes.values())
 
     def json_of(self, item: _Rendered, convert: Callable[[_Rendered, Mapping[str, Network]], Json]) -> str:
         """Returns the JSON of an object. It is converted once for each version."""

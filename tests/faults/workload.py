@@ -76,7 +76,7 @@ class Workload:
             if how == "rollback":
                 commands.append(("service", "rollback", "--detach", "app_web"))
             if how == "redeploy":
-                commands.insert(0, ("service", "rm", "app_one", "app_each"))
+                commands.insert(0, ("service", "rm", "--detach", "app_one", "app_each"))
         for command in commands:
             with suppress(CommandError):
                 self._driver.orch(*command, via=via, timeout_s=20)

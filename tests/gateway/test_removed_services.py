@@ -30,8 +30,11 @@ def run(request: pytest.FixtureRequest, clean: Playground, docker: DockerCli, tm
 
 
 @pytest.mark.parametrize("verb", ["create", "update", "rollback", "deploy"])
-def test_the_port_of_a_removed_service_can_be_taken(clean: Playground, run: Command, verb: str) -> None:
+def test_the_port_of_a_removed_service_can_be_taken(
+    request: pytest.FixtureRequest, clean: Playground, run: Command, verb: str
+) -> None:
     """The command waits until the old task, which ignores its stop signal, has been killed."""
+    is_docker = request.node.callspec.params["run"] == "docker"
     create = ("service", "create", "--detach", "--name=reuse_new", "--replicas=0")
     if verb == "update":
         run(*create, "test:1")
@@ -47,7 +50,7 @@ def test_the_port_of_a_removed_service_can_be_taken(clean: Playground, run: Comm
     }
     run("service", "create", "--detach", "--name=reuse_old", "--stop-grace-period=3s", "--publish", PORT, "test:1")
     clean.wait_running("reuse_old", 1)
-    run("service", "rm", "reuse_old")
+    run("service", "rm", *(() if is_docker else ("--detach",)), "reuse_old")
     run(*take_port[verb])
     services = clean.services()
     assert "reuse_old" not in services

@@ -25,6 +25,7 @@ from orch_cli.output.objects import to_json
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.transfers import print_volumes, transfer_display
 from orch_cli.output.units import format_memory
+from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_model.enums import enum_word
 from orch_model.generic_resources import values_by_kind
 from orch_model.nodes import node_availability, node_problems, node_status
@@ -119,7 +120,9 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
 def _configure_update(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("reference", metavar="NODE")
     parser.add_argument(
-        "--availability", choices=AVAILABILITIES, help="active, pause (no new tasks) or drain (move tasks away)"
+        "--availability",
+        choices=AVAILABILITIES,
+        help="active, pause (no new tasks) or drain (move tasks away; `orch node drain` also waits)",
     )
     parser.add_argument("--label-add", action="append", default=[], metavar="NAME=VALUE", help="set a label")
     parser.add_argument("--label-rm", action="append", default=[], metavar="NAME", help="remove a label")
@@ -173,17 +176,31 @@ def _configure_drain(parser: argparse.ArgumentParser) -> None:
     _configure_references(parser)
     _add_force(parser)
     parser.add_argument("--move-volumes", action="store_true", help="first move the node's volumes to other nodes")
+    add_wait_options(parser, "the tasks to move")
 
 
 async def _run_drain(arguments: argparse.Namespace) -> int:
-    async def drain(cluster: orch.Client, reference: str) -> None:
-        if arguments.move_volumes:
-            with transfer_display() as show:
-                moved = await cluster.nodes.move_volumes(reference, force=arguments.force, on_progress=show)
-            print_volumes("Moved", moved)
-        warn(*(await cluster.nodes.drain(reference, force=arguments.force)).warnings)
+    waiter = Waiter(arguments)
+    drained: list[Node] = []
+    async with connect(arguments, waiter.on_notice) as cluster:
 
-    return await apply_to_references(drain, arguments)
+        async def drain(reference: str) -> None:
+            if arguments.move_volumes:
+                with transfer_display() as show:
+                    moved = await cluster.nodes.move_volumes(reference, force=arguments.force, on_progress=show)
+                print_volumes("Moved", moved)
+            result = await cluster.nodes.drain(reference, force=arguments.force)
+            drained.append(result.value)
+            warn(*result.warnings)
+            print(reference, flush=True)
+
+        # All nodes are drained before the wait, so that no task moves from one of them to the next.
+        status = await for_each(arguments.references, drain)
+        if not drained:
+            return status
+        updates = cluster.nodes.follow_drain(*drained, timeout_s=waiter.timeout_s)  # a move may have taken hours
+        subject = f"the drain of {', '.join(node.description.hostname for node in drained)}"
+        return await waiter.wait(cluster, updates, subject, "orch ps") or status
 
 
 async def _run_activate(arguments: argparse.Namespace) -> int:

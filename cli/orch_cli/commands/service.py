@@ -6,7 +6,7 @@ import argparse
 from functools import partial
 from typing import Final
 
-from orch_cli.connection import apply_to_references, connect, for_each
+from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters
@@ -24,8 +24,8 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     filters = parse_filters(arguments.filter, SERVICE_FILTERS)
     async with connect(arguments) as cluster:
         services = await cluster.services.list(*filters)
-        tasks = await cluster.tasks.list(brief=True)
-    print_listing(SERVICES, service_rows(services, tasks), arguments)
+        tasks, nodes = await cluster.tasks.list(brief=True), await cluster.nodes.list()
+    print_listing(SERVICES, service_rows(services, tasks, nodes), arguments)
     return EXIT_OK
 
 
@@ -112,12 +112,26 @@ async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
 # ---- rm ----------------------------------------------------------------------------------------------
 
 
-def _configure_references(parser: argparse.ArgumentParser) -> None:
+def _configure_rm(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="SERVICE", nargs="+", help="name, ID or ID prefix")
+    add_wait_options(parser, "the programs to exit")
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    return await apply_to_references(lambda cluster, reference: cluster.services.remove(reference), arguments)
+    waiter = Waiter(arguments)
+    removed: list[Service] = []
+    async with connect(arguments, waiter.on_notice) as cluster:
+
+        async def remove(reference: str) -> None:
+            removed.append(await cluster.services.remove(reference, wait=False))
+            print(reference, flush=True)
+
+        status = await for_each(arguments.references, remove)
+        if not removed:
+            return status
+        updates = cluster.services.follow_removal(*removed, timeout_s=waiter.left_s)
+        subject = f"the removal of {', '.join(service.spec.annotations.name for service in removed)}"
+        return await waiter.wait(cluster, updates, subject, "orch ps") or status
 
 
 LS: Final = CommandHandler(partial(add_list_options, filters=True), _run_ls)
@@ -125,4 +139,4 @@ PS: Final = CommandHandler(_configure_ps, _run_ps)
 SCALE: Final = CommandHandler(_configure_scale, _run_scale)
 ROLLBACK: Final = CommandHandler(_configure_change, partial(_change, rollback=True))
 RESTART: Final = CommandHandler(_configure_change, partial(_change, rollback=False))
-RM: Final = CommandHandler(_configure_references, _run_rm)
+RM: Final = CommandHandler(_configure_rm, _run_rm)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import math
 import shutil
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final, TextIO
 
 from orch import ServiceConvergence, ServiceProgress, TaskTransfer
@@ -20,8 +22,12 @@ _MARKS: Final = {
     ServiceConvergence.CONVERGED: "✔",
     **dict.fromkeys((ServiceConvergence.FAILED, ServiceConvergence.PAUSED, ServiceConvergence.ROLLED_BACK), "✘"),
 }
-#: Plain output repeats the line of a waiting service after this many seconds without a change.
-_REPEAT_S: Final = 10.0
+#: Plain output mentions a service that is still working after this many seconds.
+_FIRST_LINE_S: Final = 1.0
+#: It then prints another reason after this many seconds,
+_REASON_INTERVAL_S: Final = 10.0
+#: and repeats an unchanged line after this many, because CI systems end silent jobs.
+_REPEAT_S: Final = 60.0
 #: The image download that each service waits for, by service name.
 Transfers = Mapping[str, TaskTransfer]
 _NO_TRANSFERS: Final[Transfers] = {}
@@ -63,44 +69,75 @@ def _describe(service: ServiceProgress, transfers: Transfers) -> str:
         return service.reason or (f"{service.running} running" if service.running else service.state)
     if service.verdict is ServiceConvergence.CONVERGED:
         return "running" if service.desired else service.reason or "no replicas"
-    return service.reason or ("updating" if service.running == service.desired else service.verdict.value)
+    return service.reason or ("updating" if service.up_to_date == service.desired else service.verdict.value)
+
+
+def _counts(service: ServiceProgress) -> str:
+    """Returns ``2/3 running``, ``3/3 running (1 up to date)`` or ``2/5 completed``."""
+    if service.completed is not None:
+        return f"{service.completed}/{service.desired} completed"
+    up_to_date = f" ({service.up_to_date} up to date)" if service.outdated else ""
+    return f"{service.running}/{service.desired} running{up_to_date}"
+
+
+@dataclass(frozen=True, slots=True)
+class _Line:
+    """The last line of a service in a log."""
+
+    service: ServiceProgress
+    description: str
+    at_s: float
+    #: How long to wait before the next line about a download; 0 if this one is about something else.
+    pull_interval_s: float
 
 
 class PlainProgress(DeployProgress):
-    """A display that prints one timestamped line per change, suitable for CI logs."""
+    """A display for CI logs. Results and failures get a line at once, and intermediate states only if they last."""
 
     def __init__(self, stack: str, stream: TextIO) -> None:
         super().__init__(stack, stream)
-        self._shown: dict[str, tuple[int, int, int, str]] = {}
-        self._shown_at_s: dict[str, float] = {}
+        self._shown: dict[str, _Line] = {}
 
     def update(
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
     ) -> None:
-        """Prints the services that changed."""
+        """Prints the services whose state has changed in a way that matters."""
         for service in services:
-            word = _describe(service, transfers)
-            pull = transfers.get(service.name)
-            state = (service.achieved, service.desired, service.restarts, phase_name(pull.transfer) if pull else word)
-            is_due = elapsed_s - self._shown_at_s.get(service.name, 0.0) >= (LOG_INTERVAL_S if pull else _REPEAT_S)
-            if self._shown.get(service.name) != state or (
-                is_due and service.verdict is not ServiceConvergence.CONVERGED
-            ):
-                self._shown_at_s[service.name] = elapsed_s
-                self._shown[service.name] = state
-                stamp = time.strftime("%H:%M:%S")
-                name = self._short_name(service)
-                goal = "running" if service.completed is None else "completed"
-                line = f"{stamp} {name} {service.achieved}/{service.desired} {goal}"
-                times = "once" if service.restarts == 1 else f"{service.restarts} times"
-                restarts = f", restarted {times}" if service.restarts else ""
-                line += "" if word == goal else f", {word}"
-                print(f"{line}{restarts} ({format_elapsed(elapsed_s)})", file=self._stream, flush=True)
+            last, description = self._shown.get(service.name), _describe(service, transfers)
+            is_pulling = service.name in transfers
+            if elapsed_s < _due_s(service, description, last, is_pulling=is_pulling):
+                continue
+            interval_s = min(max(LOG_INTERVAL_S, 2 * last.pull_interval_s if last else 0), _REPEAT_S / 2)
+            self._shown[service.name] = _Line(service, description, elapsed_s, interval_s if is_pulling else 0)
+            parts = [_counts(service)]
+            if description not in ("running", "completed"):
+                parts.append(description)
+            if service.restarts:
+                parts.append("restarted once" if service.restarts == 1 else f"restarted {service.restarts} times")
+            line = f"{time.strftime('%H:%M:%S')} {self._short_name(service)} {', '.join(parts)}"
+            print(f"{line} ({format_elapsed(elapsed_s)})", file=self._stream, flush=True)
 
     def notify(self, text: str) -> None:
         """Prints the message. The next update prints all services again."""
         print(f"{time.strftime('%H:%M:%S')} {text}", file=self._stream, flush=True)
         self._shown.clear()
+
+
+def _due_s(service: ServiceProgress, description: str, last: _Line | None, *, is_pulling: bool) -> float:
+    """Returns the elapsed time from which a service's state is worth a line in a log."""
+    is_result = service.verdict not in (ServiceConvergence.WORKING, ServiceConvergence.WAITING)
+    if last is None:
+        return 0 if is_result or service.failing_task or is_pulling else _FIRST_LINE_S
+    is_new_failure = service.failing_task not in ("", last.service.failing_task)
+    if is_new_failure or (is_result and service.verdict is not last.service.verdict):
+        return 0
+    if is_pulling:
+        return last.at_s + last.pull_interval_s
+    if (service.achieved, service.desired) != (last.service.achieved, last.service.desired):
+        return last.at_s + _REASON_INTERVAL_S / 2
+    if description != last.description:
+        return last.at_s + _REASON_INTERVAL_S
+    return math.inf if service.verdict is ServiceConvergence.CONVERGED else last.at_s + _REPEAT_S
 
 
 class JsonProgress(DeployProgress):
@@ -122,6 +159,7 @@ class JsonProgress(DeployProgress):
                     "stack": self._stack,
                     "service": service.name,
                     "running": service.running,
+                    "up_to_date": service.up_to_date,
                     "wanted": service.desired,
                     "restarts": service.restarts,
                     "state": service.verdict.value,
@@ -130,6 +168,8 @@ class JsonProgress(DeployProgress):
                 }
                 if service.completed is not None:
                     record["completed"] = service.completed
+                if service.crashes:
+                    record["crashes"] = service.crashes
                 if service.unfinished:
                     record["unfinished"] = True
                 if pull is not None:
@@ -183,7 +223,8 @@ class TerminalProgress(DeployProgress):
         # Download progress takes the place of the bar.
         bar = "" if service.name in transfers else "█" * filled + "░" * (_BAR - filled) + "  "
         name = self._short_name(service)
-        return f"{mark} {name:<{width}}  {bar}{service.achieved}/{service.desired}  {_describe(service, transfers)}"
+        counts = _counts(service).replace(" running", "").removesuffix(" completed")
+        return f"{mark} {name:<{width}}  {bar}{counts}  {_describe(service, transfers)}"
 
     def notify(self, text: str) -> None:
         """Replaces the progress display with the message."""

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from orch_cli.output.tasks import join_ports
-from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, Endpoint
+from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, Endpoint, PortConfig
 
 
 def publishing_lines(name: str, endpoint: Endpoint) -> list[str]:
@@ -16,14 +18,22 @@ def publishing_lines(name: str, endpoint: Endpoint) -> list[str]:
     host_ports = [port for port in endpoint.ports if port.mode == PUBLISH_MODE_HOST]
     everywhere = [port for port in endpoint.ports if port.mode != PUBLISH_MODE_HOST]
     version = endpoint.spec.proxy_protocol
-    proxied = [port for port in everywhere if version and port.protocol == PORT_PROTOCOL_TCP]
-    preserved = "tasks see the client's address"
+    proxied = [port for port in everywhere if _is_proxied(port, endpoint)]
     modes = (
-        (host_ports, f"on nodes with a task; {preserved}"),
+        (host_ports, "on nodes with a task; tasks see the client's address"),
         (proxied, f"on every node; tasks receive the client's address (PROXY protocol v{version})"),
-        (
-            [port for port in everywhere if port not in proxied],
-            f"on every node; {preserved} if the receiving node runs a task, otherwise that node's",
-        ),
+        ([port for port in everywhere if port not in proxied], "on every node"),
     )
     return [f"{name}: {join_ports(ports)} {how}" for ports, how in modes if ports]
+
+
+def address_note(endpoints: Iterable[Endpoint]) -> str:
+    """Returns one remark for all new services whose tasks may not see the client's address; empty if there are none."""
+    ports = (port for each in endpoints for port in each.ports if not _is_proxied(port, each))
+    if all(port.mode == PUBLISH_MODE_HOST for port in ports):
+        return ""
+    return "Tasks see the client's address if the receiving node runs a task, otherwise that node's"
+
+
+def _is_proxied(port: PortConfig, endpoint: Endpoint) -> bool:
+    return bool(endpoint.spec.proxy_protocol) and port.protocol == PORT_PROTOCOL_TCP

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Final
 
 from orch_cli.output.listing import Listing, natural_key, short_id
 from orch_cli.output.tasks import format_ports
 from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import desired_tasks, is_job
-from orch_proto.objects_pb2 import Service, Task
-from orch_proto.types_pb2 import TaskState
+from orch_model.services.task_counts import count_tasks, down_nodes
+from orch_proto.objects_pb2 import Node, Service, Task
 
 SERVICES: Final = Listing(
     columns=(
@@ -31,14 +31,16 @@ def mode_name(service: Service) -> str:
     return (service.spec.mode.WhichOneof("mode") or "replicated").replace("_", " ")
 
 
-def replicas_text(service: Service, tasks: Sequence[Task]) -> str:
-    """Formats the REPLICAS column: ``2/3``, ``2/3 (max 1 per node)``, or ``1/1 (3/5 completed)`` for a job."""
-    running = sum(
-        task.status.state == TaskState.TASK_STATE_RUNNING and task.desired_state <= TaskState.TASK_STATE_RUNNING
-        for task in tasks
-    )
+def replicas_text(service: Service, tasks: Sequence[Task], down: Container[str] = ()) -> str:
+    """Formats the REPLICAS column: ``2/3``, ``3/3 (1 up to date)``, or ``1/1 (3/5 completed)`` for a job."""
+    counted = count_tasks(service, tasks, down)
+    running = counted.running
+    notes = [f"{counted.up_to_date} up to date"] if counted.up_to_date + counted.stopping < running else []
+    notes += [f"{counted.stopping} stopping"] if counted.stopping else []
+    notes += [f"{counted.unreachable} unreachable"] if counted.unreachable else []
     limit = service.spec.task.placement.max_replicas_per_node
-    suffix = f" (max {limit} per node)" if limit else ""
+    suffix = f" ({', '.join(notes)})" if notes else ""
+    suffix += f" (max {limit} per node)" if limit else ""
     suffix += f" ({service.waits_for})" if service.waits_for else ""
     suffix += f" (faulted: {service.fault})" if service.fault else ""
     if is_job(service):
@@ -49,8 +51,11 @@ def replicas_text(service: Service, tasks: Sequence[Task]) -> str:
     return f"{running}/{desired_tasks(service) or 0}{suffix}"
 
 
-def service_rows(services: Iterable[Service], tasks: Iterable[Task], *, no_trunc: bool = False) -> list[dict[str, str]]:
+def service_rows(
+    services: Iterable[Service], tasks: Iterable[Task], nodes: Iterable[Node], *, no_trunc: bool = False
+) -> list[dict[str, str]]:
     """Returns a row for each service, sorted by name."""
+    down = down_nodes(nodes)
     by_service: dict[str, list[Task]] = {}
     for task in tasks:
         by_service.setdefault(task.service_id, []).append(task)
@@ -59,7 +64,7 @@ def service_rows(services: Iterable[Service], tasks: Iterable[Task], *, no_trunc
             "ID": short_id(service.id, full=no_trunc),
             "Name": service.spec.annotations.name,
             "Mode": mode_name(service),
-            "Replicas": replicas_text(service, by_service.get(service.id, ())),
+            "Replicas": replicas_text(service, by_service.get(service.id, ()), down),
             "Image": service.spec.task.container.image.partition("@")[0],
             "Ports": format_ports(service.endpoint.ports or service.spec.endpoint.ports),
         }

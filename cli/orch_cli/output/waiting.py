@@ -19,6 +19,7 @@ from orch_cli.errors import (
     EXIT_ROLLED_BACK,
     EXIT_TIMEOUT,
     EXIT_UNPLACEABLE,
+    EXIT_UNREACHABLE,
     UsageError,
     format_error,
     note,
@@ -37,14 +38,17 @@ EXIT_STATUS: Final[dict[orch.Outcome | None, int]] = {
     orch.Outcome.TIMED_OUT: EXIT_TIMEOUT,
     orch.Outcome.ROLLED_BACK: EXIT_ROLLED_BACK,
     orch.Outcome.UNPLACEABLE: EXIT_UNPLACEABLE,
+    orch.Outcome.UNREACHABLE: EXIT_UNREACHABLE,
 }
+UNREACHABLE_ADVICE: Final = "`orch node ls` shows the nodes; one that reconnects stops the tasks that it should not run"
+_REPORTED_CRASHES: Final = 10
 _LOG_LINES: Final = 10
 _LOG_TIMEOUT_S: Final = 5.0
 
 
-def add_wait_options(parser: argparse.ArgumentParser) -> None:
+def add_wait_options(parser: argparse.ArgumentParser, goal: str = "the services to converge") -> None:
     """Adds the options that `Waiter` reads."""
-    parser.add_argument("-d", "--detach", action="store_true", help="do not wait for the services to converge")
+    parser.add_argument("-d", "--detach", action="store_true", help=f"do not wait for {goal}")
     minutes = defaults.DEPLOY_TIMEOUT_MS // 60_000
     parser.add_argument("--timeout", default="", metavar="DURATION", help=f"how long to wait (default: {minutes}m)")
     parser.add_argument("-q", "--quiet", action="store_true", help="do not show progress")
@@ -123,41 +127,62 @@ class Waiter:
         self, cluster: orch.Client, services: Sequence[Service], *, rolling_back: bool = False
     ) -> int:
         """Waits for convergence unless detached, and returns a deploy's exit status."""
+        updates = cluster.services.wait(
+            *services, timeout_s=self.left_s, since_unix_ms=self._started_unix_ms, rolling_back=rolling_back
+        )
+        names = sorted({service.spec.annotations.name for service in services})
+        command = f"orch service ps {' '.join(names)} --no-trunc"
+        return await self.wait(cluster, updates, f"the change of {', '.join(names)}", command)
+
+    async def wait(
+        self, cluster: orch.Client, updates: AsyncGenerator[orch.Progress], subject: str, command: str, stack: str = ""
+    ) -> int:
+        """Shows a wait unless detached, explains a failure, and returns a deploy's exit status.
+
+        Args:
+            cluster: provides the output of failed tasks.
+            updates: the wait.
+            subject: what is awaited, such as "the drain of node-2".
+            command: the command that lists the tasks concerned.
+            stack: the prefix to omit from the names of services.
+        """
         if self._arguments.detach:
             return EXIT_OK
-        progress = await self.follow(
-            cluster.services.wait(
-                *services, timeout_s=self.left_s, since_unix_ms=self._started_unix_ms, rolling_back=rolling_back
-            )
-        )
+        progress = await self.follow(updates, stack)
         if progress is None:
-            note("\nno longer waiting; the change continues: follow it with `orch service ls`")
+            note(f"\nno longer waiting; {subject} continues: follow it with `{command}`")
             return EXIT_OK
         await print_details(cluster, progress)
         if status := EXIT_STATUS[progress.outcome]:
-            names = sorted({service.spec.annotations.name for service in services})
-            late = {
-                EXIT_TIMEOUT: f"have not converged within {self.timeout_s:g} s",
-                EXIT_UNPLACEABLE: "cannot be placed",
-            }
-            what = f"{', '.join(names)} {late.get(status, 'did not converge')}"
-            note(
-                format_error(what, progress.reasons, f"`orch service ps {' '.join(names)} --no-trunc` shows every task")
-            )
+            what = {
+                EXIT_TIMEOUT: f"{subject} has not finished within {self.timeout_s:g} s, and continues",
+                EXIT_UNPLACEABLE: f"{subject} has left tasks that cannot be placed",
+                EXIT_UNREACHABLE: f"cannot confirm {subject}",
+            }.get(status, f"{subject} did not converge")
+            advice = UNREACHABLE_ADVICE if status == EXIT_UNREACHABLE else f"`{command}` shows every task"
+            note(format_error(what, progress.reasons, advice))
         return status
 
 
 async def print_details(cluster: orch.Client, progress: orch.Progress) -> None:
-    """Points out one-shot tasks that are still running, and prints the last output of failed tasks."""
+    """Points out crashes and tasks whose end is not known, and prints the last output of failed tasks."""
     if names := ", ".join(service.name for service in progress.services if service.unfinished):
         warn(f"still running, so the exit status is not known: {names}")
         note(
             "         to wait for a one-shot task, use `deploy.mode: replicated-job`; for a server, add a health check"
         )
-    if progress.outcome is not orch.Outcome.CONVERGED:
-        for service in progress.unconverged:
-            if service.failing_task:
-                await _print_last_lines(cluster, service.failing_task, service.name)
+    if progress.outcome is orch.Outcome.CONVERGED:
+        warn(*progress.unconfirmed_reasons)
+    crashed = [service for service in progress.services if service.crashes and not service.failing_task]
+    for service in crashed[:_REPORTED_CRASHES]:
+        times = "once:" if service.crashes == 1 else f"{service.crashes} times; the last time,"
+        warn(f"{service.name} crashed {times} {service.last_crash}")
+        await _print_last_lines(cluster, service.crashed_task, service.name)
+    if others := crashed[_REPORTED_CRASHES:]:
+        warn(f"these services crashed too: {', '.join(service.name for service in others)}")
+    for service in progress.unconverged:
+        if service.failing_task:
+            await _print_last_lines(cluster, service.failing_task, service.name)
 
 
 async def _print_last_lines(cluster: orch.Client, task_id: str, name: str) -> None:

@@ -1,13 +1,13 @@
 """Computes the progress of a deploy from its services and tasks. No I/O.
 
-A service has converged when the desired number of tasks are RUNNING with the current spec, no older task is still meant
-to run, and no update is in progress (SwarmKit's ``design/task_model.md``).
+A service has converged when the desired number of tasks are RUNNING with the current spec, all other tasks have exited,
+and no update is in progress (SwarmKit's ``design/task_model.md``).
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -15,8 +15,9 @@ from orch_model.enums import enum_word
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, slot_of
+from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.templates.placeholders import slot_name
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
     TASK_STATE_COMPLETE,
     TASK_STATE_FAILED,
@@ -32,6 +33,7 @@ from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops
     UpdateState,
 )
 
+NONE_DOWN: Final[Mapping[str, Node]] = {}
 _NO_ELIGIBLE_NODE = "no active node meets its constraints"
 
 
@@ -48,6 +50,8 @@ class ServiceConvergence(enum.Enum):
     BLOCKED = "held up"
     #: No node can run the missing tasks.
     UNPLACED = "unplaced"
+    #: The missing tasks are on nodes that are down, and have not been replaced.
+    UNREACHABLE = "unreachable"
     #: It is returning to its previous spec.
     ROLLING_BACK = "rolling back"
     #: Its update or rollback was paused after a failure.
@@ -66,7 +70,7 @@ class ServiceProgress:
     name: str
     #: The desired number of tasks.
     desired: int
-    #: The number of running tasks with the current spec.
+    #: The number of running tasks on reachable nodes, including those of older versions and those that are stopping.
     running: int
     #: The number of consecutive failures that preceded the current tasks.
     restarts: int
@@ -82,11 +86,26 @@ class ServiceProgress:
     completed: int | None = None
     #: Whether a task that may run only once was still running when the monitor period ended.
     unfinished: bool = False
+    #: How many of the running tasks have an older spec and have not been told to stop.
+    outdated: int = 0
+    #: How many of the running tasks have been told to stop.
+    stopping: int = 0
+    #: The number of tasks that crashed during the wait.
+    crashes: int = 0
+    #: Describes the last of these crashes.
+    last_crash: str = ""
+    #: The ID of the task that crashed last.
+    crashed_task: str = ""
+
+    @property
+    def up_to_date(self) -> int:
+        """The number of running tasks that have the current spec and stay."""
+        return self.running - self.outdated - self.stopping
 
     @property
     def achieved(self) -> int:
-        """The number of tasks that count towards `desired`: completed tasks for a job, otherwise running tasks."""
-        return self.running if self.completed is None else self.completed
+        """The number of tasks that count towards `desired`: completed tasks for a job, otherwise `up_to_date`."""
+        return self.up_to_date if self.completed is None else self.completed
 
     @property
     def state(self) -> str:
@@ -104,13 +123,14 @@ _BY_UPDATE: Final = {
 }
 
 
-_MAY_COMPLETE: Final = (RestartCondition.RESTART_CONDITION_NONE, RestartCondition.RESTART_CONDITION_ON_FAILURE)
+MAY_COMPLETE: Final = (RestartCondition.RESTART_CONDITION_NONE, RestartCondition.RESTART_CONDITION_ON_FAILURE)
 STALLED: Final = {
     ServiceConvergence.FAILED,
     ServiceConvergence.BLOCKED,
     ServiceConvergence.PAUSED,
     ServiceConvergence.ROLLED_BACK,
     ServiceConvergence.UNPLACED,
+    ServiceConvergence.UNREACHABLE,
 }
 
 
@@ -122,19 +142,74 @@ def is_current(task: Task, service: Service) -> bool:
 def may_be_one_shot(service: Service) -> bool:
     """Returns whether a regular service looks like a job: it can exit without a restart and publishes no ports."""
     return (
-        not is_job(service) and service.spec.task.restart.condition in _MAY_COMPLETE and not service.spec.endpoint.ports
+        not is_job(service) and service.spec.task.restart.condition in MAY_COMPLETE and not service.spec.endpoint.ports
     )
 
 
-def evaluate_service(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
-    """Returns the progress of a service, given all its tasks, including old ones."""
-    progress = _evaluate_job(service, tasks) if is_job(service) else _evaluate_replicas(service, tasks)
+def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str, Node] = NONE_DOWN) -> ServiceProgress:
+    """Returns the progress of a service, given all its tasks, including old ones, and the nodes that are down."""
+    progress = _evaluate_job(service, tasks) if is_job(service) else _evaluate_replicas(service, tasks, down)
+    progress = _with_counts(progress, service, tasks, down)
     if service.fault:
         return replace(progress, verdict=ServiceConvergence.FAILED, reason=service.fault, failing_task="")
+    unfinished = [task for task in tasks if is_on_node(task)]
+    if away := [task for task in unfinished if task.node_id in down and task.desired_state <= TASK_STATE_RUNNING]:
+        progress = _with_unreachable(progress, service, tasks, away, down)
+    # A job that has converged should have no task left, whatever the orchestrator has told it so far.
+    is_over = is_job(service) and progress.verdict is ServiceConvergence.CONVERGED
+    stopping = [task for task in unfinished if (is_over or is_stopping(task)) and task.node_id not in down]
+    if stopping and progress.verdict in (ServiceConvergence.CONVERGED, *STALLED):
+        return replace(progress, verdict=ServiceConvergence.WORKING, reason=waiting_to_stop(stopping), failing_task="")
+    if stopping and progress.verdict is ServiceConvergence.WORKING and not progress.failing_task:
+        return replace(progress, reason=waiting_to_stop(stopping))
     return progress
 
 
-def _evaluate_replicas(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
+def evaluate_removal(service: Service, tasks: Sequence[Task], down: Mapping[str, Node]) -> ServiceProgress:
+    """Returns the progress of a removed service that still exists."""
+    left = [task for task in tasks if is_on_node(task) and task.node_id not in down]
+    running = count_tasks(service, tasks, down).running
+    verdict = ServiceConvergence.FAILED if service.fault else ServiceConvergence.WORKING
+    reason = service.fault or (waiting_to_stop(left) if left else "being removed")
+    return ServiceProgress(service.spec.annotations.name, 0, running, 0, verdict, reason, stopping=running)
+
+
+def waiting_to_stop(tasks: Sequence[Task]) -> str:
+    """Returns the reason for a wait that lasts until these tasks have exited."""
+    return f"waiting for {one_or_count([*map(short_name, tasks)])} to stop"
+
+
+def one_or_count(names: Sequence[str]) -> str:
+    """Returns the name of a single task, or the number of several."""
+    return names[0] if len(names) == 1 else f"{len(names)} tasks"
+
+
+def _with_counts(
+    progress: ServiceProgress, service: Service, tasks: Sequence[Task], down: Mapping[str, Node]
+) -> ServiceProgress:
+    counts = count_tasks(service, tasks, down)
+    outdated = counts.running - counts.stopping - counts.up_to_date
+    return replace(progress, running=counts.running, outdated=outdated, stopping=counts.stopping)
+
+
+def _with_unreachable(
+    progress: ServiceProgress, service: Service, tasks: Sequence[Task], away: Sequence[Task], down: Mapping[str, Node]
+) -> ServiceProgress:
+    """Ends the wait if nothing is missing but tasks that keep their slots on nodes that are down."""
+    if progress.verdict is not ServiceConvergence.WORKING:
+        return progress
+    # An update replaces an old task wherever it is, unless its slot is the node itself.
+    stay = {task.id for task in away if is_global(service) or is_current(task, service)}
+    others = [task for task in tasks if task.desired_state <= TASK_STATE_RUNNING and task.id not in stay]
+    if len(others) > (0 if is_job(service) else progress.up_to_date):
+        return progress
+    node = down[away[0].node_id]
+    names = one_or_count([short_name(task) for task in away if task.node_id == node.id])
+    reason = f"the state of {names} is not known, because node {node.description.hostname or node.id} is down"
+    return replace(progress, verdict=ServiceConvergence.UNREACHABLE, reason=reason, failing_task="")
+
+
+def _evaluate_replicas(service: Service, tasks: Iterable[Task], down: Mapping[str, Node]) -> ServiceProgress:
     live: list[Task] = []
     ended: list[Task] = []
     for task in tasks:
@@ -149,7 +224,7 @@ def _evaluate_replicas(service: Service, tasks: Iterable[Task]) -> ServiceProgre
     if is_global(service) and service.update_status.state == UpdateState.UPDATE_STATE_COMPLETED:
         current = live  # nodes that do not accept new tasks keep running the old task
     running = sum(
-        task.status.state == TASK_STATE_RUNNING and task.desired_state == TASK_STATE_RUNNING for task in current
+        task.status.state == task.desired_state == TASK_STATE_RUNNING and task.node_id not in down for task in current
     )
     counted = desired_tasks(service)
     desired = counted or 0
@@ -331,11 +406,13 @@ def short_name(task: Task) -> str:
     return name.removeprefix(f"{stack}_") if stack else name
 
 
-def evaluate_services(services: Iterable[Service], tasks: Mapping[str, Iterable[Task]]) -> dict[str, ServiceProgress]:
+def evaluate_services(
+    services: Iterable[Service], tasks: Mapping[str, Sequence[Task]], down: Mapping[str, Node] = NONE_DOWN
+) -> dict[str, ServiceProgress]:
     """Returns the progress of each service that is not being removed, by name; ``tasks`` are by service ID."""
     desired = [service for service in services if not service.pending_delete]
     ordered = sorted(desired, key=lambda service: service.spec.annotations.name)
-    return {service.spec.annotations.name: evaluate_service(service, tasks.get(service.id, ())) for service in ordered}
+    return {each.spec.annotations.name: evaluate_service(each, tasks.get(each.id, ()), down) for each in ordered}
 
 
 def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServiceProgress]) -> list[ServiceProgress]:
@@ -347,7 +424,7 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
             other = found.get(each.service)
             ends = each.condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
             # A service that always restarts never completes.
-            if other is None or not ends or by_name[each.service].spec.task.restart.condition not in _MAY_COMPLETE:
+            if other is None or not ends or by_name[each.service].spec.task.restart.condition not in MAY_COMPLETE:
                 continue
             if other.verdict is ServiceConvergence.CONVERGED and other.running:
                 found[each.service] = replace(

@@ -1,7 +1,8 @@
 """Monitors new tasks, so that a deploy succeeds only if they stay up and fails quickly if they do not. No I/O.
 
 A task is stable when its health check has passed, or when it has run for its service's ``update_config.monitor``.
-One crash does not fail a deploy: many programs exit until their database is up, and rely on being restarted.
+One crash does not fail a deploy: many programs exit until their database is up, and rely on being restarted. But it is
+reported, and the replacement has to run for the whole period, even if it is healthy.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from orch._convergence.evaluation import (
+    MAY_COMPLETE,
+    NONE_DOWN,
     ServiceConvergence,
     ServiceProgress,
     apply_dependencies,
@@ -20,8 +23,9 @@ from orch._convergence.evaluation import (
     short_name,
 )
 from orch_model.services.modes import Slot, is_job, monitor_ms, slot_of
+from orch_model.services.restart import was_lost
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import (
     HEALTH_STATE_HEALTHY,
     RESTART_CONDITION_NONE,
@@ -71,9 +75,18 @@ class _Restart:
 
 
 class TaskMonitor:
-    """Records when each task is first seen during a wait, to avoid relying on node clocks."""
+    """Records when each task is first seen during a wait, to avoid relying on node clocks.
 
-    def __init__(self) -> None:
+    Args:
+        since_unix_ms: when the change began. Crashes before that are not reported.
+    """
+
+    def __init__(self, since_unix_ms: int = 0) -> None:
+        self._since_unix_ms = since_unix_ms
+        #: The tasks that have crashed during this wait, by service ID and task ID, oldest first.
+        self._crashed: dict[str, dict[str, Task]] = {}
+        #: IDs of the tasks that had crashed before.
+        self._crashed_earlier: set[str] = set()
         self._up_since_s: dict[str, float] = {}
         #: Exited tasks that are allowed another attempt, with the maximum restart delay to wait for, in milliseconds.
         self._tolerated: dict[str, int] = {}
@@ -82,40 +95,51 @@ class TaskMonitor:
         self._is_first = True
 
     def evaluate(
-        self, services: Sequence[Service], tasks: Mapping[str, Sequence[Task]], *, now_s: float, now_unix_s: float
+        self,
+        services: Sequence[Service],
+        tasks: Mapping[str, Sequence[Task]],
+        down: Mapping[str, Node] = NONE_DOWN,
+        *,
+        now_s: float,
+        now_unix_s: float,
     ) -> list[ServiceProgress]:
         """Returns the progress of each service, ordered by name.
 
         Args:
             services: the services to wait for.
             tasks: all their tasks, by service ID.
+            down: the nodes that are down, by ID.
             now_s: monotonic time.
             now_unix_s: wall-clock time, used only for the age of tasks that are already running at the first call.
         """
-        found = evaluate_services(services, tasks)
+        found = evaluate_services(services, tasks, down)
         restarting: list[tuple[Service, list[_Restart]]] = []
         others_starting = False
         for service in services:
             name = service.spec.annotations.name
             own = [task for task in tasks.get(service.id, ()) if is_current(task, service)]
             self._note_running(own, now_s, now_unix_s)
+            if name in found:
+                found[name] = self._with_crashes(found[name], service, own)
             if name not in found or found[name].verdict not in (
                 ServiceConvergence.CONVERGED,
                 ServiceConvergence.WORKING,
             ):
                 continue
-            left_s = {task.id: self._left_s(task, service, now_s) for task in own}
+            crashed = {slot_of(task) for task in self._crashed.get(service.id, {}).values()}
+            left_s = {task.id: self._left_s(task, service, now_s, after_crash=slot_of(task) in crashed) for task in own}
+            is_one_shot = _is_one_shot(service, tasks.get(service.id, ()))
             unstable = [task for task in own if task.desired_state <= TASK_STATE_RUNNING and left_s[task.id] > 0]
             self._monitored.update(task.id for task in unstable)
             if unstable and not is_job(service) and found[name].verdict is ServiceConvergence.CONVERGED:
-                goal = "finish or stay up" if may_be_one_shot(service) else "stay up"
+                goal = "finish or stay up" if is_one_shot else "stay up"
                 reason = f"checking that new tasks {goal} for {_period_s(service):g} s"
                 found[name] = replace(found[name], verdict=ServiceConvergence.WORKING, reason=reason)
-            elif not unstable and may_be_one_shot(service) and any(map(self._is_unfinished, own)):
+            elif not unstable and is_one_shot and any(map(self._is_unfinished, own)):
                 found[name] = replace(found[name], unfinished=True)
             if restarts := _restarts(own, unstable):
                 restarting.append((service, restarts))
-            elif found[name].verdict is ServiceConvergence.WORKING:
+            elif found[name].verdict is ServiceConvergence.WORKING and (unstable or not found[name].stopping):
                 others_starting = True
         for service, restarts in restarting:
             name = service.spec.annotations.name
@@ -133,15 +157,29 @@ class TaskMonitor:
                 age_s = max(0.0, now_unix_s - since_ms / 1000) if self._is_first else 0.0
                 self._up_since_s[task.id] = now_s - age_s
 
+    def _with_crashes(self, progress: ServiceProgress, service: Service, tasks: Sequence[Task]) -> ServiceProgress:
+        """Records new crashes, which the task history may forget before the wait ends."""
+        crashed = self._crashed.setdefault(service.id, {})
+        for task in sorted(filter(_has_crashed, tasks), key=lambda task: task.status.timestamp_unix_ms):
+            if self._is_first and task.status.timestamp_unix_ms < self._since_unix_ms:
+                self._crashed_earlier.add(task.id)
+            elif task.id not in self._crashed_earlier:
+                crashed[task.id] = task
+        if not crashed:
+            return progress
+        last = next(reversed(crashed.values()))
+        what = f"failed: {last.status.error}" if last.status.state == TASK_STATE_FAILED else "exited with code 0"
+        return replace(progress, crashes=len(crashed), last_crash=f"{short_name(last)} {what}", crashed_task=last.id)
+
     def _is_unfinished(self, task: Task) -> bool:
         is_running = task.status.state == task.desired_state == TASK_STATE_RUNNING
         return is_running and task.id in self._monitored and task.status.health.state != HEALTH_STATE_HEALTHY
 
-    def _left_s(self, task: Task, service: Service, now_s: float) -> float:
+    def _left_s(self, task: Task, service: Service, now_s: float, *, after_crash: bool) -> float:
         """Returns the number of seconds until the task is stable."""
         if task.status.state != TASK_STATE_RUNNING:
             return math.inf
-        if task.status.health.state == HEALTH_STATE_HEALTHY:
+        if task.status.health.state == HEALTH_STATE_HEALTHY and not after_crash:
             return 0.0
         return self._up_since_s[task.id] + _period_s(service) - now_s
 
@@ -163,6 +201,23 @@ class TaskMonitor:
                     progress, verdict=ServiceConvergence.FAILED, reason=crash.reason, failing_task=crash.ended.id
                 )
         return progress
+
+
+def _has_crashed(task: Task) -> bool:
+    """Returns whether a program failed, or exited although it is meant to keep running."""
+    if task.status.state != TASK_STATE_COMPLETE:
+        return task.status.state == TASK_STATE_FAILED and not was_lost(task)
+    policy = task.spec.restart
+    may_end = task.HasField("job_iteration") or policy.condition in MAY_COMPLETE
+    return not may_end and policy.delay_ms <= defaults.DEPLOY_RESTART_WAIT_MS
+
+
+def _is_one_shot(service: Service, tasks: Sequence[Task]) -> bool:
+    """Returns whether a service is probably meant to end. Servers use ``on-failure`` too, but have never completed."""
+    never_restarts = service.spec.task.restart.condition == RESTART_CONDITION_NONE
+    return may_be_one_shot(service) and (
+        never_restarts or any(task.status.state == TASK_STATE_COMPLETE for task in tasks)
+    )
 
 
 def _period_s(service: Service) -> float:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import Final
 
 from orch._connection.connection import Connection
 from orch._connection.notices import Notice
+from orch._convergence.wait import NotConvergedError, Outcome, Progress, last_progress
 from orch._objects import Objects
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.published_ports import ClusterPorts
@@ -17,10 +18,24 @@ from orch_proto.control_pb2 import GetRequest, ObjectChange
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
-from orch_rpc.errors import NotFound, rpc_errors
+from orch_rpc.errors import NotFound, OrchError, rpc_errors
 
 RELEASE_TIMEOUT_S: Final = defaults.REDEPLOY_WAIT_MS / 1000
 _POLL_S: Final = 0.1
+
+
+class RemovalTimeoutError(OrchError):
+    """Raised when a removed stack or service still exists at the time limit. Its removal continues."""
+
+
+async def require_removed(updates: AsyncGenerator[Progress], subject: str) -> None:
+    """Follows a removal to its end. Raises `RemovalTimeoutError` or `NotConvergedError` unless the programs exited."""
+    last = await last_progress(updates)
+    if last.outcome is Outcome.TIMED_OUT:
+        advice = "the removal continues; `orch ps` shows what is left"
+        raise RemovalTimeoutError(f"{subject} has not been removed yet", last.reasons or "it is still in use", advice)
+    if last.outcome is not Outcome.CONVERGED:
+        raise NotConvergedError(f"cannot confirm that {subject} has stopped", "`orch node ls` shows the nodes", last)
 
 
 class _StoredServices(Objects[Service]):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import copy
 import enum
 import time
 from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -12,13 +11,14 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from orch._connection.connection import Connection
-from orch._convergence.evaluation import STALLED, ServiceConvergence, ServiceProgress
-from orch._convergence.monitor import TaskMonitor
+from orch._convergence.evaluation import STALLED, ServiceConvergence, ServiceProgress, one_or_count
+from orch._convergence.goals import Goal
 from orch._convergence.pulls import PullTracker, TaskTransfer
 from orch._convergence.watch import StackState, follow, read_current
+from orch_model.services.task_counts import is_stopping
+from orch_model.templates.placeholders import slot_name
 from orch_proto import defaults
 from orch_proto.control_pb2 import Filter
-from orch_proto.types_pb2 import UPDATE_STATE_COMPLETED, UPDATE_STATE_ROLLBACK_COMPLETED
 from orch_rpc.errors import OrchError
 
 WAIT_TIMEOUT_S: Final = defaults.DEPLOY_TIMEOUT_MS / 1000
@@ -27,6 +27,8 @@ SETTLE_S: Final = 3.0  # gives a node time to return, or a stopping task time to
 _REPORTED_SERVICES: Final = 10
 #: The states in which waiting longer changes nothing.
 _FINAL: Final = {ServiceConvergence.CONVERGED, *STALLED}
+#: The states that may end by themselves at any moment, which get `SETTLE_S` to do so.
+_STUCK: Final = {ServiceConvergence.UNPLACED, ServiceConvergence.UNREACHABLE}
 
 
 class Outcome(enum.Enum):
@@ -40,6 +42,8 @@ class Outcome(enum.Enum):
     ROLLED_BACK = "rolled back or paused"
     #: No node can run some tasks. They start as soon as they fit.
     UNPLACEABLE = "cannot be placed"
+    #: A node is down, so it is not known whether its tasks run or have stopped.
+    UNREACHABLE = "a node is unreachable"
     #: The time limit has passed. The cluster keeps trying.
     TIMED_OUT = "timed out"
 
@@ -54,6 +58,8 @@ class Progress:
     transfers: Mapping[str, TaskTransfer] = field(default_factory=dict)
     #: Set in the last value of a wait, and None before.
     outcome: Outcome | None = None
+    #: The names of the tasks that were told to stop but may still be running, by the name of their unreachable node.
+    unconfirmed: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     @property
     def unconverged(self) -> list[ServiceProgress]:
@@ -63,7 +69,16 @@ class Progress:
     @property
     def reasons(self) -> str:
         """Why the `unconverged` services have not converged, for the user."""
-        return "; ".join(f"{each.name}: {each.reason or each.verdict.value}" for each in self.unconverged)
+        reasons = [f"{each.name}: {each.reason or each.verdict.value}" for each in self.unconverged]
+        return "; ".join(reasons + self.unconfirmed_reasons)
+
+    @property
+    def unconfirmed_reasons(self) -> list[str]:
+        """A sentence about each node in `unconfirmed`, for the user."""
+        return [
+            f"node {node} is down, so {one_or_count(names)} may still be running there"
+            for node, names in self.unconfirmed.items()
+        ]
 
 
 class NotConvergedError(OrchError):
@@ -76,94 +91,115 @@ class NotConvergedError(OrchError):
 
 
 def outcome_of(services: Sequence[ServiceProgress]) -> Outcome | None:
-    """Returns the outcome for a final state, or None to keep waiting. `is_stuck` covers unplaced tasks."""
+    """Returns the outcome for a final state, or None to keep waiting. `is_stuck` covers the other cases."""
     verdicts = {service.verdict for service in services}
     if verdicts <= {ServiceConvergence.CONVERGED}:
         return Outcome.CONVERGED
-    if ServiceConvergence.UNPLACED in verdicts or not verdicts <= _FINAL:
+    if verdicts & _STUCK or not verdicts <= _FINAL:
         return None
     return Outcome.FAILED if ServiceConvergence.FAILED in verdicts else Outcome.ROLLED_BACK
 
 
 def is_stuck(services: Sequence[ServiceProgress]) -> bool:
-    """Returns whether some tasks cannot be placed and no other service is making progress."""
+    """Returns whether some tasks cannot be placed or reached, and no other service is making progress."""
     verdicts = {service.verdict for service in services}
-    return ServiceConvergence.UNPLACED in verdicts and verdicts <= _FINAL
+    return bool(verdicts & _STUCK) and verdicts <= _FINAL
+
+
+class _UnconfirmedStops:
+    """Remembers the tasks that were told to stop on nodes that are down. The manager soon deletes removed ones."""
+
+    def __init__(self, goal: Goal) -> None:
+        self._goal = goal
+        #: By task ID: the names of the node and the task, and whether the wait fails because of it.
+        self._tasks: dict[str, tuple[str, str, bool]] = {}
+
+    def observe(self, state: StackState) -> None:
+        if not state.down and not self._tasks:
+            return
+        for task in (task for own in state.tasks.values() for task in own.values()):
+            node, told_ms = state.down.get(task.node_id), task.meta.updated_at_unix_ms
+            if node is None or not is_stopping(task) or not self._goal.concerns(task):
+                self._tasks.pop(task.id, None)
+                continue
+            down_ms, must_stop = node.status.since_unix_ms, self._goal.must_stop(task)
+            is_news = max(told_ms, down_ms) >= self._goal.since_unix_ms
+            # A task that the cluster had given up before is worth a warning, but must not fail later commands.
+            was_given_up = told_ms >= down_ms + task.spec.disconnect_grace_ms
+            if must_stop or is_news:
+                fails = must_stop and not was_given_up
+                self._tasks[task.id] = (node.description.hostname or node.id, slot_name(task), fails)
+
+    @property
+    def fail_the_wait(self) -> bool:
+        return any(fails for _, _, fails in self._tasks.values())
+
+    @property
+    def by_node(self) -> dict[str, list[str]]:
+        found: dict[str, list[str]] = {}
+        for node, name, _ in sorted(self._tasks.values()):
+            found.setdefault(node, []).append(name)
+        return found
 
 
 async def follow_progress(
-    connection: Connection,
-    name: str,
-    filters: Sequence[Filter],
-    *,
-    names: frozenset[str],
-    since_unix_ms: int,
-    timeout_s: float,
+    connection: Connection, name: str, filters: Sequence[Filter], goal: Goal, *, timeout_s: float
 ) -> AsyncGenerator[Progress]:
     """Yields the progress of services until they converge, fail or time out. The last value has the outcome.
 
     Args:
         connection: reaches the cluster.
-        name: the stack or the services, for messages.
+        name: the stack, services or nodes, for messages.
         filters: selects the objects to watch.
-        names: the full names of the services to wait for.
-        since_unix_ms: rollbacks that finished earlier are ignored.
+        goal: what to wait for.
         timeout_s: the time limit.
     """
-    state, monitor = StackState(name), TaskMonitor()
+    state, stops = StackState(name), _UnconfirmedStops(goal)
     services: list[ServiceProgress] = []
     last_progress_s = time.monotonic()
     outcome = Outcome.TIMED_OUT
     pulls = PullTracker(connection, state)
     poller = asyncio.create_task(pulls.run())
+
+    def evaluate(seen: StackState) -> list[ServiceProgress]:
+        stops.observe(seen)
+        return goal.evaluate(seen, time.monotonic(), time.time())
+
     try:
         async with aclosing(follow(connection, state, filters, last_progress_s + timeout_s, tick_s=TICK_S)) as changes:
             async for _ in changes:
-                services, now_s = _services(state, names, since_unix_ms, monitor), time.monotonic()
+                services, now_s = evaluate(state), time.monotonic()
                 yield Progress(services, pulls.slowest(services))
-                found = outcome_of(services) if len(services) == len(names) else None
+                found = outcome_of(services)
                 if not is_stuck(services):
                     last_progress_s = now_s
                 elif now_s - last_progress_s >= SETTLE_S:
-                    found = Outcome.UNPLACEABLE
+                    is_unplaced = any(each.verdict is ServiceConvergence.UNPLACED for each in services)
+                    found = Outcome.UNPLACEABLE if is_unplaced else Outcome.UNREACHABLE
                 if found is None or (current := await read_current(connection, name, filters)) is None:
                     continue
-                confirmed = _services(current, names, since_unix_ms, monitor)
-                if len(confirmed) != len(services):
-                    continue
+                confirmed = evaluate(current)
                 if outcome_of(confirmed) == outcome_of(services) and is_stuck(confirmed) == is_stuck(services):
-                    outcome = found
+                    outcome = Outcome.UNREACHABLE if found is Outcome.CONVERGED and stops.fail_the_wait else found
                     break
     finally:
         poller.cancel()
         await asyncio.gather(poller, return_exceptions=True)
-    yield Progress(services, pulls.slowest(services), outcome)
+    yield Progress(services, pulls.slowest(services), outcome, stops.by_node)
+
+
+async def last_progress(updates: AsyncGenerator[Progress]) -> Progress:
+    """Returns the value that has the outcome."""
+    async with aclosing(updates):
+        (last,) = [progress async for progress in updates if progress.outcome]
+    return last
 
 
 async def require_converged(updates: AsyncGenerator[Progress], subject: str, command: str) -> Progress:
     """Returns the last progress. Raises `NotConvergedError`, which recommends `command`, unless it has converged."""
-    async with aclosing(updates):
-        (last,) = [progress async for progress in updates if progress.outcome]
+    last = await last_progress(updates)
     if last.outcome and last.outcome is not Outcome.CONVERGED:
         raise NotConvergedError(
             f"{subject} did not converge ({last.outcome.value})", f"`{command}` shows every task", last
         )
     return last
-
-
-def _services(
-    state: StackState, names: frozenset[str], since_unix_ms: int, monitor: TaskMonitor
-) -> list[ServiceProgress]:
-    """Returns the progress of the named services, ignoring rollbacks that finished before ``since_unix_ms``."""
-    services = []
-    for service in state.services.values():
-        if service.spec.annotations.name not in names:
-            continue
-        status = service.update_status
-        is_over = status.state == UPDATE_STATE_ROLLBACK_COMPLETED
-        if is_over and 0 < status.completed_at_unix_ms < since_unix_ms:
-            service = copy.deepcopy(service)  # noqa: PLW2901
-            service.update_status.state = UPDATE_STATE_COMPLETED
-        services.append(service)
-    tasks = {identifier: list(own.values()) for identifier, own in state.tasks.items()}
-    return monitor.evaluate(services, tasks, now_s=time.monotonic(), now_unix_s=time.time())

@@ -12,6 +12,7 @@ from typing import Final
 from orch._connection.connection import CALL_TIMEOUT_S, Connection, closing_call
 from orch._connection.notices import Notice
 from orch._connection.reconnect import Outage
+from orch_model.services.task_counts import down_nodes
 from orch_proto.control_pb2 import (
     WATCH_ACTION_REMOVED,
     WATCH_ACTION_SNAPSHOT_END,
@@ -19,8 +20,8 @@ from orch_proto.control_pb2 import (
     WatchEvent,
     WatchRequest,
 )
-from orch_proto.objects_pb2 import Service, Stack, Task
-from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_STACK, OBJECT_KIND_TASK
+from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_SERVICE, OBJECT_KIND_TASK
 from orch_rpc.errors import OrchError, OutcomeUnknown, OutOfDate, ResourceExhausted, Unavailable, rpc_errors
 
 COALESCE_S: Final = 0.02  # batches bursts of changes without a noticeable delay
@@ -32,18 +33,19 @@ class StackState:
 
     def __init__(self, name: str) -> None:
         self.name: Final = name
-        self.stack: Stack | None = None
         self.services: dict[str, Service] = {}
         self.tasks: dict[str, dict[str, Task]] = {}
+        #: The nodes that are down, by ID.
+        self.down: dict[str, Node] = {}
         self.complete = False
         #: Set while there is no contact with a manager.
         self.outage: Outage | None = None
 
     def clear(self) -> None:
         """Discards the state in preparation for a new snapshot."""
-        self.stack = None
         self.services.clear()
         self.tasks.clear()
+        self.down.clear()
         self.complete = False
 
     def apply(self, event: WatchEvent) -> None:
@@ -66,8 +68,13 @@ class StackState:
                 own.pop(task.id, None)
             else:
                 own[task.id] = task
-        elif which == "stack" and event.object.stack.annotations.name == self.name:
-            self.stack = None if removed else event.object.stack
+        elif which == "node":
+            self.down.pop(event.object.node.id, None)
+            self.down.update(down_nodes([] if removed else [event.object.node]))
+
+    def tasks_of(self, service_id: str) -> list[Task]:
+        """Returns all tasks of a service, including finished ones."""
+        return list(self.tasks.get(service_id, {}).values())
 
     def task_count(self) -> int:
         """Returns the number of tasks in any state."""
@@ -119,7 +126,8 @@ async def follow(
 
 
 def _request(filters: Sequence[Filter]) -> WatchRequest:
-    return WatchRequest(kinds=[OBJECT_KIND_STACK, OBJECT_KIND_SERVICE, OBJECT_KIND_TASK], filters=filters, brief=True)
+    kinds = [OBJECT_KIND_NODE, OBJECT_KIND_SERVICE, OBJECT_KIND_TASK]
+    return WatchRequest(kinds=kinds, filters=filters, brief=True, down_nodes=True)
 
 
 async def read_current(connection: Connection, name: str, filters: Sequence[Filter]) -> StackState | None:
@@ -128,7 +136,7 @@ async def read_current(connection: Connection, name: str, filters: Sequence[Filt
     A silent watch does not prove that nothing has happened: its manager may have frozen a moment ago.
     """
     state = StackState(name)
-    with suppress(Unavailable, OutcomeUnknown, ResourceExhausted), rpc_errors(f"read the stack {name}"):
+    with suppress(Unavailable, OutcomeUnknown, ResourceExhausted), rpc_errors(f"read the state of {name}"):
         async with closing_call(connection.control.Watch(_request(filters), timeout=CALL_TIMEOUT_S)) as events:
             async for event in events:
                 state.apply(event)
@@ -139,7 +147,7 @@ async def read_current(connection: Connection, name: str, filters: Sequence[Filt
 
 async def _read(connection: Connection, state: StackState, filters: Sequence[Filter], changed: asyncio.Event) -> None:
     """Reads the stream into ``state``, and reopens it after a temporary failure."""
-    action = f"watch the stack {state.name}"
+    action = f"watch {state.name}"
     state.clear()
     while True:
         cause: OrchError = Unavailable(f"cannot {action}", "the manager ended the stream")

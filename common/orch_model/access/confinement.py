@@ -270,7 +270,7 @@ _REQUESTS: Final[_Table] = {
     "GetRequest": _allowed("kind reference stale"),
     "ListRequest": _allowed("kind filters stale paged page_token brief changed_since"),
     "Filter": _allowed("key values"),
-    "WatchRequest": _allowed("brief kinds filters"),
+    "WatchRequest": _allowed("brief kinds filters down_nodes"),
     "EventsRequest": _allowed("since_unix_ms since_index filters"),
     "ObjectEventsRequest": _allowed("since_unix_ns follow"),
     "ReportRefusalRequest": _allowed("object reason action"),

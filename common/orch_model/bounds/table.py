@@ -239,7 +239,7 @@ _CONTROL: Final[_Table] = {
     "RemoveStackRequest": {"name": REFERENCE},
     "GetRequest": {"reference": REFERENCE},
     "ListRequest": {"filters": Many(64), **_fields(NAME, "page_token changed_since")},
-    "Filter": {"key": WORD, "values": Many(1000, PATH)},
+    "Filter": {"key": WORD, "values": Many(defaults.FILTER_VALUES, PATH)},
     "UpdateRequest": {"id": REFERENCE, "version_index": UINT64},
     "RemoveRequest": {"reference": REFERENCE},
     "ShareNetworkRequest": {"network": REFERENCE, "stack_prefix": WORD},

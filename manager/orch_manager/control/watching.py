@@ -9,12 +9,14 @@ from orch_manager.authorization.ownership import visible_matches
 from orch_manager.control.listing import view_of
 from orch_manager.control.threads import in_thread
 from orch_manager.state.queries import kind_of
+from orch_manager.state.task_states import node_is_up
 from orch_manager.store.changes import Action
 from orch_manager.store.schema import API_KINDS, Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.watch import Resync
 from orch_proto.control_pb2 import WatchAction, WatchEvent, WatchRequest
+from orch_proto.objects_pb2 import Node
 from orch_rpc.errors import Unavailable
 
 _ACTIONS: Final = {
@@ -31,7 +33,10 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
         Unavailable: the client reads too slowly, or the manager is stopping.
     """
     kinds: Sequence[Kind] = [kind_of(number) for number in request.kinds] or API_KINDS
-    matches = visible_matches(store, request.filters)
+    is_selected = visible_matches(store, request.filters)
+
+    def matches(item: StoreObject) -> bool:
+        return not node_is_up(item) if request.down_nodes and isinstance(item, Node) else is_selected(item)
 
     def view(reader: StoreReader) -> list[StoreObject]:
         return [item for kind in kinds for item in reader.all(kind)]

@@ -26,6 +26,7 @@ from orch_model.enums import enum_word
 from orch_model.nodes import NODE_STATUSES, node_status
 from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import desired_tasks, is_job
+from orch_model.services.task_counts import count_tasks, down_nodes
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
 from orch_proto.types_pb2 import FailureReason, TaskState, UpdateState
 from orch_raft.engine import Observer, Role, Suffrage
@@ -261,12 +262,16 @@ class StateCollector:
         labels = ["stack", "service"]
         desired = GaugeMetricFamily("orch_service_replicas_desired", "Desired replicas.", labels=labels)
         running = GaugeMetricFamily("orch_service_replicas_running", "Running replicas.", labels=labels)
+        up_to_date = GaugeMetricFamily(
+            "orch_service_replicas_up_to_date", "Running replicas with the current spec.", labels=labels
+        )
         updating = GaugeMetricFamily(
             "orch_service_update_state", "1 for the current update state.", labels=[*labels, "state"]
         )
         required = GaugeMetricFamily("orch_job_completions_desired", "Completions a job needs.", labels=labels)
         slots = GaugeMetricFamily("orch_job_slots", "Slots of a job's current run.", labels=[*labels, "state"])
         reader: StoreReader = self._store
+        down = down_nodes(reader.all(Node))
         for service in reader.all(Service):
             if service.pending_delete:
                 continue  # its missing replicas must not raise an alert
@@ -279,17 +284,15 @@ class StateCollector:
                     slots.add_metric([*named, slot_state.value], counts[slot_state])
                 continue
             desired.add_metric(named, desired_tasks(service) or 0)
-            alive = sum(
-                1
-                for task in reader.find(Task, service_id=service.id)
-                if task.status.state == task_states.RUNNING and task_states.should_run(task)
-            )
-            running.add_metric(named, alive)
+            tasks = count_tasks(service, reader.find(Task, service_id=service.id), down)
+            running.add_metric(named, tasks.running)
+            up_to_date.add_metric(named, tasks.up_to_date)
             if service.update_status.state:
                 state = enum_word(UpdateState, service.update_status.state)
                 updating.add_metric([*named, state], 1)
         yield desired
         yield running
+        yield up_to_date
         yield updating
         yield required
         yield slots

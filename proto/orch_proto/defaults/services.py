@@ -148,6 +148,9 @@ DEPLOY_TIMEOUT_MS: Final = _group.add("--timeout", 600_000, "ms", "default", "th
 DEPLOY_PRUNE_WAIT_MS: Final = _group.add(
     "wait for pruned objects", 30_000, "ms", "default", "then their removal continues in the background"
 )
+UNREACHABLE_TASK_REMOVAL_MS: Final = _group.add(
+    "removal of a task whose node is down", 3_000, "ms", "default", "the command that removed it has time to report it"
+)
 REDEPLOY_WAIT_MS: Final = _group.add(
     "wait for a removed service's name", 120_000, "ms", "limit", "longer than any usual grace period"
 )

@@ -47,6 +47,7 @@ SERVICE_PORTS: Final = _group.add("ports of a service or stack", 8192, "count", 
 FILTER_SEARCHES: Final = _group.add(
     "names and labels in a filter", 100, "count", "limit", "each is compared with every object and event"
 )
+FILTER_VALUES: Final = _group.add("values of a filter", 1000, "count", "limit", "bounds the size of a request")
 STACK_TASKS: Final = _group.add("replicas of a stack", 50_000, "count", "limit", "a plan simulates each of them")
 TASK_COPIES_BYTES: Final = _group.add(
     "specifications in the tasks of a stack", 256 * MIB, "bytes", "limit", "the size of each service times its replicas"

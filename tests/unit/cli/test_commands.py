@@ -13,7 +13,7 @@ import pytest
 from orch._convergence import wait
 from orch_cli.command_table import GROUPS
 from orch_cli.dispatch import parse
-from orch_proto.types_pb2 import TaskState, UpdateState
+from orch_proto.types_pb2 import OBJECT_KIND_TASK, TaskState, UpdateState
 from unit.cli.fake_control import CliResult, FakeControl, orch, serving, spec_of
 
 STACK = "name: shop\nservices:\n  web: {image: 'web:1', deploy: {replicas: 2}}\n  db: {image: 'db:1'}\n"
@@ -60,8 +60,24 @@ def test_deploy_waits_for_all_tasks(tmp_path: Path) -> None:
     result = run(tmp_path, FakeControl(on_apply=all_run), "deploy", "FILE", "--timeout", "20s")
     assert result.status == 0, result.err
     assert "Creating service shop_db\nCreating service shop_web\n" in result.out
-    assert "web       2         2         0          converged" in result.out
+    assert "web       2         2         2            0          converged" in result.out
     assert "web 2/2 running" in result.err
+
+
+def test_a_crash_during_a_deploy_is_reported(tmp_path: Path) -> None:
+    """A deploy that converges after a crash warns, and shows the last output of the task."""
+
+    async def crashes_once(fake: FakeControl) -> AsyncIterator[None]:
+        web = next(service for service in fake.services() if service.spec.annotations.name == "shop_web")
+        crashed = fake.set_task(web, 1, TaskState.TASK_STATE_FAILED, error="exit 3", timestamp_unix_ms=2**62)
+        crashed.id, crashed.desired_state = "crashed", TaskState.TASK_STATE_SHUTDOWN
+        fake.put(OBJECT_KIND_TASK, crashed)
+        async for _ in all_run(fake):
+            yield
+
+    result = run(tmp_path, FakeControl(on_apply=crashes_once), "deploy", "FILE", "--monitor", "10ms")
+    assert result.status == 0
+    assert "warning: shop_web crashed once: web.1 failed: exit 3\nlast output of shop_web:\n    out of" in result.err
 
 
 def test_detached_deploy_does_not_wait(tmp_path: Path) -> None:

@@ -149,6 +149,21 @@ def test_plain_progress_has_a_line_per_change() -> None:
     assert [line[9:] for line in lines] == ["web 0/2 running, web.1: preparing (1.0s)", "web 2/2 running (1.0s)"]
 
 
+def test_plain_progress_omits_states_that_do_not_last() -> None:
+    """An ordinary start takes two lines, a long wait is repeated once a minute, and a failure appears at once."""
+    stream, working = io.StringIO(), ServiceConvergence.WORKING
+    plain = PlainProgress("shop", stream)
+    for tick, state in enumerate(("new", "pending", "assigned", "preparing", "starting", "checking")):
+        plain.update([ServiceProgress("shop_web", 9, tick, 0, working, state)], tick / 2)
+    plain.update([ServiceProgress("shop_web", 9, 9, 0, ServiceConvergence.CONVERGED)], 3)
+    assert len(stream.getvalue().splitlines()) == 2
+    for now_s in range(3, 100):
+        plain.update([ServiceProgress("shop_db", 2, 2, 0, ServiceConvergence.WAITING, "waits", outdated=2)], now_s)
+    assert stream.getvalue().count("db 2/2 running (0 up to date), waits") == 2
+    plain.update([ServiceProgress("shop_db", 2, 1, 0, working, "db.1 failed", "task")], 64)
+    assert "db.1 failed" in stream.getvalue()
+
+
 def test_json_progress_is_one_object_per_change() -> None:
     """JSON progress prints one object per line."""
     stream = io.StringIO()

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from orch_cli.output.publishing import publishing_lines
+from orch_cli.output.publishing import address_note, publishing_lines
 from orch_proto.types_pb2 import Endpoint
 from unit.compose.loading import service
 
 
 def test_deploy_describes_client_addresses() -> None:
-    """Each publishing mode gets a line that says which client address tasks see."""
+    """Each publishing mode gets a line, and the remark about the default mode appears once for all services."""
     spec = service("ports: ['80:80', '53:53/udp', {target: 25, published: 25, mode: host}]").endpoint
     endpoint = Endpoint(spec=spec, ports=spec.ports)
     on_task_nodes, everywhere = publishing_lines("web", endpoint)
     assert on_task_nodes == "web: *:25->25/tcp on nodes with a task; tasks see the client's address"
-    assert everywhere.startswith("web: *:80->80/tcp, *:53->53/udp on every node; tasks see the client's address if ")
+    assert everywhere == "web: *:80->80/tcp, *:53->53/udp on every node"
+    assert address_note([endpoint, endpoint]).count("client's address") == 1
+    assert address_note([Endpoint(ports=spec.ports[2:]), Endpoint()]) == ""
     assert publishing_lines("web", Endpoint()) == []
 
 

@@ -109,16 +109,17 @@ def test_zero_replicas_converge() -> None:
     assert evaluate_service(service, [make_task(service, 1, RUNNING)]).verdict is ServiceConvergence.WORKING
 
 
-def test_tasks_of_an_older_specification_do_not_count() -> None:
+def test_tasks_of_an_older_specification_are_not_up_to_date() -> None:
     """A task is outdated if its version is older, even if only the ports differ, or if it must move."""
     service = make_service(1)
     old = make_task(make_service(1, image="web:0", version=4), 1, RUNNING)
-    assert evaluate_service(service, [old]).running == 0
-    assert evaluate_service(service, [make_task(make_service(1, version=4), 1, RUNNING)]).running == 0
+    assert evaluate_service(service, [old]).running == 1
+    assert evaluate_service(service, [old]).up_to_date == 0
+    assert evaluate_service(service, [make_task(make_service(1, version=4), 1, RUNNING)]).up_to_date == 0
     misplaced = make_task(service, 1, RUNNING)
     misplaced.spec.placement.constraints.append("node.role==worker")
     service.update_status.state = UpdateState.UPDATE_STATE_UPDATING
-    assert evaluate_service(service, [misplaced]).running == 0
+    assert evaluate_service(service, [misplaced]).up_to_date == 0
 
 
 def test_a_running_update_is_waited_for() -> None:
@@ -214,7 +215,7 @@ def test_arbitrary_tasks_are_counted_correctly(
     service = make_service(3)
     tasks = [make_task(service, slot, state, desired) for slot, state, desired in task_specs]
     (result,) = evaluate_services([service], {service.id: tasks}).values()
-    assert result.running == sum(state == desired == RUNNING for _, state, desired in task_specs)
+    assert result.running == sum(state == RUNNING for _, state, _ in task_specs)
     if result.verdict is ServiceConvergence.CONVERGED:
         assert result.running == 3
         assert not result.reason

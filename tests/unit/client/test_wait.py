@@ -136,7 +136,6 @@ def test_a_failure_ends_the_wait_beside_other_problems() -> None:
     [
         (types.RESTART_CONDITION_NONE, 0, 30),
         (types.RESTART_CONDITION_NONE, 2, 2),
-        (types.RESTART_CONDITION_ON_FAILURE, 0, 5),
     ],
 )
 def test_an_unfinished_one_shot_task_is_not_a_plain_success(
@@ -163,3 +162,41 @@ def test_servers_are_not_mistaken_for_one_shot_tasks() -> None:
     stack.start("db").status.health.state = types.HEALTH_STATE_HEALTHY
     assert [stack.status(0), stack.status(5)] == [None, 0]
     assert [service.state for service in stack.progress] == ["converged", "converged"]
+
+
+def test_on_failure_alone_does_not_mark_a_one_shot_task() -> None:
+    """A worker that is restarted on failure simply converges. One that has completed before is pointed out."""
+    stack = Stack("migrate", "worker")
+    for service in stack.services.values():
+        service.spec.task.restart.condition = types.RESTART_CONDITION_ON_FAILURE
+    earlier = Task(id="earlier", slot=1, spec_version=9, desired_state=types.TASK_STATE_SHUTDOWN)
+    earlier.status.state = types.TASK_STATE_COMPLETE
+    stack.tasks["migrate"].insert(0, earlier)
+    stack.start("migrate")
+    stack.start("worker")
+    assert [stack.status(0), stack.status(5)] == [None, 0]
+    assert [service.state for service in stack.progress] == ["still running", "converged"]
+
+
+@pytest.mark.parametrize(("code", "words"), [(1, "web.1 failed: exit 1"), (0, "web.1 exited with code 0")])
+def test_a_crash_is_reported_and_its_replacement_monitored(code: int, words: str) -> None:
+    """After a crash, a passed health check is not enough. The crash is remembered when the history forgets it."""
+    stack = Stack("web")
+    stack.start("web")
+    stack.end("web", code=code)
+    assert stack.status(20) is None
+    del stack.tasks["web"][0]
+    stack.start("web").status.health.state = types.HEALTH_STATE_HEALTHY
+    assert [stack.status(now_s) for now_s in (25, 29.9, 30)] == [None, None, 0]
+    (web,) = stack.progress
+    assert (web.crashes, web.last_crash, web.crashed_task) == (1, words, "web0")
+
+
+def test_an_earlier_crash_is_not_reported() -> None:
+    """What happened before the command neither delays it nor appears in its result."""
+    stack = Stack("web")
+    stack.end("web")
+    stack.start("web").status.health.state = types.HEALTH_STATE_HEALTHY
+    stack.monitor = TaskMonitor(EPOCH_S * 1000)
+    assert [stack.status(0), stack.status(1)] == [0, 0]
+    assert stack.progress[0].crashes == 0

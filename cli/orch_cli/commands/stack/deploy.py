@@ -20,12 +20,12 @@ from orch_cli.output.convergence import STYLES
 from orch_cli.output.listing import table_lines
 from orch_cli.output.objects import to_json
 from orch_cli.output.plan import change_lines, format_plan, grant_lines
-from orch_cli.output.publishing import publishing_lines
+from orch_cli.output.publishing import address_note, publishing_lines
 from orch_cli.output.units import format_elapsed
-from orch_cli.output.waiting import EXIT_STATUS, Waiter, add_wait_options, print_details
+from orch_cli.output.waiting import EXIT_STATUS, UNREACHABLE_ADVICE, Waiter, add_wait_options, print_details
 from orch_model.services.modes import JOB_MODES
 from orch_proto import defaults
-from orch_proto.control_pb2 import CHANGE_KIND_NONE, Grant
+from orch_proto.control_pb2 import CHANGE_KIND_CREATE, CHANGE_KIND_NONE, Grant
 from orch_support.units import parse_duration_ms
 
 
@@ -127,7 +127,7 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
             note(f"\nno longer waiting; the deploy continues: follow it with `orch stack ps {name}`")
             return EXIT_OK
         if not arguments.quiet:
-            _print_summary(progress, name, waiter.elapsed_s)
+            _print_summary(progress, deployment, waiter.elapsed_s)
         await print_details(cluster, progress)
         if progress.outcome is not orch.Outcome.CONVERGED:
             _explain(progress, name, waiter.timeout_s)
@@ -146,21 +146,26 @@ def _confirm(stack: str, waiter: Waiter, grants: Sequence[Grant]) -> bool:
     return waiter.confirm("Grant them?")
 
 
-def _print_summary(progress: orch.Progress, stack: str, elapsed_s: float) -> None:
+def _print_summary(progress: orch.Progress, deployment: orch.Deployment, elapsed_s: float) -> None:
+    stack = deployment.name
     rows = [
         [
             service.name.removeprefix(f"{stack}_"),
             str(service.desired),
             str(service.running),
+            str(service.up_to_date),
             str(service.restarts),
             service.state,
         ]
         for service in progress.services
     ]
-    print("\n".join(table_lines(["SERVICE", "DESIRED", "RUNNING", "RESTARTS", "STATE"], rows)))
+    print("\n".join(table_lines(["SERVICE", "DESIRED", "RUNNING", "UP-TO-DATE", "RESTARTS", "STATE"], rows)))
     for service in progress.services:
         for line in publishing_lines(service.name.removeprefix(f"{stack}_"), service.endpoint):
             print(line)
+    created = {change.name for change in deployment.changes if change.change == CHANGE_KIND_CREATE}
+    if text := address_note(service.endpoint for service in progress.services if service.name in created):
+        print(text)
     done = "converged" if progress.outcome is orch.Outcome.CONVERGED else "not converged"
     print(f"Stack {stack} {done} after {format_elapsed(elapsed_s)}")
     sys.stdout.flush()
@@ -179,6 +184,8 @@ def _explain(progress: orch.Progress, stack: str, timeout_s: float) -> None:
     elif progress.outcome is orch.Outcome.UNPLACEABLE:
         what = f"the stack {stack} cannot be placed"
         advice = "free or add capacity (`orch node ls`), or change the file; pending tasks start as soon as they fit"
+    elif progress.outcome is orch.Outcome.UNREACHABLE:
+        advice = UNREACHABLE_ADVICE
     note(format_error(what, progress.reasons, advice))
 
 

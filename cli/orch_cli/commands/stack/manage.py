@@ -10,7 +10,7 @@ import yaml
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_TIMEOUT, CliError, note, print_error, warn
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, note, print_error, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.stack_files import add_file_options, read_files
 from orch_cli.options.values import parse_filters
@@ -19,6 +19,7 @@ from orch_cli.output.plan import change_lines
 from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.units import format_ago
+from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_proto.objects_pb2 import Stack
 
 STACKS: Final = Listing(
@@ -105,7 +106,8 @@ async def _run_services(arguments: argparse.Namespace) -> int:
             return EXIT_OK
         services = await cluster.services.list(*filters, stack=[stack.id, stack.annotations.name])
         tasks = await cluster.tasks.list(brief=True, stack=[stack.id, stack.annotations.name])
-    print_listing(SERVICES, service_rows(services, tasks), arguments)
+        nodes = await cluster.nodes.list()
+    print_listing(SERVICES, service_rows(services, tasks, nodes), arguments)
     return EXIT_OK
 
 
@@ -114,31 +116,32 @@ async def _run_services(arguments: argparse.Namespace) -> int:
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("stacks", metavar="STACK", nargs="+")
-    parser.add_argument("-d", "--detach", action="store_true", help="do not wait for the removal to finish")
+    add_wait_options(parser, "the removal to finish")
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    status = EXIT_OK
-    async with connect(arguments) as cluster:
+    waiter, status = Waiter(arguments), EXIT_OK
+    async with connect(arguments, waiter.on_notice) as cluster:
         for name in arguments.stacks:
             try:
-                await _remove(cluster, name, detach=arguments.detach)
+                status = await _remove(cluster, name, waiter) or status
             except orch.NotFound:
                 note(f"Nothing found in stack: {name}")
             except orch.OrchError as error:
                 print_error(error)
-                status = EXIT_TIMEOUT if isinstance(error, orch.RemovalTimeoutError) else EXIT_ERROR
+                status = EXIT_ERROR
     return status
 
 
-async def _remove(cluster: orch.Client, name: str, *, detach: bool) -> None:
+async def _remove(cluster: orch.Client, name: str, waiter: Waiter) -> int:
     removal = await cluster.stacks.remove(name, wait=False)
     for line in change_lines(removal.changes):
         print(line, flush=True)
-    if not detach:
-        await cluster.stacks.wait_removed(removal)
+    updates = cluster.stacks.follow_removal(removal, timeout_s=waiter.timeout_s)
+    status = await waiter.wait(cluster, updates, f"the removal of the stack {name}", f"orch stack ps {name}", name)
     if removal.kept_volumes:
         note(f"volumes and their data were kept: {', '.join(removal.kept_volumes)}")
+    return status
 
 
 # ---- config ------------------------------------------------------------------------------------------

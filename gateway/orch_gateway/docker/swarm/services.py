@@ -46,7 +46,7 @@ def list_services(request: ApiRequest, state: MirroredState) -> str:
         if not service.pending_delete and _matches(service, filters):
             text = state.json_of(service, service_document)
             if with_status:
-                status = service_status_document(service, state.tasks_by_service[service.id])
+                status = service_status_document(service, state.tasks_by_service[service.id], state.down)
                 text = f'{text.removesuffix("}")},"ServiceStatus":{json.dumps(status)}}}'
             items.append(text)
     return f"[{','.join(items)}]"
@@ -126,7 +126,7 @@ def check_hidden_hooks(spec: ServiceSpec, stored: ServiceSpec, networks: Mapping
 async def remove_service(request: ApiRequest) -> web.Response:
     """Removes a service without waiting for its tasks."""
     service = find_service(await _latest(request), request.reference)
-    await request.backend.client.services.remove(service.id)
+    await request.backend.client.services.remove(service, wait=False)
     return web.Response()
 
 

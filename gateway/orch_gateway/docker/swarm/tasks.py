@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Iterator
 from typing import Final
 
 from orch import InvalidArgument, UserRole
@@ -11,9 +13,11 @@ from orch_gateway.docker.polling import find, polled
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.swarm.services import find_service
 from orch_gateway.mirror import MirroredState
+from orch_model.services.modes import is_job, slot_of
+from orch_model.services.task_counts import is_on_node, is_stopping, is_up_to_date
 from orch_model.templates.placeholders import task_name
 from orch_proto.objects_pb2 import Service, Task
-from orch_proto.types_pb2 import TaskState
+from orch_proto.types_pb2 import TASK_STATE_REMOVE, TASK_STATE_RUNNING, TaskState
 
 
 def list_tasks(request: ApiRequest, state: MirroredState) -> str:
@@ -27,13 +31,43 @@ def list_tasks(request: ApiRequest, state: MirroredState) -> str:
         find("node", state.nodes, reference, lambda node: node.description.hostname).id
         for reference in filters.values("node")
     }
+    listed = _awaited if "true" in filters.values("_up-to-date") else _listed
     items = (
-        state.json_of(task, task_document)
+        text
         for service_id in service_ids or state.services
-        for task in state.tasks_by_service[service_id]
-        if (not node_ids or task.node_id in node_ids) and _matches(task, state.services[service_id], filters)
+        for task, text in listed(state, state.services[service_id], filters)
+        if not node_ids or task.node_id in node_ids
     )
     return f"[{','.join(items)}]"
+
+
+def _listed(state: MirroredState, service: Service, filters: Filters) -> Iterator[tuple[Task, str]]:
+    """Yields the matching tasks of a service with their JSON."""
+    for task in state.tasks_by_service[service.id]:
+        # `docker stack rm --detach=false` waits reliably only while the list has no finished task.
+        if _matches(task, service, filters) and (is_on_node(task) or not service.pending_delete):
+            yield task, state.json_of(task, task_document)
+
+
+def _awaited(state: MirroredState, service: Service, filters: Filters) -> Iterator[tuple[Task, str]]:
+    """Like `_listed`, for the progress bars of the docker command, which alone use the filter ``_up-to-date``.
+
+    The command returns when the number of tasks that run and should run is right. To make it wait for programs to
+    exit, a surplus task counts until it has stopped, and a replacement counts only once its predecessor has.
+    """
+    tasks = state.tasks_by_service[service.id]
+    stopping = (
+        [] if is_job(service) else [each for each in tasks if is_stopping(each) and each.node_id not in state.down]
+    )
+    shared = {slot_of(task) for task in stopping}
+    surplus = {task.id for task in stopping if task.desired_state == TASK_STATE_REMOVE}
+    for task, text in _listed(state, service, filters):
+        if task.id in surplus:
+            yield task, json.dumps({**json.loads(text), "DesiredState": "running"})
+        elif is_up_to_date(task, service) and not (
+            slot_of(task) in shared and task.status.state == task.desired_state == TASK_STATE_RUNNING
+        ):
+            yield task, text
 
 
 def inspect_task(request: ApiRequest, state: MirroredState) -> str:
@@ -47,14 +81,8 @@ def _matches(task: Task, service: Service, filters: Filters) -> bool:
         and filters.matches("name", task_name(task).startswith)
         and filters.has_labels(service.spec.annotations.labels)
         and filters.matches("desired-state", lambda word: word.lower() == desired_state_name(task))
-        and filters.matches("_up-to-date", lambda word: word != "true" or _is_up_to_date(task, service))
         and filters.equals("runtime", "container")
     )
-
-
-def _is_up_to_date(task: Task, service: Service) -> bool:
-    # A new placement keeps the version. The orchestrator copies it to the tasks that may stay where they are.
-    return task.spec_version == service.spec_version and task.spec.placement == service.spec.task.placement
 
 
 ROUTES: Final = (

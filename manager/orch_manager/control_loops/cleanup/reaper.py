@@ -12,7 +12,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import Slot, slot_of
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Cluster, Node, NodeState, Service, Task
+from orch_proto.objects_pb2 import Cluster, Node, Service, Task
 
 
 class TaskReaper:
@@ -22,6 +22,8 @@ class TaskReaper:
         self._candidates: dict[str, None] = {}
         self._slots: dict[tuple[str, int], None] = {}
         self._removing: set[str] = set()
+        #: When to delete each removed task whose node is down.
+        self._due_ms: dict[str, int] = {}
 
     def reset(self, reader: StoreReader) -> None:
         """Scans all tasks."""
@@ -42,6 +44,7 @@ class TaskReaper:
         elif isinstance(old, Task):
             self._candidates.pop(object_id, None)
             self._removing.discard(object_id)
+            self._due_ms.pop(object_id, None)
         elif kind is Node:
             # A node that is down or removed no longer delays the removal of its tasks.
             self._candidates.update(dict.fromkeys(self._removing))
@@ -52,6 +55,8 @@ class TaskReaper:
 
     def step(self, transaction: Transaction) -> int | None:
         """Deletes queued tasks and trims queued slots."""
+        now_ms = transaction.now_unix_ms
+        self._candidates.update({task_id: None for task_id, at_ms in self._due_ms.items() if at_ms <= now_ms})
         for task_id in list(self._candidates):
             if not transaction.can_stage(Task, task_id):
                 return None
@@ -65,26 +70,29 @@ class TaskReaper:
             del self._slots[slot]
             if (service := transaction.get(Service, slot[0])) is not None:
                 attempt(service, _trim, transaction, slot)
-        return None
+        return min((at_ms for at_ms in self._due_ms.values() if at_ms > now_ms), default=None)
 
     def _reap(self, transaction: Transaction, task: Task) -> None:
-        if _deletable(transaction, task):
+        if self._is_deletable(transaction, task):
             transaction.stage_delete(Task, task.id)
         elif task_states.is_terminal(task):
             self._slots[(task.service_id, task.slot)] = None
 
-
-def _deletable(transaction: Transaction, task: Task) -> bool:
-    """Returns whether a task can be deleted: there is nothing to stop, and it is not needed as history."""
-    if task.status.state < task_states.ASSIGNED:
-        return True
-    if task.desired_state != task_states.REMOVE:
-        return False
-    if task_states.is_stopped(task):
-        return True
-    node = transaction.get(Node, task.node_id)
-    # If the node returns, it stops the task because its assignments no longer include it.
-    return node is None or node.status.state == NodeState.NODE_STATE_DOWN
+    def _is_deletable(self, transaction: Transaction, task: Task) -> bool:
+        """Returns whether a task can be deleted: there is nothing to stop, and it is not needed as history."""
+        if task.status.state < task_states.ASSIGNED:
+            return True
+        if task.desired_state != task_states.REMOVE:
+            return False
+        node = transaction.get(Node, task.node_id)
+        if node is None or task_states.is_stopped(task):
+            return True
+        if task_states.node_is_up(node):
+            self._due_ms.pop(task.id, None)
+            return False
+        # If the node returns, it stops the task because its assignments no longer include it.
+        now_ms = transaction.now_unix_ms
+        return self._due_ms.setdefault(task.id, now_ms + defaults.UNREACHABLE_TASK_REMOVAL_MS) <= now_ms
 
 
 def _trim(transaction: Transaction, slot: tuple[str, int]) -> None:

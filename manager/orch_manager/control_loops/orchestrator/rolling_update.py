@@ -274,7 +274,9 @@ def _final_status(
     if progress.outdated or progress.in_flight or progress.away or len(progress.settled) < slots.desired_count:
         return None
     since_ms = max(progress.last_up_ms, context.service.update_status.started_at_unix_ms)
-    end_ms = since_ms + monitor_ms(config)
+    # The update also lasts until the old programs have exited, but one that cannot be killed must not prolong it.
+    stopping = (task for slot in slots.all for task in slots.stopping(slot, set()))
+    end_ms = since_ms + max([monitor_ms(config), *map(restart.stop_wait_ms, stopping)])
     if context.now_ms < end_ms:
         decisions.wake_at(end_ms)
         return None

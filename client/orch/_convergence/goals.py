@@ -1,0 +1,184 @@
+"""What a wait is for: services that converge or disappear, or nodes that become empty. No I/O."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+
+from orch._convergence.evaluation import (
+    ServiceConvergence,
+    ServiceProgress,
+    evaluate_removal,
+    is_current,
+    waiting_to_stop,
+)
+from orch._convergence.monitor import TaskMonitor
+from orch._convergence.watch import StackState
+from orch_model.services.modes import is_global, is_job, is_standalone, monitor_ms, slot_of
+from orch_model.services.task_counts import is_on_node
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import (
+    TASK_STATE_REMOVE,
+    TASK_STATE_RUNNING,
+    TASK_STATE_SHUTDOWN,
+    UPDATE_STATE_COMPLETED,
+    UPDATE_STATE_ROLLBACK_COMPLETED,
+)
+
+
+class Goal:
+    """Services that are to converge, and others that are to disappear.
+
+    Args:
+        names: the full names of the services that are to converge.
+        since_unix_ms: when the change began. Earlier rollbacks and crashes are ignored.
+        removed: the IDs of the services, or of the stack, that are to disappear.
+    """
+
+    def __init__(self, names: Collection[str], since_unix_ms: int, removed: Collection[str] = ()) -> None:
+        self.since_unix_ms = since_unix_ms
+        self._names = frozenset(names)
+        self._removed = frozenset(removed)
+        self._monitor = TaskMonitor(since_unix_ms)
+
+    def evaluate(self, state: StackState, now_s: float, now_unix_s: float) -> list[ServiceProgress]:
+        """Returns the progress of each service, ordered by name. A removed service is listed until it is gone."""
+        named = [self._without_old_rollback(each) for each in state.services.values() if _name(each) in self._names]
+        tasks = {service.id: state.tasks_of(service.id) for service in named}
+        found = self._monitor.evaluate(named, tasks, state.down, now_s=now_s, now_unix_s=now_unix_s)
+        found += [
+            ServiceProgress(name, 0, 0, 0, ServiceConvergence.FAILED, "it has been removed")
+            for name in self._names.difference(each.name for each in found)
+        ]
+        found += [
+            evaluate_removal(service, state.tasks_of(service.id), state.down)
+            for service in state.services.values()
+            if service.id in self._removed or service.stack_id in self._removed
+        ]
+        return sorted(found, key=lambda each: each.name)
+
+    def concerns(self, task: Task) -> bool:
+        """Returns whether a task belongs to what is awaited."""
+        return task.service_name in self._names or task.service_id in self._removed or task.stack_id in self._removed
+
+    def must_stop(self, task: Task) -> bool:
+        """Returns whether the end of a task is the purpose of the change, rather than a step in replacing it."""
+        return task.desired_state == TASK_STATE_REMOVE
+
+    def _without_old_rollback(self, service: Service) -> Service:
+        status = service.update_status
+        if status.state == UPDATE_STATE_ROLLBACK_COMPLETED and 0 < status.completed_at_unix_ms < self.since_unix_ms:
+            service = copy.deepcopy(service)
+            service.update_status.state = UPDATE_STATE_COMPLETED
+        return service
+
+
+class DrainGoal(Goal):
+    """Nodes that are to become empty, and the replacements of their tasks, which are to run.
+
+    Args:
+        node_ids: the drained nodes.
+        services: the IDs of the services that have to leave them, from `moving_services`.
+        since_unix_ms: as in `Goal`.
+    """
+
+    def __init__(self, node_ids: Collection[str], services: Collection[str], since_unix_ms: int) -> None:
+        super().__init__((), since_unix_ms)
+        self._node_ids = frozenset(node_ids)
+        self._services = frozenset(services)
+
+    def evaluate(self, state: StackState, now_s: float, now_unix_s: float) -> list[ServiceProgress]:
+        """Returns the progress of each service that has to move, ordered by name."""
+        stored = [service for service in state.services.values() if service.id in self._services]
+        views = [self._view(service, state.tasks_of(service.id)) for service in stored]
+        services, tasks = [service for service, _ in views], {service.id: own for service, own in views}
+        progress = self._monitor.evaluate(services, tasks, state.down, now_s=now_s, now_unix_s=now_unix_s)
+        found = {each.name: replace(each, unfinished=False) for each in progress}
+        for service in services:
+            name = _name(service)
+            left = [task for task in tasks[service.id] if task.node_id in self._node_ids and _has_to_leave(task)]
+            if (left := [task for task in left if task.node_id not in state.down]) and not service.fault:
+                found[name] = replace(found[name], verdict=ServiceConvergence.WORKING, reason=waiting_to_stop(left))
+            elif not found[name].desired and found[name].verdict is ServiceConvergence.CONVERGED:
+                found[name] = replace(found[name], reason="stopped")
+        return list(found.values())
+
+    def concerns(self, task: Task) -> bool:
+        """Returns whether a task is on a drained node."""
+        return task.node_id in self._node_ids
+
+    def must_stop(self, task: Task) -> bool:
+        """Returns whether a task is on a drained node."""
+        return self.concerns(task)
+
+    def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
+        """Returns a service without what a drain does not wait for: updates, dependencies and the end of a job."""
+        service = Service(id=stored.id, spec=stored.spec, spec_version=stored.spec_version, fault=stored.fault)
+        service.spec.ClearField("depends_on")
+        service.spec.update.monitor_ms = min(monitor_ms(stored.spec.update), defaults.UPDATE_MONITOR_MS)
+        if is_global(stored):
+            tasks = [task for task in tasks if task.node_id in self._node_ids]
+        if not _refills_slots(stored):
+            tasks = [task for task in tasks if task.status.state <= TASK_STATE_RUNNING or _is_live(task)]
+            tasks = [task for task in tasks if not _is_unstarted_container(task)]
+            service.spec.mode.replicated.replicas = len({slot_of(task) for task in tasks if _is_live(task)})
+        return service, [
+            _as_current(task, service) if _is_live(task) and not is_current(task, service) else task for task in tasks
+        ]
+
+
+def moving_services(on_nodes: Collection[Task], tasks: Mapping[str, Sequence[Task]]) -> set[str]:
+    """Returns the IDs of the services that still have a task on drained nodes, or have yet to run its replacement.
+
+    Args:
+        on_nodes: all tasks of the nodes, including finished ones.
+        tasks: all tasks of their services, by service ID.
+    """
+
+    def is_replaced(old: Task) -> bool:
+        later = [task for task in tasks.get(old.service_id, ()) if _created(task) > _created(old)]
+        # A task that is never restarted leaves its slot empty, and the lowest empty slot is filled instead.
+        successors = [task for task in later if task.slot == old.slot] or later
+        if not successors:
+            return is_standalone(old) or old.HasField("job_iteration")
+        return any(task.running_since_unix_ms for task in successors)
+
+    return {
+        task.service_id
+        for task in on_nodes
+        if _has_to_leave(task) or (task.slot and task.status.state == TASK_STATE_SHUTDOWN and not is_replaced(task))
+    }
+
+
+def _refills_slots(service: Service) -> bool:
+    """Returns whether the orchestrator keeps a fixed number of the service's tasks running."""
+    is_other = is_global(service) or is_job(service) or is_standalone(service)
+    return not (is_other or service.waits_for or service.pending_delete)
+
+
+def _has_to_leave(task: Task) -> bool:
+    return is_on_node(task) and not _is_unstarted_container(task)
+
+
+def _is_unstarted_container(task: Task) -> bool:
+    return is_standalone(task) and task.desired_state < TASK_STATE_RUNNING and not task.not_before_unix_ms
+
+
+def _is_live(task: Task) -> bool:
+    return task.desired_state <= TASK_STATE_RUNNING
+
+
+def _as_current(task: Task, service: Service) -> Task:
+    task = copy.deepcopy(task)
+    task.spec_version = service.spec_version
+    return task
+
+
+def _created(task: Task) -> int:
+    return task.meta.created_at_unix_ms
+
+
+def _name(service: Service) -> str:
+    return service.spec.annotations.name

@@ -1,0 +1,58 @@
+"""Counts the tasks of a service. Lists, progress displays, the Docker API and the metrics all show these figures."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+from dataclasses import dataclass
+
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Service, Task
+from orch_proto.types_pb2 import TASK_STATE_ASSIGNED, TASK_STATE_RUNNING
+
+
+@dataclass(frozen=True, slots=True)
+class TaskCounts:
+    """The tasks of one service, by what they are doing."""
+
+    #: Running tasks on reachable nodes, of any version, including those that are stopping.
+    running: int
+    #: Those of `running` that have the current spec and are meant to keep running.
+    up_to_date: int
+    #: Those of `running` that have been told to stop.
+    stopping: int
+    #: Tasks that should run, but whose node is down.
+    unreachable: int
+
+
+def down_nodes(nodes: Iterable[Node]) -> dict[str, Node]:
+    """Returns the nodes that are down, by ID. What their tasks last reported may no longer be true."""
+    return {node.id: node for node in nodes if node.status.state == NODE_STATE_DOWN}
+
+
+def is_on_node(task: Task) -> bool:
+    """Returns whether a task has been given to a node, which has not reported its end."""
+    return TASK_STATE_ASSIGNED <= task.status.state <= TASK_STATE_RUNNING
+
+
+def is_stopping(task: Task) -> bool:
+    """Returns whether a task has been told to stop, and its node has not reported that it did."""
+    return task.desired_state > TASK_STATE_RUNNING and is_on_node(task)
+
+
+def is_up_to_date(task: Task, service: Service) -> bool:
+    """Returns whether a task has the current spec of its service."""
+    # A new placement keeps the version. The orchestrator copies it to the tasks that may stay where they are.
+    return task.spec_version == service.spec_version and task.spec.placement == service.spec.task.placement
+
+
+def count_tasks(service: Service, tasks: Iterable[Task], down: Container[str]) -> TaskCounts:
+    """Counts all tasks of a service, given the IDs of the nodes that are down."""
+    running = up_to_date = stopping = unreachable = 0
+    for task in filter(is_on_node, tasks):
+        should_run = task.desired_state <= TASK_STATE_RUNNING
+        if task.node_id in down:
+            unreachable += should_run
+        elif task.status.state == TASK_STATE_RUNNING:
+            running += 1
+            stopping += not should_run
+            up_to_date += should_run and is_up_to_date(task, service)
+    return TaskCounts(running, up_to_date, stopping, unreachable)

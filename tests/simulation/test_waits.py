@@ -1,0 +1,238 @@
+"""The client's waits end when their result is true. They run against a complete manager, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncGenerator, Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+import orch
+from orch._convergence.wait import last_progress
+from orch_cli.output.services import replicas_text
+from orch_docker.service_to_docker import service_status_document
+from orch_gateway.docker.filters import Filters
+from orch_gateway.docker.swarm import tasks as docker_tasks
+from orch_gateway.mirror import MirroredState
+from orch_model.services.task_counts import down_nodes
+from orch_proto.objects_pb2 import Node, Task
+from orch_proto.types_pb2 import UPDATE_STATE_COMPLETED
+from simulation.cluster import service, stack
+from simulation.test_deploy_changes import FIRST, GLOBAL, JOB, ONE_PER_NODE, START_FIRST, V2, Cluster, deployed, shop
+from simulation.test_grants import LOCAL, calling_as
+from simulation.test_slots_and_clocks import programs
+from simulation.virtual_time import LoopClock, run
+
+GRACE = "task {disconnect_grace_ms: 3600000}"
+NEVER_RESTARTS = "task {restart {condition: RESTART_CONDITION_NONE}}"
+CONVERGED = orch.Outcome.CONVERGED
+
+
+@pytest.fixture(autouse=True)
+def _virtual_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    def unix_ms() -> int:
+        return LoopClock(asyncio.get_running_loop()).unix_ms()
+
+    clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time(), time=lambda: unix_ms() / 1000)
+    for module in ("_convergence.wait", "_convergence.watch", "_convergence.removal", "_stacks"):
+        monkeypatch.setattr(f"orch.{module}.time", clock)
+    for module in ("_nodes", "_services", "_stacks"):
+        monkeypatch.setattr(f"orch.{module}.now_unix_ms", unix_ms)
+
+
+class _Stream:
+    def __init__(self, events: AsyncGenerator[Any]) -> None:
+        self._events = events
+
+    def __aiter__(self) -> AsyncGenerator[Any]:
+        return self._events
+
+    def cancel(self) -> None:
+        pass
+
+
+class _Control:
+    """Calls the manager's handlers in place of a gRPC stub."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+
+    def __getattr__(self, method: str) -> Callable[..., Any]:
+        def call(request: Any, **_: Any) -> Any:
+            calling_as(LOCAL, f"Control/{method}")
+            result = getattr(self._cluster.manager.control, method)(request, None)
+            return _Stream(result) if method == "Watch" else result
+
+        return call
+
+
+def client(cluster: Cluster) -> orch.Client:
+    connection = cast("Any", SimpleNamespace(control=_Control(cluster), on_notice=print))
+    handles = {"services": orch.Services, "stacks": orch.Stacks, "nodes": orch.Nodes}
+    return cast("orch.Client", SimpleNamespace(**{name: handle(connection) for name, handle in handles.items()}))
+
+
+def listed(cluster: Cluster) -> tuple[str, int]:
+    """Returns the replicas in `orch service ls`, and the running tasks in `docker service ls`."""
+    tasks, down = cluster.store.all(Task), down_nodes(cluster.store.all(Node))
+    return replicas_text(cluster.web, tasks, down), service_status_document(cluster.web, tasks, down)["RunningTasks"]
+
+
+def counted_by_docker(cluster: Cluster) -> int:
+    """Returns the number that the progress bar of `docker service scale` compares with the replicas."""
+    state = MirroredState(services={cluster.web.id: cluster.web}, tasks={t.id: t for t in cluster.store.all(Task)})
+    tasks = [json.loads(text) for _, text in docker_tasks._awaited(state, cluster.web, Filters({}))]
+    return sum(task["DesiredState"] == task["Status"]["State"] == "running" for task in tasks)
+
+
+@pytest.mark.parametrize("how", ["scale", "fewer", "stop-first", "start-first", "restart", "prune", "rm", "stack rm"])
+def test_a_wait_ends_when_the_old_programs_have_exited(how: str) -> None:
+    """Whatever ends a program waits for it, however long it takes to stop."""
+
+    async def scenario() -> None:
+        fields = "task {container {stop_grace_ms: 60000}}"
+        async with deployed(shop(fields)) as cluster:
+            cluster.behaviour.stop_s = 20
+            api, old = client(cluster), set(programs(cluster))
+            specs = {
+                "fewer": shop(fields + "mode {replicated {replicas: 1}}"),
+                "stop-first": shop(fields + V2),
+                "start-first": shop(fields + V2 + START_FIRST),
+                "prune": stack(service("db", 1)),
+            }
+            if how in specs:
+                loaded = cast("Any", SimpleNamespace(spec=specs[how], source="", builds=()))
+                loaded = orch.LoadedStack(
+                    **{name: getattr(loaded, name, None) for name in orch.LoadedStack.__annotations__}
+                )
+                await api.stacks.wait_converged(await api.stacks.deploy(loaded, prune=True))
+            elif how in ("rm", "stack rm"):
+                await (api.services.remove("shop_web") if how == "rm" else api.stacks.remove("shop"))
+            else:
+                await (api.services.scale("shop_web", 0) if how == "scale" else api.services.restart("shop_web"))
+                await api.services.wait_converged("shop_web")
+            assert len(old.intersection(programs(cluster))) == (how == "fewer")
+
+    run(scenario())
+
+
+def test_lists_and_docker_see_programs_that_are_stopping() -> None:
+    """A stopping task is counted, keeps docker waiting, and keeps its update from being complete."""
+
+    async def scenario() -> None:
+        async with deployed(shop()) as cluster:
+            cluster.behaviour.stop_s = 20
+            await cluster.scale("shop_web", 1)
+            await asyncio.sleep(5)
+            assert (listed(cluster), counted_by_docker(cluster)) == (("3/1 (2 stopping)", 3), 3)
+            await asyncio.sleep(20)
+            assert (listed(cluster), counted_by_docker(cluster)) == (("1/1", 1), 1)
+            await cluster.deploy(shop("mode {replicated {replicas: 1}}" + V2 + START_FIRST))
+            assert (counted_by_docker(cluster), cluster.web.update_status.completed_at_unix_ms) == (0, 0)
+            await asyncio.sleep(10)
+            assert (counted_by_docker(cluster), cluster.web.update_status.state) == (1, UPDATE_STATE_COMPLETED)
+
+    run(scenario())
+
+
+def test_old_tasks_that_serve_are_counted() -> None:
+    """While the new version cannot start, the old tasks are running, but not up to date."""
+
+    async def scenario() -> None:
+        async with deployed(
+            shop(), shop(V2 + START_FIRST + "task {placement {constraints: 'node.id==none'}}")
+        ) as cluster:
+            assert listed(cluster) == ("3/3 (0 up to date)", 3)
+            (web,) = (await last_progress(client(cluster).stacks.wait("shop"))).services
+            assert (web.running, web.up_to_date) == (3, 0)
+
+    run(scenario())
+
+
+def test_tasks_on_a_node_that_is_down_do_not_count() -> None:
+    """A task in its disconnect grace period is not running, and ends a wait with the name of its node."""
+
+    async def scenario() -> None:
+        async with deployed(shop(GRACE)) as cluster:
+            cluster.agents[1].connected = False
+            await asyncio.sleep(60)
+            assert listed(cluster) == ("2/3 (1 unreachable)", 2)
+            last = await last_progress(client(cluster).stacks.wait("shop"))
+            assert (last.outcome, last.services[0].running) == (orch.Outcome.UNREACHABLE, 2)
+            assert "node node1 is down" in last.reasons
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("how", ["scale", "rm", "drain"])
+@pytest.mark.parametrize(
+    ("fields", "down_s", "outcome"),
+    [("", 0, orch.Outcome.UNREACHABLE), (GRACE, 60, orch.Outcome.UNREACHABLE), ("", 60, CONVERGED)],
+    ids=["goes down", "in its grace period", "given up before"],
+)
+def test_a_stop_that_cannot_be_confirmed_is_reported(how: str, fields: str, down_s: int, outcome: orch.Outcome) -> None:
+    """The result names the node. It is a failure unless the cluster had already given the task up."""
+
+    async def scenario() -> None:
+        async with deployed(shop(fields)) as cluster:
+            api = client(cluster)
+            cluster.agents[1].connected = False
+            await asyncio.sleep(down_s or 1)
+            if how == "scale":
+                updates = api.services.wait((await api.services.scale("shop_web", 0)).value)
+            elif how == "rm":
+                updates = api.services.follow_removal(await api.services.remove("shop_web", wait=False))
+            else:
+                updates = api.nodes.follow_drain((await api.nodes.drain("node1")).value)
+            last = await last_progress(updates)
+            assert (last.outcome, list(last.unconfirmed)) == (outcome, ["node1"])
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("fields", "left"), [("", 3), (NEVER_RESTARTS, 3), (GLOBAL, 2), (JOB, 1)])
+def test_a_drain_ends_when_the_tasks_run_elsewhere(fields: str, left: int) -> None:
+    """Global tasks only stop, and a job need not complete. Draining again has nothing to wait for."""
+
+    async def scenario() -> None:
+        async with deployed(shop(fields)) as cluster:
+            cluster.behaviour.stop_s, cluster.behaviour.step_s = 20, 1
+            api, agent = client(cluster), next(agent for agent in cluster.agents if agent.running())
+            await api.nodes.wait_drained((await api.nodes.drain(agent.node_id)).value)
+            assert (agent.running(), len(cluster.running())) == ([], left)
+            assert not (await api.nodes.wait_drained(agent.node_id)).services
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("fields", [FIRST, ONE_PER_NODE])
+def test_a_drain_without_room_says_so(fields: str) -> None:
+    """The wait ends when the programs have exited, and gives the same answer when it is repeated."""
+
+    async def scenario() -> None:
+        async with deployed(shop(fields)) as cluster:
+            cluster.behaviour.stop_s = 20
+            api = client(cluster)
+            await api.nodes.drain("node0")
+            for _ in range(2):
+                with pytest.raises(orch.NotConvergedError, match=r"cannot be placed.*no suitable node"):
+                    await api.nodes.wait_drained("node0")
+                assert not cluster.agents[0].running()
+
+    run(scenario())
+
+
+def test_a_service_that_is_removed_meanwhile_ends_the_wait() -> None:
+    """The wait does not run into its time limit."""
+
+    async def scenario() -> None:
+        async with deployed(shop()) as cluster:
+            api = client(cluster)
+            removed = await api.services.remove("shop_web")
+            last = await last_progress(api.services.wait(removed))
+            assert (last.outcome, last.reasons) == (orch.Outcome.FAILED, "shop_web: it has been removed")
+
+    run(scenario())
