@@ -23,6 +23,7 @@ from orch import Principal, Services
 from orch_gateway.backend import Backend, Upstreams
 from orch_gateway.docker.app import add_docker_api
 from orch_proto import defaults
+from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from orch_rpc.callers import UserRole
 from unit.images.registries import DOCKER_REGISTRY
 
@@ -213,3 +214,27 @@ def test_server_follows_a_moved_tag(
         assert image() == first
         docker("service", "update", "--detach", "--no-resolve-image", "--image", name, web)
         assert image() not in {first, name}
+
+
+@pytest.mark.long
+def test_commands_wait_for_programs_to_exit(each_docker: DockerCli, playground: Playground) -> None:
+    """Scaling down, a start-first update and a stack's removal return only when the old programs have been killed."""
+
+    def programs() -> int:
+        return sum(task.status.state == TASK_STATE_RUNNING for task in playground.tasks("slow_web"))
+
+    deploy = "{replicas: 2, update_config: {order: start-first, monitor: 200ms}}"
+    file = playground.file(f"services: {{web: {{image: 'test:1', stop_grace_period: 4s, deploy: {deploy}}}}}")
+    each_docker("stack", "deploy", "--detach=false", "--resolve-image=never", "-c", file, "slow")
+    try:
+        each_docker("service", "update", "--force", "slow_web")
+        assert programs() == 2
+        each_docker("service", "scale", "slow_web=1")
+        assert programs() == 1
+        each_docker("service", "scale", "slow_web=0")
+        assert programs() == 0
+        each_docker("service", "scale", "slow_web=2")
+        each_docker("service", "update", "--force", "slow_web")
+    finally:
+        each_docker("stack", "rm", "--detach=false", "slow")
+    assert programs() == 0

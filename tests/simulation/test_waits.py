@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from google.protobuf import text_format
 
 import orch
 from orch._convergence.wait import last_progress
@@ -20,14 +21,18 @@ from orch_gateway.mirror import MirroredState
 from orch_model.services.task_counts import down_nodes
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.types_pb2 import UPDATE_STATE_COMPLETED
+from orch_rpc.authorization import calling_as
+from orch_rpc.callers import LOCAL
 from simulation.cluster import service, stack
 from simulation.test_deploy_changes import FIRST, GLOBAL, JOB, ONE_PER_NODE, START_FIRST, V2, Cluster, deployed, shop
-from simulation.test_grants import LOCAL, calling_as
 from simulation.test_slots_and_clocks import programs
 from simulation.virtual_time import LoopClock, run
 
+pytestmark = pytest.mark.slow
+
 GRACE = "task {disconnect_grace_ms: 3600000}"
 NEVER_RESTARTS = "task {restart {condition: RESTART_CONDITION_NONE}}"
+ONE_JOB = "mode {replicated_job {total_completions: 1}}"
 CONVERGED = orch.Outcome.CONVERGED
 
 
@@ -36,22 +41,12 @@ def _virtual_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
     def unix_ms() -> int:
         return LoopClock(asyncio.get_running_loop()).unix_ms()
 
+    monkeypatch.setattr("orch._convergence.wait.TICK_S", 1)
     clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time(), time=lambda: unix_ms() / 1000)
     for module in ("_convergence.wait", "_convergence.watch", "_convergence.removal", "_stacks"):
         monkeypatch.setattr(f"orch.{module}.time", clock)
     for module in ("_nodes", "_services", "_stacks"):
         monkeypatch.setattr(f"orch.{module}.now_unix_ms", unix_ms)
-
-
-class _Stream:
-    def __init__(self, events: AsyncGenerator[Any]) -> None:
-        self._events = events
-
-    def __aiter__(self) -> AsyncGenerator[Any]:
-        return self._events
-
-    def cancel(self) -> None:
-        pass
 
 
 class _Control:
@@ -63,8 +58,7 @@ class _Control:
     def __getattr__(self, method: str) -> Callable[..., Any]:
         def call(request: Any, **_: Any) -> Any:
             calling_as(LOCAL, f"Control/{method}")
-            result = getattr(self._cluster.manager.control, method)(request, None)
-            return _Stream(result) if method == "Watch" else result
+            return getattr(self._cluster.manager.control, method)(request, SimpleNamespace(invocation_metadata=tuple))
 
         return call
 
@@ -84,7 +78,7 @@ def listed(cluster: Cluster) -> tuple[str, int]:
 def counted_by_docker(cluster: Cluster) -> int:
     """Returns the number that the progress bar of `docker service scale` compares with the replicas."""
     state = MirroredState(services={cluster.web.id: cluster.web}, tasks={t.id: t for t in cluster.store.all(Task)})
-    tasks = [json.loads(text) for _, text in docker_tasks._awaited(state, cluster.web, Filters({}))]
+    tasks = [json.loads(text) for _, text in docker_tasks._awaited(state, cluster.web, Filters("", ()))]
     return sum(task["DesiredState"] == task["Status"]["State"] == "running" for task in tasks)
 
 
@@ -104,10 +98,7 @@ def test_a_wait_ends_when_the_old_programs_have_exited(how: str) -> None:
                 "prune": stack(service("db", 1)),
             }
             if how in specs:
-                loaded = cast("Any", SimpleNamespace(spec=specs[how], source="", builds=()))
-                loaded = orch.LoadedStack(
-                    **{name: getattr(loaded, name, None) for name in orch.LoadedStack.__annotations__}
-                )
+                loaded = orch.LoadedStack(specs[how], (), (), "", orch.NameSource.COMMAND_LINE)
                 await api.stacks.wait_converged(await api.stacks.deploy(loaded, prune=True))
             elif how in ("rm", "stack rm"):
                 await (api.services.remove("shop_web") if how == "rm" else api.stacks.remove("shop"))
@@ -193,12 +184,14 @@ def test_a_stop_that_cannot_be_confirmed_is_reported(how: str, fields: str, down
     run(scenario())
 
 
-@pytest.mark.parametrize(("fields", "left"), [("", 3), (NEVER_RESTARTS, 3), (GLOBAL, 2), (JOB, 1)])
+@pytest.mark.parametrize(("fields", "left"), [("", 3), (NEVER_RESTARTS, 3), (GLOBAL, 2), (JOB, 2), (ONE_JOB, 1)])
 def test_a_drain_ends_when_the_tasks_run_elsewhere(fields: str, left: int) -> None:
     """Global tasks only stop, and a job need not complete. Draining again has nothing to wait for."""
 
     async def scenario() -> None:
-        async with deployed(shop(fields)) as cluster:
+        spec = shop(JOB if fields == ONE_JOB else fields)
+        text_format.Merge(fields, spec.services[0])
+        async with deployed(spec) as cluster:
             cluster.behaviour.stop_s, cluster.behaviour.step_s = 20, 1
             api, agent = client(cluster), next(agent for agent in cluster.agents if agent.running())
             await api.nodes.wait_drained((await api.nodes.drain(agent.node_id)).value)
