@@ -29,7 +29,6 @@ SUBSTITUTES: Final = {
     "manifest": "use `orch pull`, then `orch image inspect`",
     "plugin": "orch has no plugins; for network storage, use `orch volume create --opt`",
     "search": "search on the registry's website; `orch images` lists the cluster's images",
-    "stack rollback": "deploy the earlier file, or use `orch service rollback`",
     "system info": "use `orch info`, or `orch node info`",
     "task logs": "use `orch logs`",
     "task prune": "old tasks are removed automatically; use `orch rm` for containers from `orch run`",

@@ -30,7 +30,7 @@ from orch._registries import Registries
 from orch._secrets_configs import Configs, DataObjects, Secrets
 from orch._services import Services
 from orch._stack_files import StackFileError, check_stack, load_stack
-from orch._stacks import Deployment, StackRemoval, Stacks
+from orch._stacks import Deployment, ServiceVersion, StackRemoval, Stacks
 from orch._tasks.handle import Tasks
 from orch._tasks.process import ExecResult, Process
 from orch._tasks.stats import StatsSample
@@ -112,6 +112,7 @@ __all__ = [
     "Secrets",
     "ServiceConvergence",
     "ServiceProgress",
+    "ServiceVersion",
     "Services",
     "StackFileError",
     "StackRemoval",

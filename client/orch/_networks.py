@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from orch._objects import Objects, WriteResult
 from orch._services import Services
 from orch_model.network.features import PREDEFINED
 from orch_model.prune_filters import is_selected
-from orch_proto.control_pb2 import CreateRequest, ShareNetworkRequest, Spec
+from orch_model.services.releases import restorable_specs
+from orch_proto.control_pb2 import CreateRequest, ShareNetworkRequest, Spec, UpdateRequest
 from orch_proto.node_pb2 import PruneFilter
-from orch_proto.objects_pb2 import Network
+from orch_proto.objects_pb2 import Network, Stack
 from orch_proto.specs_pb2 import NetworkSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, rpc_errors
+
+
+class _StoredStacks(Objects[Stack]):
+    _type = Stack
 
 
 class Networks(Objects[Network]):
@@ -40,6 +45,13 @@ class Networks(Objects[Network]):
             InvalidArgument: the spec is not valid.
         """
         return await self._create(CreateRequest(spec=Spec(network=spec)), spec.annotations.name)
+
+    async def set_labels(self, network: Network, labels: Mapping[str, str]) -> WriteResult[Network]:
+        """Replaces the labels of a network. Nothing else about it can change."""
+        request = UpdateRequest(id=network.id, spec=Spec(network=network.spec))
+        request.spec.network.annotations.labels.clear()
+        request.spec.network.annotations.labels.update(labels)
+        return await self._update(request, network.spec.annotations.name)
 
     async def remove(self, reference: str) -> None:
         """Removes a network.
@@ -77,14 +89,16 @@ class Networks(Objects[Network]):
         return WriteResult(response.object.network, tuple(response.warnings))
 
     async def unused(self, *, only: PruneFilter | None = None) -> builtins.list[Network]:
-        """Returns the networks that no service needs and that are not shared. `only` selects by labels and age."""
+        """Returns the networks that no service or rollback needs and that are not shared. `only` selects among them."""
         networks, services = await self.list(), await Services(self._connection).list()
-        used = {item.target for each in services if not each.pending_delete for item in each.spec.task.networks}
+        specs = [each.spec for each in services if not each.pending_delete]
+        specs += restorable_specs(services, await _StoredStacks(self._connection).list())
+        used = {item.target for spec in specs for item in spec.task.networks}  # a stack's history has names
         conditions = only or PruneFilter()
         return [
             network
             for network in networks
-            if network.id not in used
+            if used.isdisjoint((network.id, network.spec.annotations.name))
             and not (network.pending_delete or network.spec.ingress or network.shared_with)
             and is_selected(conditions, network.spec.annotations.labels, network.meta.created_at_unix_ms)
         ]

@@ -121,15 +121,15 @@ class Services(Objects[Service]):
     async def rollback(
         self, service: str | Service, *, force: bool = False, registry_auth: bool | RegistryLogin = False
     ) -> WriteResult[Service]:
-        """Returns a service to its previous spec in a rolling update. Wait for it with ``rolling_back=True``.
+        """Returns a service to the last spec that ran before this one. Wait for it with ``rolling_back=True``.
 
         Args:
             service: a name or ID, or a service that must not have changed since it was read.
-            force: also revert a rollback, which restores the abandoned spec.
+            force: also revert a rollback, if the abandoned spec had run.
             registry_auth: as in `create`.
 
         Raises:
-            FailedPrecondition: there is no previous spec, or the service has been rolled back already.
+            FailedPrecondition: no previous spec ran, or the service has been rolled back already.
             OutOfDate: the service has changed since it was read.
         """
         stored = await self.get(service) if isinstance(service, str) else service
@@ -142,6 +142,18 @@ class Services(Objects[Service]):
         )
         await self._wait_for_ports(stored, stored.previous_spec, RELEASE_TIMEOUT_S)
         return await self._update(request, stored.spec.annotations.name, APPLY_TIMEOUT_S)
+
+    async def pause(self, reference: str) -> WriteResult[Service]:
+        """Stops a service's update or rollback from replacing further tasks.
+
+        Raises:
+            FailedPrecondition: none is in progress or paused.
+        """
+        return await self._update(UpdateRequest(id=reference, pause=True), reference)
+
+    async def resume(self, reference: str) -> WriteResult[Service]:
+        """Continues an update or rollback that `pause` or a failure has paused. The errors are those of `pause`."""
+        return await self._update(UpdateRequest(id=reference, resume=True), reference)
 
     async def restart(self, reference: str) -> WriteResult[Service]:
         """Replaces all tasks of a service in a rolling update. Raises `NotFound` if there is no such service."""

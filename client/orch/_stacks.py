@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import builtins
+import enum
 import getpass
 import os
 import time
@@ -15,30 +17,50 @@ from orch._cluster import ClusterHandle
 from orch._connection.notices import Notice
 from orch._convergence.goals import Goal
 from orch._convergence.removal import RELEASE_TIMEOUT_S, require_removed, wait_for_release, wait_until_gone
-from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
+from orch._convergence.wait import (
+    WAIT_TIMEOUT_S,
+    NotConvergedError,
+    Outcome,
+    Progress,
+    follow_progress,
+    require_converged,
+)
 from orch._images.handle import BuildStatus, Images
 from orch._images.transfer import TransferProgress
 from orch._objects import Objects, as_filters
 from orch._registries import credentials_for
-from orch._services import APPLY_TIMEOUT_S
+from orch._services import APPLY_TIMEOUT_S, Services
 from orch._stack_files import load_stack
+from orch._tasks.handle import Tasks
 from orch_compose.loader import LoadedStack
 from orch_model.access.privileges import normalize
 from orch_model.builds.events import BuildEvent
 from orch_model.limits import stack_size_problems
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
+    CHANGE_KIND_NONE,
     CHANGE_KIND_REMOVE,
     ApplyStackRequest,
     ApplyStackResponse,
+    DiffStackRequest,
+    DiffStackResponse,
     Grant,
     ObjectChange,
     PlanStackResponse,
     RemoveStackRequest,
+    StackRollback,
 )
-from orch_proto.objects_pb2 import Stack
-from orch_proto.specs_pb2 import ClusterSpec
-from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_STACK
+from orch_proto.objects_pb2 import Service, Stack, StackVersion
+from orch_proto.specs_pb2 import ClusterSpec, StackSpec
+from orch_proto.types_pb2 import (
+    OBJECT_KIND_NETWORK,
+    OBJECT_KIND_SERVICE,
+    OBJECT_KIND_STACK,
+    TASK_STATE_RUNNING,
+    UPDATE_STATE_ROLLBACK_COMPLETED,
+    UPDATE_STATE_ROLLBACK_PAUSED,
+    UPDATE_STATE_ROLLBACK_STARTED,
+)
 from orch_rpc.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -51,6 +73,9 @@ from orch_support.clock import now_unix_ms
 
 _SOURCE_BYTES: Final = 256 * 1024  # larger stack files are not stored in the history
 _PRUNE_TIMEOUT_S: Final = defaults.DEPLOY_PRUNE_WAIT_MS / 1000
+_AWAITED: Final = (OBJECT_KIND_SERVICE, OBJECT_KIND_NETWORK)
+_LEFT_OR_REMOVED: Final = (CHANGE_KIND_NONE, CHANGE_KIND_REMOVE)
+_ROLLBACK_STATES: Final = (UPDATE_STATE_ROLLBACK_STARTED, UPDATE_STATE_ROLLBACK_PAUSED, UPDATE_STATE_ROLLBACK_COMPLETED)
 
 
 @dataclass(frozen=True)
@@ -73,6 +98,21 @@ class Deployment:
     warnings: tuple[str, ...] = ()
     #: The privileges beyond the default policy that its services have because an administrator deployed them.
     grants: Sequence[Grant] = ()
+    #: The last version that ran before this one, which `Stacks.rollback` returns to. 0 if there is none.
+    last_good_version: int = 0
+    #: For a rollback, the version that it has restored.
+    restored_version: int = 0
+
+
+class ServiceVersion(enum.Enum):
+    """Which version of a service runs after a deploy that was meant to change it."""
+
+    #: No task of an earlier version is left.
+    NEW = "new"
+    #: Its update has stopped halfway.
+    MIXED = "partly new"
+    #: It was rolled back, or its update has not begun.
+    OLD = "old"
 
 
 @dataclass(frozen=True)
@@ -143,16 +183,71 @@ class Stacks(Objects[Stack]):
                 raise FailedPrecondition(f"cannot deploy stack {spec.name}", "its privileges were not granted")
             request.confirm_grants = False
             response = await self._apply(request, time.monotonic() + left_s)
-        return Deployment(
-            name=spec.name,
-            id=response.stack_id,
-            version=response.version,
-            services=tuple(service.annotations.name for service in spec.services),
-            started_at_unix_ms=started_at_unix_ms,
-            changes=response.changes,
-            warnings=tuple(response.warnings),
-            grants=response.grants,
+        return _deployment(spec.name, response, started_at_unix_ms)
+
+    async def rollback(self, stack: str | Deployment, *, to: int = 0, force: bool = False) -> Deployment:
+        """Deploys an earlier version again, with its images, secrets and configs. Wait for it as for a deploy.
+
+        Services that the version lacks are removed. Those that were scaled since keep their replica count.
+
+        Args:
+            stack: a name, or a deploy to undo. That fails if the stack has been deployed again since.
+            to: a version from `history`. By default, the last one that ran before the current one.
+            force: also restore a version that never ran.
+
+        Raises:
+            NotFound: there is no such stack or version.
+            FailedPrecondition: there is no version to return to, or something that it needs is gone or forbidden.
+            OutOfDate: the deploy is no longer the latest.
+        """
+        started_at_unix_ms, name = now_unix_ms(), stack if isinstance(stack, str) else stack.name
+        request = ApplyStackRequest(
+            spec=StackSpec(name=name),
+            rollback=StackRollback(to_version=to, force=force),
+            author=_author(),
+            request_id=os.urandom(16).hex(),
         )
+        if isinstance(stack, Deployment):
+            request.if_version, request.rollback.to_version = stack.version, to or stack.last_good_version
+        # A service that a deploy has just pruned keeps its name and ports until its tasks have stopped.
+        with suppress(NotFound, Unavailable):  # applying reports these
+            specs = [spec for version in await self.history(name) for spec in version.spec.services]
+            await wait_for_release(self._connection, specs, RELEASE_TIMEOUT_S)
+        response = await self._apply(request, time.monotonic() + APPLY_TIMEOUT_S)
+        return _deployment(name, response, started_at_unix_ms)
+
+    async def history(self, name: str) -> builtins.list[StackVersion]:
+        """Returns the stored versions of a stack, newest first. Raises `NotFound` if there is no such stack."""
+        stack = await self.get(name)
+        return [stack.current, *stack.history]
+
+    async def diff(self, name: str, old: int = 0, new: int = 0) -> DiffStackResponse:
+        """Returns the changes from one version of a stack to another, in the form that `plan` has.
+
+        Args:
+            name: the stack's name.
+            old: by default, the version that `rollback` would restore, or else the current one.
+            new: by default, what runs.
+
+        Raises:
+            NotFound: there is no such stack or version.
+        """
+        request = DiffStackRequest(name=name, from_version=old, to_version=new)
+        with rpc_errors(f"compare the versions of stack {name}"):
+            return await self._connection.control.DiffStack(request)
+
+    async def service_versions(self, deployment: Deployment) -> dict[str, ServiceVersion]:
+        """Returns which version runs now, for each service that a deploy has created or changed."""
+        changed = {change.id for change in deployment.changes if change.change not in _LEFT_OR_REMOVED}
+        running: dict[str, set[int]] = {}
+        for task in await Tasks(self._connection).list(brief=True, stack=deployment.id):
+            if task.status.state == task.desired_state == TASK_STATE_RUNNING:
+                running.setdefault(task.service_id, set()).add(task.spec_version)
+        return {
+            service.spec.annotations.name: _service_version(service, running.get(service.id, set()))
+            for service in await Services(self._connection).list(stack=deployment.id)
+            if service.id in changed
+        }
 
     async def plan(
         self,
@@ -198,23 +293,39 @@ class Stacks(Objects[Stack]):
             async for progress in updates:
                 yield progress
 
-    async def wait_converged(self, stack: str | Deployment, *, timeout_s: float = WAIT_TIMEOUT_S) -> Progress:
+    async def wait_converged(
+        self, stack: str | Deployment, *, timeout_s: float = WAIT_TIMEOUT_S, atomic: bool = False
+    ) -> Progress:
         """Returns the last value of `wait`, which has the same arguments and errors.
+
+        With `atomic`, a `Deployment` that does not converge is undone with `rollback`, if an earlier version ran. That
+        is awaited too, with a time limit of its own, before the error is raised.
 
         Raises:
             NotConvergedError: the outcome is not `Outcome.CONVERGED`.
         """
         name = stack if isinstance(stack, str) else stack.name
+        if atomic and isinstance(stack, str):
+            raise InvalidArgument(f"cannot wait atomically for the stack {name}", "that needs the result of deploy")
         updates = self.wait(stack, timeout_s=timeout_s)
-        return await require_converged(updates, f"the stack {name}", f"orch stack ps {name} --no-trunc")
+        try:
+            return await require_converged(updates, f"the stack {name}", f"orch stack ps {name} --no-trunc")
+        except NotConvergedError:
+            if atomic and isinstance(stack, Deployment) and stack.last_good_version:
+                await self.wait_converged(await self.rollback(stack), timeout_s=timeout_s)
+            raise
 
     async def wait_pruned(self, deployment: Deployment, *, timeout_s: float = _PRUNE_TIMEOUT_S) -> Sequence[str]:
-        """Waits until the objects that a deploy has pruned are gone, for `timeout_s` seconds (at most 30).
+        """Waits until the services and networks that a deploy has pruned are gone.
+
+        It waits for `timeout_s` seconds, at most 30. Pruned secrets and configs stay hidden in the stack's history.
 
         Returns:
             The names of the objects that are still in use. They are removed later.
         """
-        pruned = [change for change in deployment.changes if change.change == CHANGE_KIND_REMOVE]
+        pruned = [
+            change for change in deployment.changes if change.change == CHANGE_KIND_REMOVE and change.kind in _AWAITED
+        ]
         return await wait_until_gone(self._connection, pruned, min(timeout_s, _PRUNE_TIMEOUT_S))
 
     async def grant(self, name: str, privileges: Iterable[str]) -> None:
@@ -317,10 +428,11 @@ class Stacks(Objects[Stack]):
         Retrying is safe: applying is idempotent, and the request ID keeps a job from running twice.
         """
         pause_s, is_reported = 0.05, False
+        verb = "roll back" if request.HasField("rollback") else "deploy"
         give_up_s = min(deadline_s, time.monotonic() + APPLY_TIMEOUT_S)
         while True:
             try:
-                with rpc_errors(f"deploy the stack {request.spec.name}"):
+                with rpc_errors(f"{verb} the stack {request.spec.name}"):
                     return await self._connection.control.ApplyStack(
                         request, timeout=APPLY_TIMEOUT_S, wait_for_ready=False
                     )
@@ -349,6 +461,33 @@ async def _request(stack: LoadedStack, *, prune: bool, resolve_image: str, regis
     for problem in stack_size_problems(request.spec):
         raise InvalidArgument(f"cannot deploy stack {stack.spec.name}", problem, "fix the stack file and try again")
     return request
+
+
+def _deployment(name: str, response: ApplyStackResponse, started_at_unix_ms: int) -> Deployment:
+    services = (each for each in response.changes if each.kind == OBJECT_KIND_SERVICE)
+    return Deployment(
+        name=name,
+        id=response.stack_id,
+        version=response.version,
+        services=tuple(change.name for change in services if change.change != CHANGE_KIND_REMOVE),
+        started_at_unix_ms=started_at_unix_ms,
+        changes=response.changes,
+        warnings=tuple(response.warnings),
+        grants=response.grants,
+        last_good_version=response.last_good_version if response.last_good_version != response.version else 0,
+        restored_version=response.restored_version,
+    )
+
+
+def _service_version(service: Service, running: set[int]) -> ServiceVersion:
+    """Classifies a service by the spec versions of its running tasks."""
+    is_rolled_back = service.update_status.state in _ROLLBACK_STATES
+    has_old = any((number == service.spec_version) == is_rolled_back for number in running)
+    has_new = any((number == service.spec_version) != is_rolled_back for number in running)
+    if has_old and has_new:
+        return ServiceVersion.MIXED
+    is_waiting = service.waits_for and service.HasField("previous_spec")
+    return ServiceVersion.OLD if has_old or is_rolled_back or is_waiting else ServiceVersion.NEW
 
 
 def _author() -> str:

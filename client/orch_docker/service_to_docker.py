@@ -12,6 +12,7 @@ from orch_docker.service_fields import ENDPOINT, GENERIC_RESOURCE, PORT_STATUS, 
 from orch_model.enums import enum_word
 from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import JOB_MODES, concurrent_tasks, desired_tasks, is_global, is_job, monitor_ms
+from orch_model.services.releases import can_roll_back
 from orch_model.services.task_counts import count_tasks
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Network, Service, Task
@@ -31,7 +32,7 @@ def service_document(service: Service, networks: Mapping[str, Network], *, inser
     """Returns a service, given the networks by ID."""
     document = object_header(service.id, service.meta)
     document["Spec"] = service_spec_document(service.spec, insert_defaults=insert_defaults)
-    if service.HasField("previous_spec"):
+    if can_roll_back(service):  # some clients roll back by sending it
         document["PreviousSpec"] = service_spec_document(service.previous_spec)
     addresses = [
         {"NetworkID": vip.network_id, "Addr": _with_prefix_length(vip.address, networks.get(vip.network_id))}

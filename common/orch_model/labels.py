@@ -6,10 +6,12 @@ from orch_proto.objects_pb2 import Config, Secret
 
 #: The image as the stack file names it, as in Docker.
 IMAGE_LABEL: Final = "com.docker.stack.image"
-#: Marks a secret or config that was replaced by new content. It is kept while it is in use.
+#: Marks a secret or config that was replaced by new content. It is kept while it is in use or in its stack's history.
 SUPERSEDED_LABEL: Final = "orch.superseded-by"
 #: Marks a secret or config that was pruned or removed while tasks still used it.
 PRUNED_LABEL: Final = "orch.pruned"
+#: The value of `PRUNED_LABEL` after a deploy's prune, which leaves the object to the stack's history.
+KEPT_FOR_ROLLBACK: Final = "kept-for-rollback"
 #: Names the stack of an object, as in Docker.
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
 

@@ -174,6 +174,7 @@ def _write(callers: Callers, **options: Any) -> AccessRule:
 _CONTROL: Final[Mapping[str, AccessRule]] = {
     "ApplyStack": _write(Callers.DEPLOYERS),
     "PlanStack": _read(),
+    "DiffStack": _read(),
     "RemoveStack": _write(Callers.DEPLOYERS),
     "Get": _read(),
     "List": _read(),

@@ -175,9 +175,17 @@ def _remove(request: control.RemoveRequest, find: Finder) -> AuditAction:
     return _on_object(verb, request.kind, request.reference, find(request.kind, request.reference))
 
 
+def _apply(request: control.ApplyStackRequest, _find: Finder) -> AuditAction:
+    subject, number = f"stack {request.spec.name}", request.rollback.to_version
+    if not request.HasField("rollback"):
+        return AuditAction(f"deploy {subject}", subject)
+    return AuditAction(f"roll back {subject}" + f" to version {number}" * bool(number), subject)
+
+
 def _update(request: control.UpdateRequest, find: Finder) -> AuditAction:
     item = find(request.kind, request.id)
     verb = "restart" if request.restart else "roll back" if request.rollback else "update"
+    verb = "pause the update of" if request.pause else "resume the update of" if request.resume else verb
     plain = _on_object(verb, request.kind, request.id, item)
     text = ""
     if isinstance(item, Node) and request.spec.HasField("node"):
@@ -314,8 +322,9 @@ def _join_tokens(request: ca.JoinTokensRequest, _find: Finder) -> AuditAction:
 
 #: Every method of the access table. A text is a template for the request, with the object in square brackets.
 ACTIONS: Final[Mapping[str, str | _Describer]] = {
-    "Control/ApplyStack": "deploy [stack {0.spec.name}]",
+    "Control/ApplyStack": _apply,
     "Control/PlanStack": "plan [stack {0.spec.name}]",
+    "Control/DiffStack": "compare versions of [stack {0.name}]",
     "Control/RemoveStack": "remove [stack {0.name}]",
     "Control/Get": _get,
     "Control/List": lambda request, _: AuditAction(f"list {kind_name(request.kind) if request.kind else 'object'}s"),

@@ -121,6 +121,7 @@ class ApplyStackRequest(_message.Message):
     IMAGES_TO_BUILD_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     CONFIRM_GRANTS_FIELD_NUMBER: _builtins.int
+    ROLLBACK_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     author: _builtins.str
     prune: _builtins.bool
@@ -139,6 +140,10 @@ class ApplyStackRequest(_message.Message):
     def images_to_build(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """PlanStack only: images that the deploy would build first. They count as new and are not looked up."""
 
+    @_builtins.property
+    def rollback(self) -> Global___StackRollback:
+        """Deploy a version from the stack's history. Of `spec`, only the name counts."""
+
     def __init__(
         self,
         *,
@@ -151,14 +156,92 @@ class ApplyStackRequest(_message.Message):
         images_to_build: _abc.Iterable[_builtins.str] | None = ...,
         request_id: _builtins.str = ...,
         confirm_grants: _builtins.bool = ...,
+        rollback: Global___StackRollback | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["rollback", b"rollback", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "confirm_grants", b"confirm_grants", "if_version", b"if_version", "images_to_build", b"images_to_build", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "confirm_grants", b"confirm_grants", "if_version", b"if_version", "images_to_build", b"images_to_build", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ApplyStackRequest: _TypeAlias = ApplyStackRequest  # noqa: Y015
+
+@_typing.final
+class StackRollback(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TO_VERSION_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    to_version: _builtins.int
+    """0 stands for the last version that ran before the current one."""
+    force: _builtins.bool
+    """Also restore a version that never ran."""
+    def __init__(
+        self,
+        *,
+        to_version: _builtins.int = ...,
+        force: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "to_version", b"to_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StackRollback: _TypeAlias = StackRollback  # noqa: Y015
+
+@_typing.final
+class DiffStackRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    FROM_VERSION_FIELD_NUMBER: _builtins.int
+    TO_VERSION_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    from_version: _builtins.int
+    """0 stands for the version that a rollback would restore, or else the current one."""
+    to_version: _builtins.int
+    """0 stands for what runs."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        from_version: _builtins.int = ...,
+        to_version: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_version", b"from_version", "name", b"name", "to_version", b"to_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiffStackRequest: _TypeAlias = DiffStackRequest  # noqa: Y015
+
+@_typing.final
+class DiffStackResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FROM_VERSION_FIELD_NUMBER: _builtins.int
+    TO_VERSION_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    from_version: _builtins.int
+    to_version: _builtins.int
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ObjectChange]: ...
+    def __init__(
+        self,
+        *,
+        from_version: _builtins.int = ...,
+        to_version: _builtins.int = ...,
+        changes: _abc.Iterable[Global___ObjectChange] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "from_version", b"from_version", "to_version", b"to_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiffStackResponse: _TypeAlias = DiffStackResponse  # noqa: Y015
 
 @_typing.final
 class Grant(_message.Message):
@@ -332,11 +415,17 @@ class ApplyStackResponse(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
+    LAST_GOOD_VERSION_FIELD_NUMBER: _builtins.int
+    RESTORED_VERSION_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
     stack_id: _builtins.str
     version: _builtins.int
     applied_index: _builtins.int
     """The Raft index of the write, or 0 if nothing changed."""
+    last_good_version: _builtins.int
+    """The last version that ran before this request, or 0 if none did."""
+    restored_version: _builtins.int
+    """Rollbacks only: the version that was restored."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ObjectChange]: ...
     @_builtins.property
@@ -351,11 +440,13 @@ class ApplyStackResponse(_message.Message):
         changes: _abc.Iterable[Global___ObjectChange] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         applied_index: _builtins.int = ...,
+        last_good_version: _builtins.int = ...,
+        restored_version: _builtins.int = ...,
         grants: _abc.Iterable[Global___Grant] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "changes", b"changes", "grants", b"grants", "stack_id", b"stack_id", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "changes", b"changes", "grants", b"grants", "last_good_version", b"last_good_version", "restored_version", b"restored_version", "stack_id", b"stack_id", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -713,6 +804,8 @@ class UpdateRequest(_message.Message):
     RESTART_FIELD_NUMBER: _builtins.int
     CREDENTIALS_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    PAUSE_FIELD_NUMBER: _builtins.int
+    RESUME_FIELD_NUMBER: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
     id: _builtins.str
     version_index: _builtins.int
@@ -723,6 +816,9 @@ class UpdateRequest(_message.Message):
     """Services only: replace all tasks in a rolling update without changing the spec. Leave `spec` unset."""
     force: _builtins.bool
     """Nodes: drain even if data in local volumes would be left behind. Services: allow reverting a rollback."""
+    pause: _builtins.bool
+    """Services only: pause or resume the current update or rollback. Leave `spec` unset."""
+    resume: _builtins.bool
     @_builtins.property
     def spec(self) -> Global___Spec: ...
     @_builtins.property
@@ -740,10 +836,12 @@ class UpdateRequest(_message.Message):
         restart: _builtins.bool = ...,
         credentials: _specs_pb2.SecretSpec | None = ...,
         force: _builtins.bool = ...,
+        pause: _builtins.bool = ...,
+        resume: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "force", b"force", "id", b"id", "kind", b"kind", "restart", b"restart", "rollback", b"rollback", "spec", b"spec", "version_index", b"version_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "force", b"force", "id", b"id", "kind", b"kind", "pause", b"pause", "restart", b"restart", "resume", b"resume", "rollback", b"rollback", "spec", b"spec", "version_index", b"version_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -45,6 +45,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.ApplyStackRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.PlanStackResponse.FromString,
                 _registered_method=True)
+        self.DiffStack = channel.unary_unary(
+                '/orch.v1.Control/DiffStack',
+                request_serializer=orch__proto_dot_control__pb2.DiffStackRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.DiffStackResponse.FromString,
+                _registered_method=True)
         self.RemoveStack = channel.unary_unary(
                 '/orch.v1.Control/RemoveStack',
                 request_serializer=orch__proto_dot_control__pb2.RemoveStackRequest.SerializeToString,
@@ -164,6 +169,13 @@ class ControlServicer:
 
     def PlanStack(self, request, context):
         """Performs a dry run of ApplyStack.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DiffStack(self, request, context):
+        """Compares two versions of a stack, or one with what runs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -318,6 +330,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.PlanStack,
                     request_deserializer=orch__proto_dot_control__pb2.ApplyStackRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.PlanStackResponse.SerializeToString,
+            ),
+            'DiffStack': grpc.unary_unary_rpc_method_handler(
+                    servicer.DiffStack,
+                    request_deserializer=orch__proto_dot_control__pb2.DiffStackRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.DiffStackResponse.SerializeToString,
             ),
             'RemoveStack': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveStack,
@@ -479,6 +496,33 @@ class Control:
             '/orch.v1.Control/PlanStack',
             orch__proto_dot_control__pb2.ApplyStackRequest.SerializeToString,
             orch__proto_dot_control__pb2.PlanStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DiffStack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/DiffStack',
+            orch__proto_dot_control__pb2.DiffStackRequest.SerializeToString,
+            orch__proto_dot_control__pb2.DiffStackResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -40,6 +40,8 @@ class ControlStub:
     """Applies a whole stack in one transaction. Applying the same stack again changes nothing."""
     PlanStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.ApplyStackRequest, _control_pb2.PlanStackResponse]
     """Performs a dry run of ApplyStack."""
+    DiffStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.DiffStackRequest, _control_pb2.DiffStackResponse]
+    """Compares two versions of a stack, or one with what runs."""
     RemoveStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveStackRequest, _control_pb2.RemoveStackResponse]
     Get: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.GetResponse]
     List: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListResponse]
@@ -80,6 +82,8 @@ class ControlAsyncStub(ControlStub):
     """Applies a whole stack in one transaction. Applying the same stack again changes nothing."""
     PlanStack: _aio.UnaryUnaryMultiCallable[_control_pb2.ApplyStackRequest, _control_pb2.PlanStackResponse]  # type: ignore[assignment]
     """Performs a dry run of ApplyStack."""
+    DiffStack: _aio.UnaryUnaryMultiCallable[_control_pb2.DiffStackRequest, _control_pb2.DiffStackResponse]  # type: ignore[assignment]
+    """Compares two versions of a stack, or one with what runs."""
     RemoveStack: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveStackRequest, _control_pb2.RemoveStackResponse]  # type: ignore[assignment]
     Get: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.GetResponse]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListResponse]  # type: ignore[assignment]
@@ -129,6 +133,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.PlanStackResponse, _abc.Awaitable[_control_pb2.PlanStackResponse]]:
         """Performs a dry run of ApplyStack."""
+
+    @_abc_1.abstractmethod
+    def DiffStack(
+        self,
+        request: _control_pb2.DiffStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.DiffStackResponse, _abc.Awaitable[_control_pb2.DiffStackResponse]]:
+        """Compares two versions of a stack, or one with what runs."""
 
     @_abc_1.abstractmethod
     def RemoveStack(

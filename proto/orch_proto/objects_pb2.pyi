@@ -99,6 +99,43 @@ ISSUANCE_STATE_FAILED: IssuanceState.ValueType  # 3
 ISSUANCE_STATE_ROTATE: IssuanceState.ValueType  # 4
 Global___IssuanceState: _TypeAlias = IssuanceState  # noqa: Y015
 
+class _ReleaseOutcome:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ReleaseOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReleaseOutcome.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    RELEASE_OUTCOME_IN_PROGRESS: _ReleaseOutcome.ValueType  # 0
+    RELEASE_OUTCOME_MONITORED: _ReleaseOutcome.ValueType  # 1
+    """Everything runs, but an update is still within its monitor period."""
+    RELEASE_OUTCOME_SUCCEEDED: _ReleaseOutcome.ValueType  # 2
+    RELEASE_OUTCOME_FAILED: _ReleaseOutcome.ValueType  # 3
+    """Tasks have failed or have missed the progress deadline. It can still succeed later."""
+    RELEASE_OUTCOME_PAUSED: _ReleaseOutcome.ValueType  # 4
+    RELEASE_OUTCOME_ROLLED_BACK: _ReleaseOutcome.ValueType  # 5
+    """Stacks only: one of its services was rolled back automatically, or the stack while it was in progress."""
+    RELEASE_OUTCOME_SUPERSEDED: _ReleaseOutcome.ValueType  # 6
+    """Stacks only: the next version came while this one was in progress."""
+
+class ReleaseOutcome(_ReleaseOutcome, metaclass=_ReleaseOutcomeEnumTypeWrapper):
+    """---- stacks ----------------------------------------------------------------------------------------
+
+    How a change to a service, or a version of a stack, has fared. The leader records it.
+    """
+
+RELEASE_OUTCOME_IN_PROGRESS: ReleaseOutcome.ValueType  # 0
+RELEASE_OUTCOME_MONITORED: ReleaseOutcome.ValueType  # 1
+"""Everything runs, but an update is still within its monitor period."""
+RELEASE_OUTCOME_SUCCEEDED: ReleaseOutcome.ValueType  # 2
+RELEASE_OUTCOME_FAILED: ReleaseOutcome.ValueType  # 3
+"""Tasks have failed or have missed the progress deadline. It can still succeed later."""
+RELEASE_OUTCOME_PAUSED: ReleaseOutcome.ValueType  # 4
+RELEASE_OUTCOME_ROLLED_BACK: ReleaseOutcome.ValueType  # 5
+"""Stacks only: one of its services was rolled back automatically, or the stack while it was in progress."""
+RELEASE_OUTCOME_SUPERSEDED: ReleaseOutcome.ValueType  # 6
+"""Stacks only: the next version came while this one was in progress."""
+Global___ReleaseOutcome: _TypeAlias = ReleaseOutcome  # noqa: Y015
+
 class _ChangeAction:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -801,6 +838,10 @@ class Service(_message.Message):
     WAITS_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     HIGHEST_SPEC_VERSION_FIELD_NUMBER: _builtins.int
     DEPLOY_REQUEST_ID_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    HAS_RUN_FIELD_NUMBER: _builtins.int
+    PREVIOUS_NEVER_RAN_FIELD_NUMBER: _builtins.int
+    SCALED_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
@@ -823,6 +864,14 @@ class Service(_message.Message):
     """The highest spec_version so far, so that no number is used for two templates. 0 before the first update."""
     deploy_request_id: _builtins.str
     """Jobs only: the ApplyStackRequest.request_id of the last deploy that started a run."""
+    outcome: Global___ReleaseOutcome.ValueType
+    """How the latest change has fared."""
+    has_run: _builtins.bool
+    """The programs of this spec have worked in all slots. Scaling, labels and restarts do not reset it."""
+    previous_never_ran: _builtins.bool
+    """`previous_spec` was abandoned before it had run, so no rollback restores it. Its tasks may still be stopping."""
+    scaled: _builtins.bool
+    """The replica count was set on its own, not as part of a release. A rollback of the stack keeps it."""
     fault: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
     @_builtins.property
@@ -830,7 +879,9 @@ class Service(_message.Message):
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
     @_builtins.property
-    def previous_spec(self) -> _specs_pb2.ServiceSpec: ...
+    def previous_spec(self) -> _specs_pb2.ServiceSpec:
+        """The last spec that ran before this one, unless `previous_never_ran` is set."""
+
     @_builtins.property
     def endpoint(self) -> _types_pb2.Endpoint: ...
     @_builtins.property
@@ -856,11 +907,15 @@ class Service(_message.Message):
         waits_since_unix_ms: _builtins.int = ...,
         highest_spec_version: _builtins.int = ...,
         deploy_request_id: _builtins.str = ...,
+        outcome: Global___ReleaseOutcome.ValueType = ...,
+        has_run: _builtins.bool = ...,
+        previous_never_ran: _builtins.bool = ...,
+        scaled: _builtins.bool = ...,
         fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "spec", b"spec", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "global_nodes", b"global_nodes", "highest_spec_version", b"highest_spec_version", "id", b"id", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -1000,12 +1055,49 @@ Global___Task: _TypeAlias = Task  # noqa: Y015
 
 @_typing.final
 class StackVersion(_message.Message):
-    """---- stacks ----------------------------------------------------------------------------------------
-
-    One deploy of a stack, kept for inspection, comparison and rollback.
-    """
+    """One deploy of a stack, kept for inspection, comparison and rollback."""
 
     DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class SecretIdsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class ConfigIdsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     NUMBER_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
@@ -1013,14 +1105,31 @@ class StackVersion(_message.Message):
     AUTHOR_FIELD_NUMBER: _builtins.int
     DEPLOYED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    SECRET_IDS_FIELD_NUMBER: _builtins.int
+    CONFIG_IDS_FIELD_NUMBER: _builtins.int
+    RESTORED_VERSION_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     source: _builtins.str
     """The merged stack file. Never contains secrets."""
     author: _builtins.str
     deployed_at_unix_ms: _builtins.int
     message: _builtins.str
+    outcome: Global___ReleaseOutcome.ValueType
+    restored_version: _builtins.int
+    """Rollbacks only: the version that was restored, and the ApplyStackRequest.request_id."""
+    request_id: _builtins.str
     @_builtins.property
-    def spec(self) -> _specs_pb2.StackSpec: ...
+    def spec(self) -> _specs_pb2.StackSpec:
+        """All objects of the stack after the deploy. Images are pinned, and secrets and configs have no data."""
+
+    @_builtins.property
+    def secret_ids(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The objects that hold the data, by name. They are kept for as long as this version is."""
+
+    @_builtins.property
+    def config_ids(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1030,10 +1139,15 @@ class StackVersion(_message.Message):
         author: _builtins.str = ...,
         deployed_at_unix_ms: _builtins.int = ...,
         message: _builtins.str = ...,
+        outcome: Global___ReleaseOutcome.ValueType = ...,
+        secret_ids: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        config_ids: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        restored_version: _builtins.int = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "deployed_at_unix_ms", b"deployed_at_unix_ms", "message", b"message", "number", b"number", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "message", b"message", "number", b"number", "outcome", b"outcome", "request_id", b"request_id", "restored_version", b"restored_version", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

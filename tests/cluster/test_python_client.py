@@ -54,3 +54,31 @@ def test_the_common_tasks_work_inside_the_example(clean: Playground, tmp_path: P
     assert (result.returncode, result.stderr) == (0, "")
     for expected in ("shop_web b'started", "stop_grace_period", "shop_web: update paused"):
         assert expected in result.stdout
+
+
+ATOMIC = """
+import asyncio, orch
+
+async def main():
+    async with orch.connect() as cluster:
+        good = orch.load_stack("shop.yml")
+        await cluster.stacks.wait_converged(await cluster.stacks.deploy(good))
+        bad = orch.load_stack("shop.yml")
+        bad.spec.services[0].task.container.args[:] = ["false"]
+        deployment = await cluster.stacks.deploy(bad)
+        try:
+            await cluster.stacks.wait_converged(deployment, atomic=True)
+        except orch.NotConvergedError:
+            print([version.restored_version for version in await cluster.stacks.history("shop")])
+        print(len((await cluster.stacks.diff("shop", 1)).changes))
+        await cluster.stacks.remove("shop")
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.long
+def test_an_atomic_wait_rolls_the_stack_back(clean: Playground, tmp_path: Path) -> None:
+    """The error is raised once the first version runs again."""
+    result = run(ATOMIC, clean, tmp_path)
+    assert (result.stdout, result.stderr) == ("[1, 0, 0]\n0\n", "")

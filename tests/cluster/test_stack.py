@@ -477,3 +477,18 @@ def test_a_stack_is_named_after_its_file(clean: Playground) -> None:
     path = clean.file("services: {web: {image: 'test:1', deploy: {replicas: 0}}}", "shop.yml")
     assert "Deploying stack shop (from the file name)" in clean.orch("deploy", "--detach", path).stdout
     assert "Removing service shop_web" in clean.orch("stack", "rm", "shop").stdout
+
+
+@pytest.mark.long
+def test_prunes_spare_what_a_rollback_needs(clean: Playground) -> None:
+    """The network and the volume that only the previous version used are still there for it."""
+    service = "services: {web: {image: 'test:1', stop_signal: KILL, command: [sh, -c, '%s; exec sleep 999']%s}}\n"
+    first = service % ("echo x >> /d/runs", ", volumes: ['data:/d'], networks: [back]")
+    clean.deploy("spared", first + "volumes: {data: {}}\nnetworks: {back: {}}")
+    clean.deploy("spared", service % ("true", ""))
+    assert "spared" not in clean.orch("network", "prune", "--force").stdout
+    assert "spared" not in clean.orch("volume", "prune", "--all", "--force").stdout
+    clean.orch("stack", "rollback", "spared")
+    assert clean.orch("exec", "spared_web", "cat", "/d/runs").stdout.split() == ["x", "x"]
+    clean.orch("stack", "rm", "spared")
+    clean.orch("volume", "rm", "spared_data")

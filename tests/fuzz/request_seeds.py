@@ -114,6 +114,7 @@ def _simple(method: str, first_field: str) -> dict[str, Any]:
     named = {"kind": "OBJECT_KIND_SERVICE", "reference": "shop_web"}
     seeds: dict[str, dict[str, Any]] = {
         "Control/RemoveStack": {"name": "shop"},
+        "Control/DiffStack": {"name": "shop", "from_version": 1},
         "Control/Get": named,
         "Control/Remove": named,
         "Control/List": {"kind": "OBJECT_KIND_TASK"},

@@ -182,3 +182,21 @@ def test_a_limited_client_manages_only_its_own_stack(playground: Playground, doc
     finally:
         playground.orch("stack", "rm", "pipeline")
         playground.orch("cluster", "update", "--policy-rm=docker-api:deploy")
+
+
+def test_a_changed_network_is_reported(playground: Playground, api: ApiClient, docker: DockerCli) -> None:
+    """Docker's client is made to send a network that exists. Its labels are applied, and other changes are named."""
+
+    def deploy(network: str) -> str:
+        services = "services: {idle: {image: 'test:1', deploy: {replicas: 0}}}"
+        path = playground.file(f"{services}\nnetworks: {{default: {network}}}")
+        return docker("stack", "deploy", "--resolve-image=never", "-c", path, "renet").stderr
+
+    try:
+        deploy("{}")
+        assert "network" not in deploy("{labels: {team: red}}")
+        assert api.get("/networks/renet_default")["Labels"]["team"] == "red"
+        changed = deploy("{internal: true, ipam: {config: [{subnet: 10.77.0.0/24}]}}")
+        assert "network renet_default is unchanged: internal, ipam of a network cannot change" in changed
+    finally:
+        assert "Removing network renet_default\n" in docker("stack", "rm", "renet").stdout

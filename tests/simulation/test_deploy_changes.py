@@ -11,6 +11,7 @@ import pytest
 from google.protobuf import text_format
 
 from orch_manager.state import task_states
+from orch_model.labels import is_listed
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import CHANGE_KIND_REPLACE, ApplyStackRequest, PlacementPlan, UpdateRequest
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Task
@@ -127,9 +128,9 @@ def test_a_plan_predicts_the_deploy(before: str, after: str, expected: str) -> N
     run(scenario())
 
 
-@pytest.mark.parametrize("last", [SECOND, "", FIRST + LABEL, FIRST + START_FIRST, FIRST + GRACE, FIRST + TWO])
+@pytest.mark.parametrize("last", [SECOND, ""])
 def test_a_rollback_undoes_the_last_deploy_only(last: str) -> None:
-    """Whichever field changed alone, a rollback does not return to the version before last."""
+    """If only the placement changed, a rollback does not return to the version before last."""
 
     async def scenario() -> None:
         async with deployed(shop(FIRST), shop(V2 + FIRST)) as cluster:
@@ -203,15 +204,19 @@ def with_extras(content: bytes = b"one") -> StackSpec:
 
 
 def test_prune_removes_secrets_configs_and_networks() -> None:
-    """Old contents go too, and a rollback that needs a pruned object is refused."""
+    """Contents stay for as long as the history has them. Only the stack can roll back to a pruned network."""
 
     async def scenario() -> None:
         async with deployed(with_extras(), with_extras(b"two"), with_extras(b"two")) as cluster:
             assert cluster.counts() == [2, 2, 2]
             await cluster.deploy(shop())
-            assert cluster.counts() == [1, 0, 0]
-            with pytest.raises(FailedPrecondition, match="secret key, config settings, network"):
+            assert cluster.counts() == [1, 2, 2]
+            assert not any(map(is_listed, (*cluster.store.all(Secret), *cluster.store.all(Config))))  # type: ignore[arg-type]
+            with pytest.raises(FailedPrecondition, match=r"(?s)removed: network.*orch stack rollback shop"):
                 await cluster.roll_back()
+            for number in range(10):
+                await cluster.deploy(shop(f'task {{container {{env: "V={number}"}}}}'))
+            assert cluster.counts() == [1, 0, 0]
 
     run(scenario())
 
@@ -240,6 +245,6 @@ def test_prune_keeps_what_another_stack_uses() -> None:
             response = await cluster.manager.control._stacks.apply(ApplyStackRequest(spec=shop(), prune=True))
             assert response.warnings == ["secret key is not removed: service blog_app uses it"]
             await asyncio.sleep(15)
-            assert cluster.counts() == [2, 1, 0]
+            assert (cluster.counts()[0], is_listed(cluster.store.all(Secret)[0])) == (2, True)
 
     run(scenario())

@@ -455,3 +455,37 @@ async def test_a_deployer_cannot_hide_an_image_behind_an_id(cluster: GrantCluste
     spec.task.container.image, spec.task.container.image_digest = "sha256:1", "sha256@sha256:" + "e" * 64
     await cluster.call(DEPLOYER, "Create", control.CreateRequest(spec={"service": spec}))
     assert cluster.stored("shop_web").task.container.image_digest == "sha256:1"
+
+
+def stack_rollback(number: int) -> control.ApplyStackRequest:
+    return control.ApplyStackRequest(spec={"name": "shop"}, rollback={"to_version": number, "force": True})
+
+
+@simulated
+async def test_a_stack_rollback_is_admitted_like_a_deploy(cluster: GrantCluster) -> None:
+    """Only an administrator restores an administrator's privileges, or touches the services that have them."""
+    await cluster.deploy(LOCAL, stack(mounting("web", "/opt/data")))
+    await cluster.deploy(LOCAL, stack(mounting("web")))
+    await asyncio.sleep(10)
+    for caller, error in ((DEPLOYER, PolicyRefusal), (LIMITED, PermissionDenied)):
+        with pytest.raises(error, match="bind"):
+            await cluster.call(caller, "ApplyStack", stack_rollback(1))
+    await cluster.call(LOCAL, "ApplyStack", stack_rollback(1))
+    assert cluster.stored("shop_web").task.grants == ["bind:/opt/data"]
+    with pytest.raises(PermissionDenied, match="only an admin"):
+        await cluster.call(DEPLOYER, "ApplyStack", stack_rollback(2))
+    with pytest.raises(PermissionDenied, match="only an admin"):
+        await cluster.update(DEPLOYER, "shop_web", pause=True)
+
+
+@simulated
+async def test_a_stack_rollback_does_not_adopt_what_a_deployer_wrote(cluster: GrantCluster) -> None:
+    """A privilege that the policy has withdrawn is not granted because an administrator rolls back."""
+    await cluster.set_policy(allow=["bind:/opt"])
+    await cluster.deploy(DEPLOYER, stack(mounting("web", "/opt/data")))
+    await cluster.deploy(LIMITED, stack(mounting("web")))
+    await cluster.deploy(LIMITED, stack(mounting("web"), mounting("app")))
+    await cluster.set_policy()
+    with pytest.raises(PolicyRefusal, match="bind:/opt/data"):
+        await cluster.call(LOCAL, "ApplyStack", stack_rollback(1))
+    await cluster.call(LIMITED, "ApplyStack", stack_rollback(2))

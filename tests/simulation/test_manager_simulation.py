@@ -300,8 +300,8 @@ def test_config_change_updates_its_users() -> None:
         assert cluster.store.all(Service)[0].spec_version == 4
         named = [config for config in cluster.store.all(Config) if config.spec.annotations.name == "shop_settings"]
         assert [config.spec.data for config in named] == [b"content 3"]
-        # Only the previous version is kept, for rollbacks.
-        assert len(cluster.store.all(Config)) == 2
+        # Each version in the history keeps its content, for rollbacks.
+        assert len(cluster.store.all(Config)) == 4
         await cluster.finish()
 
     run(scenario())

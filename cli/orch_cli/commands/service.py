@@ -17,6 +17,7 @@ from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_model.services.modes import desired_tasks
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import UPDATE_STATE_ROLLBACK_STARTED
 from orch_support.text import is_decimal
 
 
@@ -109,6 +110,34 @@ async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
         return await waiter.wait_for_services(cluster, services, rolling_back=rollback)
 
 
+# ---- pause, resume -----------------------------------------------------------------------------------
+
+
+def _configure_pause(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("references", metavar="SERVICE", nargs="+", help="name, ID or ID prefix")
+
+
+async def _run_pause(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+
+        async def pause(reference: str) -> None:
+            service = (await cluster.services.pause(reference)).value
+            name = service.spec.annotations.name
+            print(f"{name}: {service.update_status.message}; continue with `orch service resume {name}`", flush=True)
+
+        return await for_each(arguments.references, pause)
+
+
+async def _run_resume(arguments: argparse.Namespace) -> int:
+    waiter, services = Waiter(arguments), []
+    async with connect(arguments, waiter.on_notice) as cluster:
+        for reference in arguments.references:
+            services.append((await cluster.services.resume(reference)).value)
+            print(f"{services[-1].spec.annotations.name}: {services[-1].update_status.message}", flush=True)
+        rolling_back = all(each.update_status.state == UPDATE_STATE_ROLLBACK_STARTED for each in services)
+        return await waiter.wait_for_services(cluster, services, rolling_back=rolling_back)
+
+
 # ---- rm ----------------------------------------------------------------------------------------------
 
 
@@ -139,4 +168,6 @@ PS: Final = CommandHandler(_configure_ps, _run_ps)
 SCALE: Final = CommandHandler(_configure_scale, _run_scale)
 ROLLBACK: Final = CommandHandler(_configure_change, partial(_change, rollback=True))
 RESTART: Final = CommandHandler(_configure_change, partial(_change, rollback=False))
+PAUSE: Final = CommandHandler(_configure_pause, _run_pause)
+RESUME: Final = CommandHandler(_configure_change, _run_resume)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

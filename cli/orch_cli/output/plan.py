@@ -61,11 +61,10 @@ def _order(change: ObjectChange) -> tuple[int, str]:
     return _ORDER.index(kind) if kind in _ORDER else len(_ORDER), change.name
 
 
-def format_plan(name: str, response: PlanStackResponse) -> list[str]:
-    """Returns the plan as lines of text."""
+def format_changes(changes: Iterable[ObjectChange]) -> list[str]:
+    """Returns a line for each object that changes, followed by one for each of its settings that does."""
     lines = []
-    changes = [change for change in response.changes if change.change != CHANGE_KIND_NONE]
-    for change in changes:
+    for change in (change for change in changes if change.change != CHANGE_KIND_NONE):
         mark, word = _MARKS.get(change.change, ("?", "change"))
         kind = enum_word(ObjectKind, change.kind)
         word = "new content" if change.change == CHANGE_KIND_REPLACE and kind != "service" else word
@@ -73,8 +72,12 @@ def format_plan(name: str, response: PlanStackResponse) -> list[str]:
         for field in change.fields:
             suffix = "  (restarts tasks)" if field.restarts_tasks else ""
             lines.append(f"    {field.path}: {field.old_value or '(none)'} -> {field.new_value or '(none)'}{suffix}")
-    if not changes:
-        lines.append(f"Nothing would change in stack {name}")
+    return lines
+
+
+def format_plan(name: str, response: PlanStackResponse) -> list[str]:
+    """Returns the plan as lines of text."""
+    lines = format_changes(response.changes) or [f"Nothing would change in stack {name}"]
     for placement in response.placements:
         lines.append(f"  {placement.service_name}: {_summary(placement)}")
         if placement.blocked_by_start_first:

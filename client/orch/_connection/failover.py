@@ -26,7 +26,7 @@ from orch_rpc.tls_failures import explain_connection, never_connected
 
 PROBE_INTERVAL_S: Final = defaults.CLIENT_PROBE_INTERVAL_MS / 1000
 PROBE_TIMEOUT_S: Final = defaults.CLIENT_PROBE_TIMEOUT_MS / 1000
-_READS: Final = frozenset({"Get", "List", "ClusterInfo", "PlanStack", "RootStatus", "AuditLog"})
+_READS: Final = frozenset({"Get", "List", "ClusterInfo", "PlanStack", "DiffStack", "RootStatus", "AuditLog"})
 #: After this many missed probes, calls that can fail over are cancelled. Other calls send a notice.
 _MISSES_SUSPECT: Final = 2
 #: After this many missed probes, all calls are cancelled.

@@ -251,7 +251,7 @@ _OTHER_SPECS: Final[_Table] = {
 _REQUESTS: Final[_Table] = {
     "ApplyStackRequest": {
         **_allowed("spec source author prune if_version resolve_image images_to_build request_id"),
-        **_allowed("confirm_grants"),
+        **_allowed("confirm_grants rollback"),
     },
     "StackSpec": {
         **_allowed("name external_networks external_secrets external_configs"),
@@ -261,9 +261,11 @@ _REQUESTS: Final[_Table] = {
         **dict.fromkeys(("service", "network", "secret", "config", "volume"), Allowed.AS_SPEC),
         **_forbidden("node cluster", "a change to nodes or the cluster"),
     },
+    "StackRollback": _allowed("to_version force"),
+    "DiffStackRequest": _allowed("name from_version to_version"),
     "RemoveStackRequest": _allowed("name"),
     "CreateRequest": _allowed("spec credentials"),
-    "UpdateRequest": _allowed("kind id version_index spec rollback restart credentials force"),
+    "UpdateRequest": _allowed("kind id version_index spec rollback restart pause resume credentials force"),
     "RemoveRequest": _allowed("kind reference force container_only"),
     "ScaleServicesRequest": _allowed("scales"),
     "ServiceScale": _allowed("service replicas"),

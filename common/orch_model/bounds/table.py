@@ -236,6 +236,8 @@ _CONTROL: Final[_Table] = {
         **_fields(WORD, "resolve_image request_id"),
         "images_to_build": Many(defaults.STACK_OBJECTS, REFERENCE),
     },
+    "StackRollback": {"to_version": SERIAL},
+    "DiffStackRequest": {"name": REFERENCE, **_fields(SERIAL, "from_version to_version")},
     "RemoveStackRequest": {"name": REFERENCE},
     "GetRequest": {"reference": REFERENCE},
     "ListRequest": {"filters": Many(64), **_fields(NAME, "page_token changed_since")},

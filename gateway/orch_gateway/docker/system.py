@@ -10,6 +10,7 @@ from aiohttp import web
 from orch import OrchError, UserRole
 from orch_docker.info import info_document, manager_fields, membership_state
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_gateway.docker.swarm.stack_deploys import note_info
 from orch_gateway.docker.versions import API_VERSION, MIN_API_VERSION
 from orch_model.images.platforms import normal_architecture
 from orch_proto.version import VERSION
@@ -40,6 +41,7 @@ async def version(_request: ApiRequest) -> web.Response:
 
 async def info(request: ApiRequest) -> web.Response:
     """Describes the host and its place in the cluster."""
+    note_info(request)
     document = info_document(await request.backend.local_daemon.info(with_host=True))
     if request.backend.is_manager:
         try:

@@ -41,17 +41,22 @@ class PolicyCheck:
         self._policies = NodePolicies(reader)
         self._is_strict = cluster_rules(reader).strict
 
-    def set_grants(self, spec: ServiceSpec, current: Service | None, *, from_file: bool) -> None:
+    def set_grants(
+        self, spec: ServiceSpec, current: Service | None, *, from_file: bool, restored: ServiceSpec | None = None
+    ) -> None:
         """Replaces the grants in a spec with those that it gets. What the client sent does not count.
 
         Args:
             spec: edited in place.
             current: the service that it replaces, if any.
             from_file: the caller wrote the whole spec, instead of editing the stored one.
+            restored: the earlier spec that this one restores, with its grants.
         """
-        spec.task.grants[:] = self._grants(spec, current or Service(), from_file=from_file)
+        spec.task.grants[:] = self._grants(spec, current or Service(), restored, from_file=from_file)
 
-    def _grants(self, spec: ServiceSpec, current: Service, *, from_file: bool) -> list[str]:
+    def _grants(
+        self, spec: ServiceSpec, current: Service, restored: ServiceSpec | None, *, from_file: bool
+    ) -> list[str]:
         stored = list(current.spec.task.grants)
         if self._policies.missing_grants(self._caller, current.spec.annotations.name):
             return stored  # `Protection.check_writes` refuses any change, once the images have been pinned
@@ -68,7 +73,9 @@ class PolicyCheck:
             return stored if is_enough else sorted(set(map(rule_for, required)))
         # Editing, restarting or rolling back what a deployer wrote does not adopt it.
         is_rollback = not is_unchanged and _comparable(spec.task) == _comparable(current.previous_spec.task)
-        base = copy_spec(current.previous_spec if is_rollback else current.spec)
+        if restored is not None and is_unchanged:
+            return stored
+        base = copy_spec(restored or (current.previous_spec if is_rollback else current.spec))
         with suppress(InvalidArgument):
             inherit_drivers(self._reader, base.task.container)  # a deployer may have given its volumes options since
         ungranted = set(map(rule_for, self._required(base))) - set(base.task.grants)

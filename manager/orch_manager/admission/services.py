@@ -47,6 +47,8 @@ class ServiceWrite:
     current: Service | None = None
     #: The caller wrote the whole spec, instead of editing the stored one.
     from_file: bool = False
+    #: For a rollback of a stack: the spec in its history, with the grants that it had.
+    restored: ServiceSpec | None = None
 
     @property
     def name(self) -> str:
@@ -136,7 +138,7 @@ def admit_services(
     _check_dependencies(reader, writes, what)
     policies = PolicyCheck(reader, networks)
     for write in writes:
-        policies.set_grants(write.spec, write.current, from_file=write.from_file)
+        policies.set_grants(write.spec, write.current, from_file=write.from_file, restored=write.restored)
     # A service must be able to shrink after its privileges have been withdrawn.
     policies.check(((write.spec, write.current) for write in writes if not write.only_scales), what)
     return [

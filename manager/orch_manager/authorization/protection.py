@@ -23,9 +23,10 @@ from orch_model.access.shared_data import SharedData
 from orch_model.images.image_mounts import all_images, image_mounts
 from orch_model.images.references import can_pin
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.services.modes import is_job
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX, is_local_driver
 from orch_proto.node_pb2 import NodeCall
-from orch_proto.objects_pb2 import Config, Node, Secret, Service, Stack, Task, Volume
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_FAILED, Config, Node, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, TaskSpec
 from orch_rpc.callers import Caller, UserRole
 from orch_rpc.errors import Denial, PermissionDenied
@@ -61,7 +62,9 @@ class NodePolicies:
     def protected_specs(self, service: Service) -> list[tuple[ServiceSpec, set[str]]]:
         """Returns each version of a service that protects it, with the grants that deployers lack."""
         # Until an update has finished, the previous version still runs and can return by an automatic rollback.
-        is_updating = service.update_status.state in UNFINISHED or service.waits_for
+        # After a failure, it is also what the next update would roll back to.
+        has_failed = service.outcome == RELEASE_OUTCOME_FAILED and not service.has_run and not is_job(service)
+        is_updating = service.update_status.state in UNFINISHED or service.waits_for or has_failed
         specs = (service.spec, service.previous_spec) if is_updating else (service.spec,)
         return [(spec, grants) for spec in specs if (grants := self._beyond_deployers(spec))]
 

@@ -116,6 +116,7 @@ class StackScope:
             **dict.fromkeys((*_FILTERED, *_UNSCOPED), lambda _prefix, _request: None),
             "Control/ApplyStack": self._apply,
             "Control/PlanStack": self._apply,
+            "Control/DiffStack": lambda prefix, request: _require(prefix, f"stack {request.name}", request.name),
             "Control/RemoveStack": lambda prefix, request: _require(prefix, f"stack {request.name}", request.name),
             "Control/Create": self._create,
             "Control/Update": self._update,

@@ -22,10 +22,16 @@ from orch_manager.control.node_data import apply_availability, check_node_remova
 from orch_manager.control.nodes import NodeRules, removal_problem
 from orch_manager.control.references import check_not_removed, removal_obstacle, users_of
 from orch_manager.control.stacks import pruning
-from orch_manager.control.stacks.images import apply_pins, pins_of, resolve_images
+from orch_manager.control.stacks.images import apply_pins, check_restorable, pins_of, resolve_images
 from orch_manager.control.stacks.membership import StackMembership, current_author
 from orch_manager.control.stacks.specs import without_labels, without_tunables
-from orch_manager.control.stacks.versions import rollback_spec, with_new_spec
+from orch_manager.control.stacks.versions import (
+    rollback_spec,
+    with_new_spec,
+    with_replicas,
+    with_update_paused,
+    with_update_running,
+)
 from orch_manager.control.threads import in_thread
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
@@ -54,6 +60,7 @@ from orch_proto.objects_pb2 import (
     Node,
     Secret,
     Service,
+    Stack,
     Task,
     Volume,
 )
@@ -242,14 +249,17 @@ class ObjectApi:
         """
         kind = kind_of(request.kind)
         current = resolve(self._store, kind, request.id)
-        what = f"cannot update {label_of(kind)} {name_of(current)}"
+        if request.pause or request.resume:
+            return await self._pause_or_resume(request, current), []
+        what = f"cannot {'roll back' if request.rollback else 'update'} {label_of(kind)} {name_of(current)}"
         owner = request.spec.service if request.spec.HasField("service") else getattr(current, "spec", None)
         await in_thread(self._store, partial(_check_credentials, request, owner, what))
         spec: Any = None
         image_warnings: list[str] = []
         if request.rollback or request.restart:
             # Only a check. The spec is computed again in the transaction, in case the service is scaled first.
-            self._restart_or_rollback_spec(current, request, what)
+            restored = self._restart_or_rollback_spec(current, request, what)
+            await check_restorable(self._calls, [restored.task], [current.spec.task], what)
         else:
             spec = self._new_spec(request.spec, kind, what)
             await in_thread(self._store, partial(_check, label_of(kind), spec, what, is_update=True))
@@ -279,6 +289,26 @@ class ObjectApi:
             return updated, warnings + self._nodes.warnings(self._store, current, updated)
         return updated, image_warnings
 
+    async def _pause_or_resume(self, request: UpdateRequest, current: StoreObject) -> StoreObject:
+        verb, author = "pause" if request.pause else "resume", current_author()
+        what = f"cannot {verb} {label_of(type(current))} {name_of(current)}"
+        if not isinstance(current, Service):
+            raise InvalidArgument(what, "only the updates of services can be paused and resumed")
+
+        def write(transaction: Transaction) -> Service:
+            service = transaction.edit(Service, current.id)
+            if request.pause:
+                edited = with_update_paused(service, author, what)
+            else:
+                edited = with_update_running(service, self._clock.unix_ms(), what)
+            if edited != service:
+                transaction.update(edited)
+            return edited
+
+        with translate_errors(what):
+            written = await self._store.update(rechecked(request, write), reason=f"{verb} update", in_thread=True)
+        return self._stored_version(written)
+
     @staticmethod
     def _new_spec(spec: Spec, kind: Kind, what: str) -> Any:
         label = spec.WhichOneof("spec")
@@ -300,6 +330,8 @@ class ObjectApi:
         if current.update_status.state in ROLLBACK_STATES and not request.force:
             reason = "it has been rolled back already, so another rollback would restore the abandoned version"
             raise FailedPrecondition(what, reason, "deploy the version that you want")
+        if current.previous_never_ran:
+            raise FailedPrecondition(what, "its previous version never ran", "deploy the version that you want")
         return rollback_spec(current)
 
     def _write_update(
@@ -348,7 +380,9 @@ class ObjectApi:
             spec = respelled(spec, service)
         elif missing := missing_references(transaction, spec.task):
             reason = f"its previous version uses what has since been removed: {', '.join(missing)}"
-            raise FailedPrecondition(what, reason, "deploy the earlier stack file instead")
+            stack = transaction.get(Stack, service.stack_id)
+            advice = f"roll back its stack: orch stack rollback {name_of(stack)}" if stack else "update it instead"
+            raise FailedPrecondition(what, reason, advice)
         check_not_removed(transaction, spec, service.spec, what)
         admit_services(transaction, [ServiceWrite(spec, service)], what)
         edited, _ = with_new_spec(service, spec, self._clock.unix_ms())
@@ -384,12 +418,7 @@ class ObjectApi:
                         f"service {scale.service} is global: it runs one task on every eligible node",
                         "use placement constraints to select the nodes",
                     )
-                edited = transaction.edit(Service, found.id)
-                if is_job(found):
-                    edited.spec.mode.replicated_job.total_completions = scale.replicas
-                    edited, _ = with_new_spec(found, edited.spec, self._clock.unix_ms())
-                else:
-                    edited.spec.mode.replicated.replicas = scale.replicas
+                edited = with_replicas(found, scale.replicas, self._clock.unix_ms())
                 _check("service", edited.spec, what)
                 if edited.spec.mode != found.spec.mode or found.pending_delete:
                     admit_services(transaction, [ServiceWrite(edited.spec, found)], what)

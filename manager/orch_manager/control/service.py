@@ -18,6 +18,7 @@ from orch_manager.control.events import cluster_events
 from orch_manager.control.listing import list_objects
 from orch_manager.control.objects import ObjectApi
 from orch_manager.control.sharing import share_network
+from orch_manager.control.stacks.rollback import diff
 from orch_manager.control.stacks.service import StackApi
 from orch_manager.control.streams import StreamApi
 from orch_manager.control.threads import in_thread
@@ -116,6 +117,11 @@ class ControlService(ControlServicer):
         del context
         may_deploy = bool(category_of(current_call().caller) & Callers.DEPLOYERS)
         return await self._stacks.plan(request, read_only=not may_deploy)
+
+    async def DiffStack(self, request: control.DiffStackRequest, context: _Context) -> control.DiffStackResponse:
+        """Compares versions of a stack."""
+        await self._barrier(stale=is_stale(context))
+        return await in_thread(self._store, lambda: diff(self._store, request))
 
     async def RemoveStack(self, request: control.RemoveStackRequest, context: _Context) -> control.RemoveStackResponse:
         """Starts removing a stack."""

@@ -18,10 +18,11 @@ from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.access import privileges
 from orch_model.access.node_policy import Policy, how_to_allow
+from orch_model.services.releases import restorable_specs
 from orch_model.volumes.drivers import LOCAL, LOCAL_OPTIONS, FileSystem, options_problem, redact
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, NodeCallResult, VolumeCreateCall, VolumeListCall
-from orch_proto.objects_pb2 import Node, Service, Volume
+from orch_proto.objects_pb2 import Node, Service, Stack, Volume
 from orch_proto.specs_pb2 import VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Annotations
 from orch_rpc.access import is_admin
@@ -44,7 +45,7 @@ class VolumeCalls:
             OrchError: a new volume's options are invalid, break a node's policy or differ from the existing ones.
         """
         if call.HasField("volume_prune"):
-            call.volume_prune.keep.extend(self._mounted_patterns())
+            call.volume_prune.keep.extend(self._mounted_patterns(with_rollbacks=True))
         if call.volume_create.options:
             await self._record_options(call.volume_create, nodes)
             call.volume_create.ClearField("options")
@@ -103,9 +104,12 @@ class VolumeCalls:
                 volume.options.update(record.spec.driver_options)
                 redact(volume.options)
 
-    def _mounted_patterns(self) -> set[str]:
+    def _mounted_patterns(self, *, with_rollbacks: bool = False) -> set[str]:
         """Returns glob patterns for the volumes that services mount, whether or not they have tasks."""
-        mounts = (mount for service in self._store.all(Service) for mount in service.spec.task.container.mounts)
+        services = self._store.all(Service)
+        specs = [service.spec for service in services]
+        specs += restorable_specs(services, self._store.all(Stack)) if with_rollbacks else ()
+        mounts = (mount for spec in specs for mount in spec.task.container.mounts)
         return {re.sub(r"(?s)\{\{.*", "*", mount.source) for mount in mounts if mount.type == MOUNT_TYPE_VOLUME}
 
     def _unused_records(self, name: str) -> list[Volume]:

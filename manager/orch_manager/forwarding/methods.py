@@ -66,6 +66,7 @@ _HERE: Final = (
 #: Read-only methods that the leader serves.
 _LEADER_READS: Final = (
     "Control/PlanStack",
+    "Control/DiffStack",
     "Control/Logs",
     "CA/NodeCertificateStatus",
     "CA/RootStatus",

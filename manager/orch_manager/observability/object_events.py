@@ -62,11 +62,17 @@ def _event_of(change: Event) -> ObjectEvent | None:
     if old is None or new is None:
         event.action = "create" if old is None else "remove"
         return event
+    if isinstance(old, Service) and isinstance(new, Service) and _only_outcome_differs(old, new):
+        return None
     event.action = "update"
     before, after = _tracked_values(old), _tracked_values(new)
     for suffix, values, others in (("old", before, after), ("new", after, before)):
         event.attributes.update({f"{key}.{suffix}": value for key, value in values.items() if value != others.get(key)})
     return event
+
+
+def _only_outcome_differs(old: Service, new: Service) -> bool:
+    return old.outcome != new.outcome and (old.spec, _tracked_values(old)) == (new.spec, _tracked_values(new))
 
 
 def _is_visible(item: StoreObject) -> bool:

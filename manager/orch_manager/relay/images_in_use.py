@@ -1,14 +1,16 @@
-"""Finds the images that garbage collection must keep: those of services, their rollback targets and live tasks."""
+"""Finds the images that garbage collection must keep: those of services, live tasks and possible rollbacks."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from orch_manager.state import task_states
+from orch_manager.state.stack_versions import last_that_ran, rollback_target
 from orch_manager.store.tables import StoreReader
 from orch_model.images.image_mounts import all_images
+from orch_model.services.releases import version_has_run
 from orch_proto.dispatcher_pb2 import WantedImagesRequest, WantedImagesResponse
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import Service, Stack, Task
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_rpc.authorization import current_call
 
@@ -45,6 +47,13 @@ def _containers(reader: StoreReader) -> Iterator[ContainerSpec]:
     for service in reader.all(Service):
         yield from all_images(service.spec.task.container)
         yield from all_images(service.previous_spec.task.container)
+    for stack in reader.all(Stack):
+        good, target = last_that_ran(stack), rollback_target(stack.current, stack.history)
+        next_numbers = {version.number for version in (good, target) if version}
+        for version in filter(version_has_run, (stack.current, *stack.history)):
+            images = (image for spec in version.spec.services for image in all_images(spec.task.container))
+            # Older versions can pull their images again, unless those were built or loaded.
+            yield from (image for image in images if version.number in next_numbers or "@" not in image.image_digest)
     for task in reader.all(Task):
         if task_states.should_run(task):
             yield from all_images(task.spec.container)

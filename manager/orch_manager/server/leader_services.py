@@ -14,6 +14,7 @@ from orch_manager.control_loops.cleanup.reaper import TaskReaper
 from orch_manager.control_loops.cleanup.removal import RemovalLoop
 from orch_manager.control_loops.cleanup.timestamps import TimestampCorrector
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
+from orch_manager.control_loops.orchestrator.stack_outcomes import StackOutcomeRecorder
 from orch_manager.control_loops.runner import LoopRunner
 from orch_manager.control_loops.scheduler.loop import Scheduler
 from orch_manager.dispatcher.registry import SessionRegistry
@@ -107,6 +108,7 @@ class LeaderServices:
                 ids=self._ids,
                 on_removal=self._metrics.service_removed,
             ),
+            StackOutcomeRecorder(),
             Allocator(),
             Scheduler(self._metrics.scheduled),
             OrphanMarker(),

@@ -135,6 +135,15 @@ def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
     ] or old.endpoint.mode != new.endpoint.mode
 
 
+def is_same_program(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Returns whether two specs run the same tasks in the same places. A restart changes nothing about that."""
+    if old.task.force_update != new.task.force_update:
+        restarted = ServiceSpec(task=old.task, endpoint=old.endpoint)
+        restarted.task.force_update = new.task.force_update
+        old = restarted
+    return old.task.placement == new.task.placement and not needs_new_tasks(old, new)
+
+
 def only_limits_differ(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Returns whether tasks created from `old` only need new resource limits to match `new`."""
     stripped = []

@@ -78,7 +78,8 @@ def test_a_stack_that_grew_over_many_deploys_is_listed_and_removed(tmp_path: Pat
             for version in range(3):
                 spec = web_stack(0)
                 for number in range(6):
-                    template.annotations.name = f"shop_{version}-{number}"
+                    template.annotations.name = f"shop_{version % 2}-{number}"
+                    template.task.container.hostname = f"v{version}"  # a previous spec doubles the size
                     spec.services.append(template)
                 await agent.control.ApplyStack(ApplyStackRequest(spec=spec))
             stacks = await cluster.stacks.list(brief=True)
@@ -86,7 +87,7 @@ def test_a_stack_that_grew_over_many_deploys_is_listed_and_removed(tmp_path: Pat
             page = await agent.control.List(ListRequest(kind=OBJECT_KIND_SERVICE, paged=True))
             assert page.ByteSize() < defaults.MESSAGE_BYTES
             services = await cluster.services.list(brief=True)
-            assert len(services) == len({service.id for service in services}) == 19
+            assert len(services) == len({service.id for service in services}) == 13
             await agent.control.RemoveStack(RemoveStackRequest(name="shop"))
             while await cluster.stacks.list(brief=True):  # noqa: ASYNC110 - polls another process
                 await asyncio.sleep(0.1)

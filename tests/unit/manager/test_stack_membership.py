@@ -87,7 +87,7 @@ def test_a_limited_user_builds_a_stack_under_a_quota(tmp_path: Path) -> None:
             assert (first.number, first.author) == (1, "dave")
             assert first.spec.services[0].task.networks[0].target == "shop_net"
             await client.update(web(2))
-            assert list((await client.stack()).history) == [first]
+            assert [version.spec for version in (await client.stack()).history] == [first.spec]
 
             with pytest.raises(OrchError, match="used by service shop_web"):
                 await client.remove(types.OBJECT_KIND_NETWORK, "shop_net")

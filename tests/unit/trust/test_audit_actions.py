@@ -42,6 +42,7 @@ def update(kind: str, spec: dict[str, Any], **fields: Any) -> dict[str, Any]:
         ("Update", update("service", WEB | {"mode": {"replicated": {"replicas": 3}}}), "scale shop_web to 3"),
         ("Update", update("service", WEB | {"task": {"container": {"env": ["A=b"]}}}), "update service shop_web"),
         ("Update", update("service", {}, rollback=True), "roll back service shop_web"),
+        ("Update", update("service", {}, pause=True), "pause the update of service shop_web"),
         ("Update", update("cluster", {"quotas": [{"prefix": "a"}]}), "set the quota for a"),
         (
             "Update",

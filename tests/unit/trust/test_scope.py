@@ -84,6 +84,7 @@ def test_a_limited_user_can_manage_their_own_stacks(scope: StackScope) -> None:
         ("Remove", control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_SECRET, reference="blog_key")),
         ("Update", control.UpdateRequest(kind=ObjectKind.OBJECT_KIND_SERVICE, id="blog-web-id")),
         ("PlanStack", apply_request("blog")),
+        ("DiffStack", control.DiffStackRequest(name="blog")),
         ("Logs", control.LogsRequest(stack="blog")),
         ("Logs", control.LogsRequest(targets=["shop_web", "blog-w"])),
         ("UnlockKey", control.UnlockKeyRequest()),

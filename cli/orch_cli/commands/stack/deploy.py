@@ -1,4 +1,4 @@
-"""``orch deploy`` and ``orch plan``."""
+"""``orch deploy``, ``orch stack rollback`` and ``orch plan``."""
 
 from __future__ import annotations
 
@@ -11,8 +11,19 @@ from functools import partial
 from typing import Any, Final
 
 import orch
+from orch_cli.commands.stack.releases import version_number
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, EXIT_PLAN_ERROR, CliError, UsageError, format_error, note, warn
+from orch_cli.errors import (
+    EXIT_ERROR,
+    EXIT_OK,
+    EXIT_PLAN_ERROR,
+    EXIT_ROLLED_BACK,
+    CliError,
+    UsageError,
+    format_error,
+    note,
+    warn,
+)
 from orch_cli.handler import CommandHandler
 from orch_cli.options.stack_files import add_file_options, read_files
 from orch_cli.output.builds import StackBuildDisplay
@@ -21,6 +32,7 @@ from orch_cli.output.listing import table_lines
 from orch_cli.output.objects import to_json
 from orch_cli.output.plan import change_lines, format_plan, grant_lines
 from orch_cli.output.publishing import address_note, publishing_lines
+from orch_cli.output.releases import mixed_stack_lines, rollback_advice
 from orch_cli.output.units import format_elapsed
 from orch_cli.output.waiting import EXIT_STATUS, UNREACHABLE_ADVICE, Waiter, add_wait_options, print_details
 from orch_model.services.modes import JOB_MODES
@@ -55,6 +67,17 @@ def _configure_deploy(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--build", action="store_true", help="build images even if they already exist")
     parser.add_argument("--grant", action="store_true", help="grant privileges that amount to root without asking")
+    parser.add_argument("--atomic", action="store_true", help="roll the whole stack back if it does not converge")
+    parser.add_argument("--progress", choices=STYLES, default="auto", help="progress style")
+
+
+def _configure_rollback(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("stack", metavar="STACK")
+    parser.add_argument(
+        "--to", type=version_number, default=0, metavar="VERSION", help="default: the last version that ran"
+    )
+    parser.add_argument("--force", action="store_true", help="also restore a version that never ran")
+    add_wait_options(parser)
     parser.add_argument("--progress", choices=STYLES, default="auto", help="progress style")
 
 
@@ -103,6 +126,8 @@ def _options(arguments: argparse.Namespace) -> dict[str, Any]:
 
 async def run_deploy(arguments: argparse.Namespace) -> int:
     """Loads the stack file, builds its images, applies the stack and waits for it to converge."""
+    if arguments.atomic and arguments.detach:
+        raise UsageError("--atomic cannot be combined with --detach", "it has to wait for the outcome", "omit one")
     waiter = Waiter(arguments)
     stack = _load(arguments)
     name = stack.spec.name
@@ -114,26 +139,63 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
         deployment = await cluster.stacks.deploy(
             stack, timeout_s=waiter.left_s, on_build=on_build, confirm=confirm, **_options(arguments)
         )
-        warn(*deployment.warnings)
-        print("\n".join(change_lines(deployment.changes)) or f"Nothing to change in stack {name}", flush=True)
-        if granted := grant_lines(grant for grant in deployment.grants if grant.is_new):
-            print("Granted:", *granted, sep="\n", flush=True)
-        if arguments.detach:
-            return EXIT_OK
-        progress = await waiter.follow(
-            cluster.stacks.wait(deployment, timeout_s=waiter.left_s), name, arguments.progress
-        )
-        if progress is None:
-            note(f"\nno longer waiting; the deploy continues: follow it with `orch stack ps {name}`")
-            return EXIT_OK
-        if not arguments.quiet:
-            _print_summary(progress, deployment, waiter.elapsed_s)
-        await print_details(cluster, progress)
-        if progress.outcome is not orch.Outcome.CONVERGED:
-            _explain(progress, name, waiter.timeout_s)
-        elif arguments.prune and (left := await cluster.stacks.wait_pruned(deployment, timeout_s=waiter.left_s)):
-            warn(f"still in use, and will be removed later: {', '.join(left)}")
-        return EXIT_STATUS[progress.outcome]
+        status = await _follow(cluster, deployment, waiter, arguments, prune=arguments.prune)
+        if status == EXIT_OK:
+            return status
+        if not deployment.last_good_version:
+            if arguments.atomic:
+                note(f"Stack {name} is not rolled back: it has no earlier version that ran")
+            return status
+        for line in mixed_stack_lines(deployment, await cluster.stacks.service_versions(deployment)):
+            note(line)
+        if not arguments.atomic:
+            note(rollback_advice(deployment))
+            return status
+        # A rollback that fails too leaves the stack broken, which scripts must be able to tell.
+        failed = await _roll_back(cluster, await cluster.stacks.rollback(deployment), Waiter(arguments), arguments)
+        return EXIT_ERROR if failed else EXIT_ROLLED_BACK
+
+
+async def run_rollback(arguments: argparse.Namespace) -> int:
+    """Deploys a version from the stack's history and waits for it to converge."""
+    waiter = Waiter(arguments)
+    async with connect(arguments, waiter.on_notice) as cluster:
+        deployment = await cluster.stacks.rollback(arguments.stack, to=arguments.to, force=arguments.force)
+        return await _roll_back(cluster, deployment, waiter, arguments)
+
+
+async def _roll_back(
+    cluster: orch.Client, deployment: orch.Deployment, waiter: Waiter, arguments: argparse.Namespace
+) -> int:
+    print(f"Rolling stack {deployment.name} back to version {deployment.restored_version}", flush=True)
+    return await _follow(cluster, deployment, waiter, arguments, prune=True)
+
+
+async def _follow(
+    cluster: orch.Client, deployment: orch.Deployment, waiter: Waiter, arguments: argparse.Namespace, *, prune: bool
+) -> int:
+    """Prints what a deploy changes, waits for it unless detached, and returns the exit status."""
+    name = deployment.name
+    warn(*deployment.warnings)
+    print("\n".join(change_lines(deployment.changes)) or f"Nothing to change in stack {name}", flush=True)
+    if granted := grant_lines(grant for grant in deployment.grants if grant.is_new):
+        print("Granted:", *granted, sep="\n", flush=True)
+    if arguments.detach:
+        return EXIT_OK
+    progress = await waiter.follow(cluster.stacks.wait(deployment, timeout_s=waiter.left_s), name, arguments.progress)
+    if progress is None:
+        note(f"\nno longer waiting; the deploy continues: follow it with `orch stack ps {name}`")
+        if getattr(arguments, "atomic", False) and not deployment.restored_version:
+            warn("--atomic no longer applies: if the deploy fails, roll it back yourself")
+        return EXIT_OK
+    if not arguments.quiet:
+        _print_summary(progress, deployment, waiter.elapsed_s)
+    await print_details(cluster, progress)
+    if progress.outcome is not orch.Outcome.CONVERGED:
+        _explain(progress, name, waiter.timeout_s)
+    elif prune and (left := await cluster.stacks.wait_pruned(deployment, timeout_s=waiter.left_s)):
+        warn(f"still in use, and will be removed later: {', '.join(left)}")
+    return EXIT_STATUS[progress.outcome]
 
 
 def _confirm(stack: str, waiter: Waiter, grants: Sequence[Grant]) -> bool:
@@ -209,4 +271,5 @@ async def run_plan(arguments: argparse.Namespace) -> int:
 
 
 DEPLOY: Final = CommandHandler(_configure_deploy, run_deploy)
+ROLLBACK: Final = CommandHandler(_configure_rollback, run_rollback)
 PLAN: Final = CommandHandler(_configure_plan, run_plan)

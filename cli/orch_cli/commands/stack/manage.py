@@ -27,16 +27,6 @@ STACKS: Final = Listing(
     quiet="Name",
     extra=(("ID", "ID"), ("Version", "VERSION"), ("Updated", "UPDATED"), ("Author", "AUTHOR"), ("State", "STATE")),
 )
-_HISTORY_COLUMNS: Final = Listing(
-    columns=(
-        ("Version", "VERSION"),
-        ("Deployed", "DEPLOYED"),
-        ("Author", "AUTHOR"),
-        ("Services", "SERVICES"),
-        ("Message", "MESSAGE"),
-    ),
-    quiet="Version",
-)
 
 
 # ---- ls ----------------------------------------------------------------------------------------------
@@ -179,37 +169,8 @@ def _escape(value: Any) -> Any:
     return value
 
 
-# ---- history -----------------------------------------------------------------------------------------
-
-
-def _configure_history(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("stack", metavar="STACK")
-    add_list_options(parser)
-
-
-async def _run_history(arguments: argparse.Namespace) -> int:
-    async with connect(arguments) as cluster:
-        stack = await _find(cluster, arguments.stack)
-    if stack is None:
-        raise CliError(f"there is no stack {arguments.stack}", "", "`orch stack ls` lists them")
-    versions = [stack.current, *(version for version in stack.history if version.number != stack.current.number)]
-    rows = [
-        {
-            "Version": str(version.number),
-            "Deployed": format_ago(version.deployed_at_unix_ms),
-            "Author": version.author,
-            "Services": str(len(version.spec.services)),
-            "Message": version.message,
-        }
-        for version in versions
-    ]
-    print_listing(_HISTORY_COLUMNS, rows, arguments)
-    return EXIT_OK
-
-
 LS: Final = CommandHandler(add_list_options, _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
 LIST_SERVICES: Final = CommandHandler(_configure_services, _run_services)
 RM: Final = CommandHandler(_configure_rm, _run_rm)
 CONFIG: Final = CommandHandler(_configure_config, _run_config)
-HISTORY: Final = CommandHandler(_configure_history, _run_history)

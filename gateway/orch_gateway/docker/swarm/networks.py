@@ -14,6 +14,7 @@ from orch_gateway.backend import Backend
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import find
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_gateway.docker.swarm import stack_deploys
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.name_resolution import may_be_id
 from orch_model.templates.placeholders import container_id, task_name
@@ -76,7 +77,10 @@ async def list_networks(request: ApiRequest) -> web.Response:
     wants_unused = filters.values("dangling") and request.backend.is_manager
     unused = {network.id for network in await request.backend.client.networks.unused()} if wants_unused else set()
     documents = map(network_document, await _all_networks(request.backend))
-    return web.json_response([document for document in documents if _matches(filters, document, unused)])
+    found = [document for document in documents if _matches(filters, document, unused)]
+    if stack_deploys.hides_names(request, filters.values("label")):
+        found = [{**document, "Name": f"{document['Name']} (to be compared)"} for document in found]
+    return web.json_response(found)
 
 
 async def inspect_network(request: ApiRequest) -> web.Response:
@@ -139,8 +143,13 @@ async def create_network(request: ApiRequest) -> web.Response:
     name = spec.annotations.name
     if name in LOCAL_NETWORKS:
         raise PermissionDenied(f"{name} is a pre-defined network and cannot be created")
-    if any(network.spec.annotations.name == name for network in await _all_networks(request.backend)):
-        raise AlreadyExists(f"network with name {name} already exists")  # scripts look for Docker's words
+    for network in await _all_networks(request.backend):
+        if network.spec.annotations.name != name:
+            continue
+        if not stack_deploys.is_redeployed(request, network):
+            raise AlreadyExists(f"network with name {name} already exists")  # scripts look for Docker's words
+        await stack_deploys.redeploy(request, network, spec, warnings)
+        return web.json_response({"Id": network.id, "Warning": ""}, status=201)
     created = await request.backend.client.networks.create(spec)
     return web.json_response({"Id": created.value.id, "Warning": "; ".join(warnings)}, status=201)
 

@@ -16,6 +16,7 @@ from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import MIRRORS, find, polled
 from orch_gateway.docker.registry_auth import header_login
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_gateway.docker.swarm.stack_deploys import take_warnings
 from orch_gateway.mirror import MirroredState
 from orch_model.access.privileges import required_by_container
 from orch_model.access.task_access import socket_access
@@ -96,7 +97,7 @@ async def _try_update(request: ApiRequest) -> web.Response:
         if request.backend.principal.role is UserRole.ADMIN:
             check_hidden_hooks(spec, service.spec, state.networks)
         updated = await services.update(service, spec, registry_auth=_registry_auth(request, spec))
-    return web.json_response({"Warnings": [*warnings, *updated.warnings] or None})
+    return web.json_response({"Warnings": [*take_warnings(request), *warnings, *updated.warnings] or None})
 
 
 def check_hidden_hooks(spec: ServiceSpec, stored: ServiceSpec, networks: Mapping[str, Network]) -> None:

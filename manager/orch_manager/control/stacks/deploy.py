@@ -21,9 +21,9 @@ from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.dry_run import service_context
 from orch_manager.control.stacks.history import push_version
 from orch_manager.control.stacks.images import Pin, apply_pins, pins_of
+from orch_manager.control.stacks.snapshots import content_ids, snapshot
 from orch_manager.control.stacks.specs import (
     in_dependency_order,
-    without_data,
 )
 from orch_manager.control.stacks.versions import with_new_spec, with_update_resumed
 from orch_manager.control_loops.allocator.addresses import AllocationError
@@ -33,19 +33,40 @@ from orch_manager.control_loops.orchestrator.dependencies import restarts_with, 
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
 from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.state import task_states
+from orch_manager.state.objects import copy_spec
 from orch_manager.state.registry_credentials import check_mountable
+from orch_manager.state.stack_versions import has_same_programs, last_that_ran
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import PendingState
 from orch_model.labels import SUPERSEDED_LABEL
-from orch_model.services.modes import is_job
+from orch_model.limits import stack_size_problems
+from orch_model.services.modes import is_job, is_standalone
+from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange, Grant, ObjectChange
-from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, StackVersion, Task, Volume
+from orch_proto.objects_pb2 import (
+    RELEASE_OUTCOME_ROLLED_BACK,
+    Config,
+    Network,
+    Node,
+    Secret,
+    Service,
+    Stack,
+    StackVersion,
+    Task,
+    Volume,
+)
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
+from orch_proto.types_pb2 import UpdateState
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfDate
 
 #: The size limit of the source text stored with a stack version.
 _SOURCE_CHARACTERS: Final = 64 * 1024
+_AFTER_ROLLBACK: Final = {
+    UpdateState.UPDATE_STATE_ROLLBACK_STARTED: UpdateState.UPDATE_STATE_UPDATING,
+    UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED: UpdateState.UPDATE_STATE_COMPLETED,
+}
 
 
 @dataclass(slots=True)
@@ -60,6 +81,8 @@ class Deployment:
     changes: list[ObjectChange] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     grants: list[Grant] = field(default_factory=list)
+    #: The last version that ran before this deploy, or 0.
+    last_good_version: int = 0
 
     @property
     def changed(self) -> bool:
@@ -82,10 +105,18 @@ class DeploymentPlanner:
         pins: the pinned images, by reference.
         ids: generates object IDs.
         now_ms: the Unix time recorded in versions and update statuses.
+        restored: for a rollback, the version whose spec the request has. Its images and contents are used again.
     """
 
     def __init__(
-        self, reader: StoreReader, request: ApplyStackRequest, pins: Mapping[str, Pin], *, ids: IdSource, now_ms: int
+        self,
+        reader: StoreReader,
+        request: ApplyStackRequest,
+        pins: Mapping[str, Pin],
+        *,
+        ids: IdSource,
+        now_ms: int,
+        restored: StackVersion | None = None,
     ) -> None:
         self._reader = reader
         self._request = request
@@ -95,7 +126,8 @@ class DeploymentPlanner:
         self._volume_names = {volume.annotations.name for volume in request.spec.volumes}
         self._ids = ids
         self._now_ms = now_ms
-        self._what = f"cannot deploy stack {self._spec.name}"
+        self._restored = restored
+        self._what = f"cannot {'roll back' if restored else 'deploy'} stack {self._spec.name}"
         self._networks: dict[str, str] = {}
         self._subnets = SubnetPlan(reader)
         self._new_networks: dict[str, NetworkSpec] = {}
@@ -133,6 +165,9 @@ class DeploymentPlanner:
         self._result.grants += describe_grants(self._reader, ((write.spec, write.current) for write in writes))
         for write in writes:
             self._service(write.spec, write.current)
+        for item in self._result.updates if self._replaced else ():
+            if isinstance(item, Service) and item.spec.mode != (self._reader.get(Service, item.id) or item).spec.mode:
+                item.scaled = False  # the count is part of this release
         self._handle_undeclared()
         self._write_stack()
         # Added last because resuming changes no spec and must not create a stack version.
@@ -156,16 +191,24 @@ class DeploymentPlanner:
 
     def _write_stack(self) -> None:
         number = self._stack.current.number if self._stack else 0
-        if self._stack is not None and not self._result.changed:
-            self._result.version = number
-            return
-        version = StackVersion(
-            number=number + 1,
-            spec=without_data(self._spec),
-            source=self._request.source if len(self._request.source) <= _SOURCE_CHARACTERS else "",
-            author=self._request.author,
-            deployed_at_unix_ms=self._now_ms,
-        )
+        if self._stack is not None:
+            self._result.last_good_version = (last_that_ran(self._stack) or StackVersion()).number
+            # After an automatic rollback, the current version does not describe what runs.
+            if not self._result.changed and self._stack.current.outcome != RELEASE_OUTCOME_ROLLED_BACK:
+                self._result.version = number
+                return
+        after = PendingState(self._reader)
+        for item in (*self._result.updates, *self._result.creates):
+            after.set(type(item), item.id, item)
+        version = snapshot(after, self._result.stack_id, self._spec.name)
+        if any(stack_size_problems(version.spec)):
+            reason = f"with what is no longer in the file, it exceeds {defaults.STACK_BYTES // defaults.MIB} MiB"
+            raise InvalidArgument(self._what, reason, "remove them with --prune, or split the stack")
+        version.number, version.author, version.deployed_at_unix_ms = number + 1, self._request.author, self._now_ms
+        version.source = self._request.source if len(self._request.source) <= _SOURCE_CHARACTERS else ""
+        if self._restored is not None:
+            version.restored_version, version.request_id = self._restored.number, self._request.request_id
+            version.message = f"rollback to version {self._restored.number}"
         self._result.version = number + 1
         if self._stack is None:
             stack = Stack(id=self._result.stack_id, current=version)
@@ -173,7 +216,7 @@ class DeploymentPlanner:
             self._result.creates.append(stack)
             return
         stack = copy_of(self._stack)
-        push_version(stack, version)
+        push_version(self._reader, stack, version)
         self._result.updates.append(stack)
 
     # ---- name ownership ------------------------------------------------------------------------------
@@ -247,6 +290,9 @@ class DeploymentPlanner:
         """Deploys a secret or config. Content is immutable, so new content creates an object that takes the name."""
         name = spec.annotations.name
         current: Any = self._own(kind, name)
+        if self._restored is not None:
+            known[name] = self._restore_content(kind, spec, current, content_ids(self._restored, kind)[name])
+            return
         same = current is not None and hmac.compare_digest(current.spec.data, spec.data)
         if same and current.spec.templated == spec.templated:
             known[name] = current.id
@@ -263,13 +309,33 @@ class DeploymentPlanner:
             new.content_digest = hashlib.sha256(spec.data).hexdigest()
         known[name] = new.id
         if current is not None:
-            superseded = copy_of(current)
-            superseded.spec.annotations.name = pruning.superseded_name(name, current.id)
-            superseded.spec.annotations.labels[SUPERSEDED_LABEL] = new.id
-            self._result.updates.append(superseded)
+            self._supersede(current, new.id)
         self._result.creates.append(new)
         change = ChangeKind.CHANGE_KIND_CREATE if current is None else ChangeKind.CHANGE_KIND_REPLACE
         self._result.note(change, new)
+
+    def _supersede(self, current: Secret | Config, successor_id: str) -> None:
+        superseded = pruning.renamed(current)
+        superseded.spec.annotations.labels[SUPERSEDED_LABEL] = successor_id
+        self._result.updates.append(superseded)
+
+    def _restore_content(self, kind: Any, spec: SecretSpec | ConfigSpec, current: Any, object_id: str) -> str:
+        """Gives a kept secret or config its name back. It keeps its ID, so tasks that still use it keep running."""
+        kept: Any = self._reader.get(kind, object_id)
+        if kept is None or kept.stack_id != self._result.stack_id:
+            reason = f"the {SCHEMA[kind].label} {spec.annotations.name} of that version has been removed"
+            raise FailedPrecondition(self._what, reason, "deploy the earlier stack file instead")
+        if kept.spec.annotations == spec.annotations:
+            self._result.note(ChangeKind.CHANGE_KIND_NONE, kept)
+            return object_id
+        is_replaced = current is not None and current.id != object_id
+        if is_replaced:
+            self._supersede(current, object_id)
+        edited = copy_of(kept)
+        edited.spec.annotations.CopyFrom(spec.annotations)
+        self._result.updates.append(edited)
+        self._result.note(ChangeKind.CHANGE_KIND_REPLACE if is_replaced else ChangeKind.CHANGE_KIND_UPDATE, edited)
+        return object_id
 
     def _volume(self, spec: Any) -> None:
         """Deploys a volume. An existing volume without a stack is adopted, which preserves its data."""
@@ -294,17 +360,40 @@ class DeploymentPlanner:
         current: Service | None = self._own(Service, name)
         find = partial(self._find_declared, name)
         spec = completed_spec(self._reader, desired, current, find, defined_volumes=self._volume_names)
+        if self._restored is not None:
+            if current is not None and current.scaled and current.spec.mode != spec.mode and self._changes_programs:
+                spec.mode.CopyFrom(current.spec.mode)
+                kept, earlier = (
+                    item.mode.replicated.replicas or item.mode.replicated_job.total_completions
+                    for item in (spec, desired)
+                )
+                self._result.warnings.append(
+                    f"service {name} stays scaled to {kept}; version {self._restored.number} had {earlier}"
+                )
+            return ServiceWrite(respelled(spec, current), current, restored=copy_spec(spec))
         retained = pins_of(current.spec.task) if current and self._request.resolve_image in ("changed", "never") else {}
         apply_pins({**self._pins, **retained}, spec.task)
         return ServiceWrite(respelled(spec, current), current, from_file=True)
 
-    def _find_declared(self, service: str, kind: Any, _object_id: str, name: str) -> tuple[str, str]:
+    @cached_property
+    def _changes_programs(self) -> bool:
+        """Whether a rollback is about more than replica counts and labels."""
+        return bool(self._stack and self._restored and not has_same_programs(self._stack.current, self._restored))
+
+    def _find_declared(self, service: str, kind: Any, object_id: str, name: str) -> tuple[str, str]:
         """Resolves a reference by name. A stack's services may use only what the stack declares."""
         known = {Network: self._networks, Secret: self._secrets, Config: self._configs}[kind]
         if name not in known:
             label = SCHEMA[kind].label
             reason = f"service {service} uses {label} {name}, which the stack does not declare"
             raise InvalidArgument(self._what, reason, f"declare it under {label}s, or as external")
+        if self._restored is None or not object_id or object_id == known[name]:
+            return known[name], name
+        used: Any = self._reader.get(kind, object_id)
+        if used is not None and not pruning.is_marked(used):
+            return object_id, name  # the service had an earlier content than the rest of that version
+        label = SCHEMA[kind].label
+        self._result.warnings.append(f"service {service} gets the current {label} {name}: the earlier one is gone")
         return known[name], name
 
     def _service(self, spec: ServiceSpec, current: Service | None) -> None:
@@ -318,7 +407,7 @@ class DeploymentPlanner:
         elif current.spec == spec and self._is_frozen(current):
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         elif current.spec == spec and self._needs_new_run(current):
-            edited = jobs.with_new_run(current, spec, self._now_ms)
+            edited = jobs.with_new_run(current, self._now_ms)
             self._resumed.append(edited)
             change = FieldChange(
                 path="job run", old_value=str(current.spec_version), new_value=str(edited.spec_version)
@@ -328,6 +417,12 @@ class DeploymentPlanner:
             edited, change = with_update_resumed(current, self._now_ms)
             self._resumed.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, [change])
+        elif current.spec == spec and self._restored and current.update_status.state in _AFTER_ROLLBACK:
+            # What the service did on its own is now the desired state, and no longer a failure.
+            edited = copy_of(current)
+            edited.update_status.state = _AFTER_ROLLBACK[current.update_status.state]
+            self._resumed += [] if self._protection.is_frozen(current) else [edited]
+            self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         elif current.spec == spec:
             if current.waits_for:
                 # Restart the wait, because this deploy may have changed the dependencies.
@@ -340,6 +435,8 @@ class DeploymentPlanner:
 
     def _change_service(self, current: Service, spec: ServiceSpec) -> None:
         edited, _ = with_new_spec(current, spec, self._now_ms)
+        if edited.update_status.state in PAUSED:
+            edited, _ = with_update_resumed(edited, self._now_ms)
         self._result.updates.append(edited)
         fields = field_changes(current.spec, spec, self._network_names)
         in_place = edited.spec_version == current.spec_version or task_states.only_limits_differ(current.spec, spec)
@@ -381,7 +478,7 @@ class DeploymentPlanner:
         desired = {spec.annotations.name for spec in self._spec.services}
         for service in self._reader.find(Service, stack_id=self._stack.id):
             name = service.spec.annotations.name
-            if name in desired or service.pending_delete:
+            if name in desired or service.pending_delete or (self._restored and is_standalone(service)):
                 continue
             if not self._request.prune:
                 self._result.warnings.append(f"service {name} is not in the file and keeps running: --prune removes it")

@@ -5,20 +5,58 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum
 
+from orch_manager.state.stack_versions import last_that_ran, rollback_target
+from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Stack, StackVersion
-from orch_rpc.batching import by_size
+from orch_proto.objects_pb2 import (
+    RELEASE_OUTCOME_IN_PROGRESS,
+    RELEASE_OUTCOME_MONITORED,
+    RELEASE_OUTCOME_ROLLED_BACK,
+    RELEASE_OUTCOME_SUCCEEDED,
+    RELEASE_OUTCOME_SUPERSEDED,
+    Config,
+    Secret,
+    Stack,
+    StackVersion,
+)
+
+_WHEN_REPLACED = {
+    RELEASE_OUTCOME_IN_PROGRESS: RELEASE_OUTCOME_SUPERSEDED,
+    RELEASE_OUTCOME_MONITORED: RELEASE_OUTCOME_SUCCEEDED,
+}
 
 
-def push_version(stack: Stack, version: StackVersion) -> None:
+def push_version(reader: StoreReader, stack: Stack, version: StackVersion) -> None:
     """Makes a version the stack's current one, and drops the oldest versions that exceed the limits."""
     if stack.current.number:
-        history = [stack.current, *stack.history][: defaults.STACK_HISTORY - 1]
-        history = next(by_size(history, StackVersion.ByteSize, defaults.STACK_HISTORY_BYTES))
-        retained = [StackVersion.FromString(item.SerializeToString()) for item in history]
+        if version.restored_version and stack.current.outcome == RELEASE_OUTCOME_IN_PROGRESS:
+            stack.current.outcome = RELEASE_OUTCOME_ROLLED_BACK
+        stack.current.outcome = _WHEN_REPLACED.get(stack.current.outcome, stack.current.outcome)
+        retained = [StackVersion.FromString(item.SerializeToString()) for item in _kept(reader, stack, version)]
         del stack.history[:]
         stack.history.extend(retained)
     stack.current.CopyFrom(version)
+
+
+def _kept(reader: StoreReader, stack: Stack, new: StackVersion) -> list[StackVersion]:
+    """Returns the versions to keep. Neither failed deploys nor scaling push out those that a rollback returns to.
+
+    The size of a version includes the secrets and configs that are kept only for it.
+    """
+    earlier = [stack.current, *stack.history]
+    good = last_that_ran(stack)
+    before = good and rollback_target(good, [each for each in earlier if each.number < good.number])
+    kept: dict[int, StackVersion] = {}
+    counted, size_bytes = {*new.secret_ids.values(), *new.config_ids.values()}, 0
+    for version in {each.number: each for each in (good, before, *earlier) if each}.values():
+        ids = {*version.secret_ids.values(), *version.config_ids.values()} - counted
+        contents = (reader.get(Secret, each) or reader.get(Config, each) for each in ids)
+        counted |= ids
+        size_bytes += version.ByteSize() + sum(len(item.spec.data) for item in contents if item)
+        if kept and (len(kept) == defaults.STACK_HISTORY - 1 or size_bytes > defaults.STACK_HISTORY_BYTES):
+            break
+        kept[version.number] = version
+    return [kept[number] for number in sorted(kept, reverse=True)]
 
 
 class DeployStep(IntEnum):

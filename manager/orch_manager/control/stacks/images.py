@@ -7,7 +7,7 @@ pinned by digest. Images that were built or loaded are pinned by ID.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -149,6 +149,26 @@ async def resolve_images(
     if not all_attached and len(requested) < len(desired):
         facts.warnings.append("some nodes are not connected, so newer images on them were not considered")
     return facts
+
+
+async def check_restorable(
+    calls: NodeCallClient, restored: Iterable[TaskSpec], running: Iterable[TaskSpec], what: str
+) -> None:
+    """Refuses a rollback to a built or loaded image that is gone, before it stops any task.
+
+    Raises:
+        FailedPrecondition: no ready node has such an image.
+    """
+    present = {pin.digest for spec in running for pin in pins_of(spec).values()}
+    wanted = {pin.digest: name for spec in restored for name, pin in pins_of(spec).items()}
+    for digest in sorted(wanted.keys() - present):
+        if "@" in digest:
+            continue
+        try:
+            await resolve_images(calls, {digest: "never"}, what=what, existing={})
+        except FailedPrecondition as error:
+            why = f"no ready node has the image {wanted[digest]} of that version ({digest[:19]})"
+            raise FailedPrecondition(what, why, "load it again, or build and deploy that version anew") from error
 
 
 async def _in_batches(

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.stacks.history import DeployStep, SeriesTracker, push_version
-from orch_manager.state.objects import copy_spec
-from orch_manager.state.queries import label_of, name_of
+from orch_manager.control.stacks.snapshots import amend, declaration, is_declared, snapshot
+from orch_manager.state.queries import name_of
 from orch_manager.store.schema import StoreObject, copy_of
-from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.labels import NAMESPACE_LABEL, is_listed
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.limits import STACK_LABEL, stack_size_problems
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, StackVersion
-from orch_proto.specs_pb2 import StackSpec
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, Config, Network, Secret, Service, Stack
 from orch_proto.types_pb2 import Annotations
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
@@ -72,7 +70,7 @@ class StackMembership:
             stack = Stack(id=self._ids.new(), annotations=Annotations(name=name))
             transaction.create(stack)
         elif stack.pending_delete:
-            if any(map(_is_declared, transaction.find(Service, stack_id=stack.id))):
+            if any(map(is_declared, transaction.find(Service, stack_id=stack.id))):
                 raise FailedPrecondition(what, f"stack {name} is being removed", "wait until it is gone: orch stack ls")
             # The stack starts afresh. It keeps its ID, so that the tasks that are still stopping keep their owner.
             transaction.update(Stack(id=stack.id, meta=stack.meta, annotations=stack.annotations))
@@ -90,8 +88,8 @@ class StackMembership:
         Raises:
             InvalidArgument: the stack would become too large.
         """
-        before = {old.stack_id: old} if isinstance(old, _Member) and _is_declared(old) else {}
-        after = {new.stack_id: new} if isinstance(new, _Member) and _is_declared(new) else {}
+        before = {old.stack_id: old} if isinstance(old, _Member) and is_declared(old) else {}
+        after = {new.stack_id: new} if isinstance(new, _Member) and is_declared(new) else {}
         for stack_id in before | after:
             stack = transaction.get(Stack, stack_id)
             if stack is not None and not stack.pending_delete:
@@ -104,20 +102,22 @@ class StackMembership:
         assert item is not None
         now_ms = self._clock.unix_ms()
         series = self._series.add(stack.id, author, _STEPS[type(item)] if new else DeployStep.REMOVE, item.id, now_ms)
-        if old and new and _declaration(transaction, old) == _declaration(transaction, new):
+        if old and new and declaration(transaction, old) == declaration(transaction, new):
             return
         stack = copy_of(stack)
         if series.version != stack.current.number or stack.current.message != _MESSAGE:
             series.version = stack.current.number + 1
-            version = StackVersion(number=series.version, spec=stack.current.spec, author=author, message=_MESSAGE)
-            push_version(stack, version)
+            version = snapshot(transaction, stack.id, stack.annotations.name)
+            version.number, version.author, version.message = series.version, author, _MESSAGE
+            push_version(transaction, stack, version)
         stack.current.deployed_at_unix_ms = now_ms
+        if stack.current.outcome != RELEASE_OUTCOME_ROLLED_BACK:
+            stack.current.ClearField("outcome")
+        amend(transaction, stack.current, new or item, is_removed=new is None)
         spec = stack.current.spec
-        spec.name = stack.annotations.name
-        _replace(spec, item, _declaration(transaction, new) if new else None)
         if new is None:
             members: list[_Member] = [member for kind in _STEPS for member in transaction.find(kind, stack_id=stack.id)]
-            stack.pending_delete = not any(map(_is_declared, members))
+            stack.pending_delete = not any(map(is_declared, members))
         elif problem := next(stack_size_problems(spec), ""):
             raise InvalidArgument(f"cannot add {name_of(new)} to stack {spec.name}", problem)
         transaction.update(stack)
@@ -125,43 +125,3 @@ class StackMembership:
 
 def _label(item: _Member) -> str:
     return item.spec.annotations.labels.get(NAMESPACE_LABEL, "")
-
-
-def _is_declared(item: _Member) -> bool:
-    """Returns whether an object corresponds to a stack file entry. Credentials and objects being removed do not."""
-    if isinstance(item, Service | Network):
-        return not item.pending_delete
-    return is_listed(item)
-
-
-def _declaration(reader: StoreReader, item: _Member) -> Any:
-    """Returns an object's spec as stored in a stack version, with data omitted and networks referenced by name."""
-    if isinstance(item, Network):
-        return item.spec
-    if not isinstance(item, Service):
-        return type(item.spec)(annotations=item.spec.annotations, templated=item.spec.templated)
-    spec = copy_spec(item.spec)
-    spec.task.force_update = 0  # a restart is not a new version
-    for attachment in spec.task.networks:
-        if network := reader.get(Network, attachment.target):
-            attachment.target = name_of(network)
-    return spec
-
-
-def _replace(spec: StackSpec, item: _Member, declaration: Any) -> None:
-    """Replaces an object's entry in a stack's spec, or removes it if `declaration` is None."""
-    entries = getattr(spec, f"{label_of(type(item))}s")
-    for index in reversed(range(len(entries))):
-        if entries[index].annotations.name == name_of(item):
-            del entries[index]
-    if declaration is not None:
-        entries.append(declaration)
-        entries.sort(key=lambda entry: entry.annotations.name)
-    tasks = [service.task for service in spec.services]
-    used = {
-        "networks": {network.target for task in tasks for network in task.networks},
-        "secrets": {secret.secret_name for task in tasks for secret in task.container.secrets},
-        "configs": {config.config_name for task in tasks for config in task.container.configs},
-    }
-    for kind, names in used.items():
-        getattr(spec, f"external_{kind}")[:] = sorted(names - {entry.annotations.name for entry in getattr(spec, kind)})

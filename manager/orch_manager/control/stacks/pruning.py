@@ -8,7 +8,7 @@ from typing import TypeVar
 from orch_manager.state.objects import referenced_ids
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
-from orch_model.labels import PRUNED_LABEL, SUPERSEDED_LABEL
+from orch_model.labels import KEPT_FOR_ROLLBACK, PRUNED_LABEL, SUPERSEDED_LABEL
 from orch_proto.objects_pb2 import Config, Network, Secret, Service
 
 _Resource = TypeVar("_Resource", bound=Network | Secret | Config)
@@ -26,13 +26,13 @@ def is_marked(item: StoreObject) -> bool:
     return isinstance(item, Network) and item.pending_delete
 
 
-def marked(item: _Resource) -> _Resource:
-    """Returns a copy that is deleted once nothing uses it."""
+def marked(item: _Resource, *, keep_for_rollback: bool = False) -> _Resource:
+    """Returns a copy that is deleted once nothing uses it. Networks are not kept: a rollback creates them again."""
     edited = copy_of(item)
     if isinstance(edited, Network):
         edited.pending_delete = True
     else:
-        edited.spec.annotations.labels[PRUNED_LABEL] = "true"
+        edited.spec.annotations.labels[PRUNED_LABEL] = KEPT_FOR_ROLLBACK if keep_for_rollback else "true"
     return edited
 
 
@@ -63,7 +63,7 @@ def marked_contents(owned: Collection[Secret | Config], declared: Collection[str
             superseded_name(declared_name, item.id) == name for declared_name in declared
         ):
             continue
-        yield marked(item)
+        yield marked(item, keep_for_rollback=True)
 
 
 def outside_users(reader: StoreReader, stack_id: str) -> dict[str, str]:

@@ -9,13 +9,15 @@ from orch_manager.admission import validation
 from orch_manager.admission.policies import audit_grants
 from orch_manager.admission.ports import check_host_ports, ports_to_try
 from orch_manager.admission.quotas import check_quotas
+from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.protection import Protection
-from orch_manager.authorization.scope import rechecked
+from orch_manager.authorization.scope import check_again, rechecked
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.stacks.deploy import Deployment, DeploymentPlanner
 from orch_manager.control.stacks.dry_run import DryRun
-from orch_manager.control.stacks.images import Pin, ResolvedImages, pins_of, resolve_images
+from orch_manager.control.stacks.images import Pin, ResolvedImages, check_restorable, pins_of, resolve_images
 from orch_manager.control.stacks.masking import masked
+from orch_manager.control.stacks.rollback import version_to_restore
 from orch_manager.control.threads import in_thread
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
@@ -35,7 +37,7 @@ from orch_proto.control_pb2 import (
     RemoveStackRequest,
     RemoveStackResponse,
 )
-from orch_proto.objects_pb2 import Service, Stack
+from orch_proto.objects_pb2 import Service, Stack, StackVersion
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
@@ -68,11 +70,12 @@ class StackApi:
         Raises:
             OrchError: the stack is invalid or could not be written.
         """
-        what = f"cannot deploy stack {request.spec.name}"
-        facts, call = await self._prepare(request, what), current_call()
+        what = f"cannot {'roll back' if request.HasField('rollback') else 'deploy'} stack {request.spec.name}"
+        request, restored = await self._with_restored_spec(request, what)
+        facts, call = await self._prepare(request, what, restored), current_call()
 
         def write(transaction: Transaction) -> Deployment:
-            deployment = self._compute(transaction, request, facts)
+            deployment = self._compute(transaction, request, facts, restored)
             if request.confirm_grants and any(grant.needs_confirmation for grant in deployment.grants):
                 name = request.spec.name
                 call.action = AuditAction(f"check the privileges of stack {name}", f"stack {name}")
@@ -98,6 +101,8 @@ class StackApi:
             changes=deployment.changes,
             warnings=[*facts.warnings, *deployment.warnings],
             applied_index=self._store.index if deployment.changed else 0,
+            last_good_version=deployment.last_good_version,
+            restored_version=restored.number if restored else 0,
             grants=deployment.grants,
         )
 
@@ -112,14 +117,17 @@ class StackApi:
             OrchError: in the same cases as `apply`.
         """
         what = f"cannot plan stack {request.spec.name}"
-        facts = await self._prepare(request, what, unbuilt=request.images_to_build, read_only=read_only)
+        request, restored = await self._with_restored_spec(request, what)
+        facts = await self._prepare(request, what, restored, unbuilt=request.images_to_build, read_only=read_only)
         with translate_errors(what):
             await self._store.read_barrier()
-        return await in_thread(self._store, lambda: self._plan(request, facts, read_only=read_only))
+        return await in_thread(self._store, lambda: self._plan(request, facts, restored, read_only=read_only))
 
-    def _plan(self, request: ApplyStackRequest, facts: ResolvedImages, *, read_only: bool) -> PlanStackResponse:
+    def _plan(
+        self, request: ApplyStackRequest, facts: ResolvedImages, restored: StackVersion | None, *, read_only: bool
+    ) -> PlanStackResponse:
         state, request = masked(self._store, request) if read_only else (self._store, request)
-        deployment = self._compute(state, request, facts)
+        deployment = self._compute(state, request, facts, restored)
         if not read_only:
             written = (*deployment.updates, *deployment.creates)
             Protection(state, current_call().caller).check_writes((item.id, item) for item in written)
@@ -175,12 +183,46 @@ class StackApi:
 
     # ---- shared by apply and plan --------------------------------------------------------------------
 
+    async def _with_restored_spec(
+        self, request: ApplyStackRequest, what: str
+    ) -> tuple[ApplyStackRequest, StackVersion | None]:
+        """Turns a rollback into the deploy of a stored version, and authorises it as if the caller had sent that."""
+        if not request.HasField("rollback"):
+            return request, None
+
+        def complete() -> tuple[ApplyStackRequest, StackVersion]:
+            version = version_to_restore(self._store, request, what)
+            completed = ApplyStackRequest(
+                spec=version.spec,
+                source=version.source,
+                prune=True,
+                author=request.author,
+                if_version=request.if_version,
+                request_id=request.request_id,
+            )
+            check_again(self._store, completed)
+            return completed, version
+
+        with translate_errors(what):
+            await self._store.read_barrier()
+        return await in_thread(self._store, complete)
+
     async def _prepare(
-        self, request: ApplyStackRequest, what: str, *, unbuilt: Sequence[str] = (), read_only: bool = False
+        self,
+        request: ApplyStackRequest,
+        what: str,
+        restored: StackVersion | None,
+        *,
+        unbuilt: Sequence[str] = (),
+        read_only: bool = False,
     ) -> ResolvedImages:
         """Validates the stack, checks it against the current state, and queries the nodes for images and ports."""
+        if restored is not None:  # it is valid and pinned
+            services = self._store.find(Service, stack_id=resolve(self._store, Stack, request.spec.name).id)
+            tasks = (spec.task for spec in request.spec.services)
+            await check_restorable(self._calls, tasks, (service.spec.task for service in services), what)
         images, running, retained = await in_thread(
-            self._store, lambda: self._check(request, what, unbuilt, read_only=read_only)
+            self._store, lambda: ({}, {}, {}) if restored else self._check(request, what, unbuilt, read_only=read_only)
         )
         facts = await resolve_images(
             self._calls,
@@ -245,9 +287,17 @@ class StackApi:
                     running[source.image] = pins[source.image]
         return {image: pin for image, pin in running.items() if len(digests[image]) == 1}
 
-    def _compute(self, reader: StoreReader, request: ApplyStackRequest, facts: ResolvedImages) -> Deployment:
+    def _compute(
+        self,
+        reader: StoreReader,
+        request: ApplyStackRequest,
+        facts: ResolvedImages,
+        restored: StackVersion | None = None,
+    ) -> Deployment:
         now_ms = self._clock.unix_ms()
-        deployment = DeploymentPlanner(reader, request, facts.pins, ids=self._ids, now_ms=now_ms).compute()
+        deployment = DeploymentPlanner(
+            reader, request, facts.pins, ids=self._ids, now_ms=now_ms, restored=restored
+        ).compute()
         name = request.spec.name
         check_quotas(reader, [*deployment.updates, *deployment.creates], f"cannot deploy stack {name}", stack=name)
         return deployment

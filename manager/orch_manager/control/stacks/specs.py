@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from orch_proto.specs_pb2 import ClusterSpec, ServiceSpec, StackSpec
+from orch_proto.specs_pb2 import ClusterSpec, ServiceSpec
 
 
 def in_dependency_order(services: Iterable[ServiceSpec]) -> list[ServiceSpec]:
@@ -21,15 +21,6 @@ def in_dependency_order(services: Iterable[ServiceSpec]) -> list[ServiceSpec]:
         elif (spec := left.pop(name, None)) is not None:
             path.append((spec, (dependency.service for dependency in spec.depends_on)))
     return ordered
-
-
-def without_data(spec: StackSpec) -> StackSpec:
-    """Returns a copy of the spec for the stack history, without the content of secrets and configs."""
-    retained = StackSpec()
-    retained.CopyFrom(spec)
-    for item in [*retained.secrets, *retained.configs]:
-        item.ClearField("data")
-    return retained
 
 
 def without_tunables(spec: ClusterSpec) -> ClusterSpec:

@@ -6,15 +6,18 @@ from typing import Final
 
 from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
-from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, UNFINISHED
+from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, ROLLING, UNFINISHED
 from orch_manager.state import task_states
+from orch_manager.state.objects import copy_spec
 from orch_manager.store.schema import copy_of
 from orch_model.enums import enum_word
 from orch_model.services.modes import is_job, is_standalone
+from orch_model.services.releases import can_roll_back, spec_has_run
 from orch_proto.control_pb2 import FieldChange
-from orch_proto.objects_pb2 import Service
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_PAUSED, Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateState, UpdateStatus
+from orch_rpc.errors import FailedPrecondition
 
 _RESUMED: Final = {
     UpdateState.UPDATE_STATE_PAUSED: UpdateState.UPDATE_STATE_UPDATING,
@@ -24,13 +27,15 @@ _RESUMED: Final = {
 
 def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Service, bool]:
     """Returns a copy of a service with another spec, and whether a rolling update begins."""
-    if is_job(service):
-        return jobs.with_new_run(service, spec, now_ms), True
-    edited = copy_of(service)
+    edited = jobs.with_new_run(service, now_ms) if is_job(service) else copy_of(service)
+    edited.spec.CopyFrom(spec)
     if is_standalone(service):
-        edited.spec.CopyFrom(spec)
         edited.spec_version += spec.task.force_update != service.spec.task.force_update
         return edited, False
+    _set_rollback_target(edited, service)
+    if is_job(service):
+        start_waiting(edited, now_ms)  # the dependencies may have changed
+        return edited, True
     state = service.update_status.state
     has_previous = service.HasField("previous_spec")
     new_tasks = task_states.needs_new_tasks(service.spec, spec)
@@ -41,31 +46,104 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Ser
         edited.spec_version = service.previous_spec_version  # slots that still run that version keep their tasks
     elif new_tasks:
         edited.spec_version = edited.highest_spec_version = edited.highest_spec_version + 1
+    if rolls or spec.mode != service.spec.mode:
+        edited.ClearField("outcome")
     if rolls:
-        # A version that still waits for other services has never run, so a rollback must not return to it.
-        becomes_previous = is_reverting or not service.waits_for or not has_previous
         edited.update_status.CopyFrom(
             UpdateStatus(
                 state=UpdateState.UPDATE_STATE_UPDATING, started_at_unix_ms=now_ms, message="update in progress"
             )
         )
-    else:
-        # An in-place change becomes part of an unfinished update, which must still be able to roll back.
-        becomes_previous = spec != service.spec and state not in UNFINISHED and not service.waits_for
-        if becomes_previous:
-            edited.ClearField("update_status")
-        elif state in PAUSED:
+    elif state in PAUSED:
+        # Scaling and labels leave it paused. The same spec again, or other update settings, mean "try again".
+        if spec == service.spec or (spec.update, spec.rollback) != (service.spec.update, service.spec.rollback):
             edited, _ = with_update_resumed(edited, now_ms)
-    if becomes_previous:
-        edited.previous_spec.CopyFrom(service.spec)
-        edited.previous_spec_version = service.spec_version
-    edited.spec.CopyFrom(spec)
+    elif spec != service.spec and state not in UNFINISHED and not service.waits_for:
+        edited.ClearField("update_status")
     edited.ClearField("global_nodes")  # recounted, because the constraints may have changed
     if is_reverting and service.waits_for:
         edited.waits_for = ""  # the desired version is already running
     elif (new_tasks and not task_states.only_limits_differ(service.spec, spec)) or service.waits_for:
         start_waiting(edited, now_ms)
     return edited, rolls
+
+
+def with_replicas(service: Service, replicas: int, now_ms: int) -> Service:
+    """Returns a copy of a replicated service or job with another number of replicas or completions."""
+    edited = copy_of(service)
+    if is_job(service):
+        edited.spec.mode.replicated_job.total_completions = replicas
+        return with_new_spec(service, edited.spec, now_ms)[0]
+    if replicas != service.spec.mode.replicated.replicas:
+        edited.spec.mode.replicated.replicas = replicas
+        edited.scaled = True
+        if edited.HasField("previous_spec"):
+            edited.previous_spec.mode.CopyFrom(edited.spec.mode)
+    return edited
+
+
+def _set_rollback_target(edited: Service, service: Service) -> None:
+    """Keeps the last spec that ran as the previous one of `edited`, which already has its new spec."""
+    old, new, previous = service.spec, edited.spec, service.previous_spec
+    is_release = not task_states.is_same_program(old, new)
+    edited.scaled = service.scaled if new.mode == old.mode else not is_release
+    has_run, has_target = spec_has_run(service), can_roll_back(service)
+    if is_release:
+        is_returning = has_target and not has_run and task_states.is_same_program(previous, new)
+        edited.has_run = is_returning
+        becomes_previous = has_run or is_returning or not service.HasField("previous_spec")
+        # The first spec of a service has no update to finish. It counts unless it is known to have failed.
+        has_failed = service.outcome in (RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_PAUSED)
+        never_ran = is_returning or (has_failed and not has_run)
+    elif service.HasField("previous_spec") and not task_states.is_same_program(previous, old):
+        if has_run:  # otherwise the change is part of the unfinished update
+            _carry_over(old, new, edited.previous_spec)
+        return
+    else:
+        # There is no earlier program, so a rollback may as well undo this change.
+        becomes_previous = new != old and new.task.force_update == old.task.force_update
+        never_ran = False
+    if becomes_previous:
+        edited.previous_spec.CopyFrom(old)
+        edited.previous_spec_version = service.spec_version
+        edited.previous_never_ran = never_ran
+
+
+def _carry_over(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
+    """Repeats a change of labels, replicas or update settings in the rollback target, so that it is not undone."""
+    before, after, labels = old.annotations.labels, new.annotations.labels, target.annotations.labels
+    labels.update({key: value for key, value in after.items() if before.get(key) != value})
+    for key in before.keys() - after.keys():
+        labels.pop(key, None)
+    for name in ("mode", "update", "rollback"):
+        if getattr(old, name) != getattr(new, name):
+            getattr(target, name).CopyFrom(getattr(new, name))
+
+
+def with_update_paused(service: Service, author: str, what: str) -> Service:
+    """Returns a copy of a service whose update or rollback begins with no further slot.
+
+    Raises:
+        FailedPrecondition: nothing is in progress.
+    """
+    _require_unfinished(service, what)
+    edited, status = copy_of(service), service.update_status
+    if status.state in ROLLING:
+        edited.update_status.state = next(paused for paused, rolling in _RESUMED.items() if rolling == status.state)
+        noun = "update" if status.state == UpdateState.UPDATE_STATE_UPDATING else "rollback"
+        edited.update_status.message = f"{noun} paused by {author}"
+    return edited
+
+
+def with_update_running(service: Service, now_ms: int, what: str) -> Service:
+    """Returns a copy of a service whose update or rollback goes on. Raises like `with_update_paused`."""
+    _require_unfinished(service, what)
+    return with_update_resumed(service, now_ms)[0] if service.update_status.state in PAUSED else copy_of(service)
+
+
+def _require_unfinished(service: Service, what: str) -> None:
+    if service.update_status.state not in UNFINISHED:
+        raise FailedPrecondition(what, "no update or rollback of it is in progress or paused")
 
 
 def with_update_resumed(service: Service, now_ms: int) -> tuple[Service, FieldChange]:
@@ -84,8 +162,9 @@ def with_update_resumed(service: Service, now_ms: int) -> tuple[Service, FieldCh
 
 def rollback_spec(service: Service) -> ServiceSpec:
     """Returns the previous spec. The current replica count is kept unless it is the only difference."""
-    spec = ServiceSpec()
-    spec.CopyFrom(service.previous_spec)
+    spec = copy_spec(service.previous_spec)
+    if task_states.is_same_program(spec, service.spec):
+        spec.task.force_update = service.spec.task.force_update  # a restart cannot be undone
     spec.mode.CopyFrom(service.spec.mode)
     if spec == service.spec:
         spec.mode.CopyFrom(service.previous_spec.mode)

@@ -1,19 +1,20 @@
 """Deletes objects in dependency order: services after their tasks, then a stack's other objects, then the stack."""
-# ruff: noqa: ARG002 - every loop has the same methods
 
 from __future__ import annotations
 
+from functools import cache, partial
 from typing import Any
 
 from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, tolerate
 from orch_manager.state.objects import find_ingress, referenced_ids
+from orch_manager.state.stack_versions import needed_ids
 from orch_manager.state.volume_copies import without_service
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.labels import PRUNED_LABEL, is_obsolete
+from orch_model.labels import KEPT_FOR_ROLLBACK, PRUNED_LABEL, is_obsolete
 from orch_model.network.ingress import uses_ingress
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task, Volume, VolumeCopy
 from orch_proto.specs_pb2 import TaskSpec
@@ -39,7 +40,9 @@ class RemovalLoop:
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Schedules a scan when an object is deleted or marked for removal."""
-        if isinstance(new, (Service, Stack, Network)):
+        if isinstance(new, Stack) and isinstance(old, Stack) and new.current.number != old.current.number:
+            self._superseded = self._dirty = True  # a version may have left the history
+        elif isinstance(new, (Service, Stack, Network)):
             self._dirty = self._dirty or new.pending_delete
         elif new is None and kind in (Task, Service):
             self._dirty = True
@@ -68,7 +71,8 @@ class RemovalLoop:
                     return None
                 attempt(service, transaction.stage_delete, Service, service.id)
         self._drop_copies(transaction)
-        self._drop_superseded(transaction)
+        if self._superseded:
+            self._drop_superseded(transaction)
         self._drop_networks(transaction)
         self._drop_ingress(transaction)
         for stack in transaction.all(Stack):
@@ -132,11 +136,13 @@ class RemovalLoop:
             self._dirty = True
 
     def _drop_superseded(self, transaction: Transaction) -> None:
-        """Deletes replaced or pruned secrets and configs once unused, except those kept for a manual rollback."""
+        """Deletes replaced or pruned secrets and configs once unused, except those kept for a rollback."""
+        in_history = cache(partial(_ids_in_history, transaction))
         left = False
         for kind in (Secret, Config):
             items: list[Any] = transaction.all(kind)
-            old = [item for item in items if is_obsolete(item)]
+            obsolete = filter(is_obsolete, items)
+            old = [item for item in obsolete if _was_removed(item) or item.id not in in_history(item.stack_id)]
             if not old:
                 continue
             users = _ids_in_use(transaction)
@@ -144,7 +150,7 @@ class RemovalLoop:
                 *(referenced_ids(service.previous_spec.task) for service in transaction.all(Service))
             )
             for item in old:
-                for_rollback = item.id in previous and PRUNED_LABEL not in item.spec.annotations.labels
+                for_rollback = item.id in previous and not _was_removed(item)
                 if item.id in users or for_rollback:
                     left = True
                 elif not transaction.can_stage(kind, item.id):
@@ -186,6 +192,16 @@ def _leave_copies(transaction: Transaction, service: Service) -> bool:
                 return False
             transaction.stage(edited)
     return True
+
+
+def _was_removed(item: Secret | Config) -> bool:
+    """Returns whether a user removed an object by name. It is then not kept for a rollback."""
+    return item.spec.annotations.labels.get(PRUNED_LABEL, KEPT_FOR_ROLLBACK) != KEPT_FOR_ROLLBACK
+
+
+def _ids_in_history(transaction: Transaction, stack_id: str) -> set[str]:
+    stack = transaction.get(Stack, stack_id)
+    return set().union(*map(needed_ids, (stack.current, *stack.history))) if stack else set()
 
 
 def _ids_in_use(transaction: Transaction) -> set[str]:

@@ -22,16 +22,12 @@ from orch_manager.store.schema import copy_of
 from orch_model.services.job_completions import JobSlot, SlotState, current_run, is_active, retry_decision
 from orch_model.services.modes import Slot, concurrent_tasks, is_global, slot_of
 from orch_proto.objects_pb2 import Service, Task
-from orch_proto.specs_pb2 import ServiceSpec
 
 
-def with_new_run(service: Service, spec: ServiceSpec, now_ms: int) -> Service:
-    """Returns a copy of a job that runs again from the start, with the given spec."""
+def with_new_run(service: Service, now_ms: int) -> Service:
+    """Returns a copy of a job that runs again from the start."""
     edited = copy_of(service)
-    if spec != service.spec:
-        edited.previous_spec.CopyFrom(service.spec)
-        edited.previous_spec_version = service.spec_version
-        edited.spec.CopyFrom(spec)
+    edited.ClearField("outcome")
     edited.spec_version += 1
     edited.ClearField("global_nodes")
     start_waiting(edited, now_ms)

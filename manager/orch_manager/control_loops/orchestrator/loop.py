@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from orch_manager.clock import IdSource
-from orch_manager.control_loops.orchestrator import dependencies, jobs, rolling_update, slots, standalone
+from orch_manager.control_loops.orchestrator import dependencies, jobs, outcomes, rolling_update, slots, standalone
 from orch_manager.control_loops.orchestrator.decisions import (
     Create,
     Decisions,
@@ -14,6 +14,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetLimits,
     SetPlacement,
 )
+from orch_manager.control_loops.orchestrator.stack_outcomes import is_open, set_outcome
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt
 from orch_manager.state.quotas import has_memory_quota
@@ -21,7 +22,7 @@ from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_global, is_job, is_standalone, slot_of
-from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, RELEASE_OUTCOME_SUCCEEDED, Node, Service, Stack, Task
 from orch_proto.types_pb2 import UpdateState
 
 
@@ -132,7 +133,7 @@ class Orchestrator:
             if service is None:
                 self._remove_orphans(transaction, service_id)
             else:
-                attempt(service, self._reconcile, transaction, service)
+                attempt(service, self._reconcile_and_judge, transaction, service)
         return min(self._wake_ms.values(), default=None)
 
     def _context(self, transaction: Transaction, service_id: str) -> ServiceContext | None:
@@ -142,6 +143,25 @@ class Orchestrator:
         tasks = transaction.find(Task, service_id=service_id)
         since_ms, has_quota = transaction.now_unix_ms - self._leader_for_ms(), has_memory_quota(transaction, service)
         return ServiceContext(service, tasks, _Nodes(transaction), transaction.now_unix_ms, since_ms, has_quota)
+
+    def _reconcile_and_judge(self, transaction: Transaction, service: Service) -> None:
+        self._reconcile(transaction, service)
+        # A crash still counts while the other services of the same deploy are on their way.
+        is_over = service.outcome == RELEASE_OUTCOME_SUCCEEDED and not is_open(transaction, service.stack_id)
+        if is_over or service.pending_delete or is_standalone(service):
+            return
+        context, timers = self._context(transaction, service.id), Decisions()
+        assert context is not None
+        outcome = outcomes.decide(context, timers)
+        if outcome != context.service.outcome and not transaction.can_stage(Service, service.id):
+            self._dirty[service.id] = None
+        elif outcome != context.service.outcome:
+            edited = copy_of(context.service)
+            edited.outcome = outcome
+            edited.has_run |= outcome == RELEASE_OUTCOME_SUCCEEDED
+            transaction.stage(edited)
+        if outcome != RELEASE_OUTCOME_SUCCEEDED:
+            self._apply_decisions(transaction, service, timers)
 
     def _reconcile(self, transaction: Transaction, service: Service) -> None:
         if service.pending_delete:
@@ -344,6 +364,9 @@ def _write_update_state(transaction: Transaction, service: Service, change: roll
         edited.previous_spec_version = current.spec_version
         status.started_at_unix_ms = transaction.now_unix_ms
         status.completed_at_unix_ms = 0
+        edited.has_run = edited.previous_never_ran = True
+        if stack := transaction.get(Stack, service.stack_id):
+            set_outcome(transaction, stack, RELEASE_OUTCOME_ROLLED_BACK)
     status.state = change.state
     status.message = change.message
     if change.state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED):

@@ -22,6 +22,7 @@ from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.state import task_states
 from orch_model.services import restart
 from orch_model.services.modes import Slot, monitor_ms
+from orch_model.services.releases import can_roll_back
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FailureAction, HealthState, UpdateConfig, UpdateOrder, UpdateState
@@ -296,6 +297,8 @@ def _on_failure(
         return None
     if rolling_back:
         return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_PAUSED, f"rollback paused: {what}")
-    if action == FailureAction.FAILURE_ACTION_ROLLBACK and slots.context.service.HasField("previous_spec"):
+    # A spec that has run, for example one that is only restarted, is itself the last version that ran.
+    service = slots.context.service
+    if action == FailureAction.FAILURE_ACTION_ROLLBACK and can_roll_back(service) and not service.has_run:
         return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_STARTED, f"rolled back: {what}", roll_back=True)
     return SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, f"update paused: {what}")

@@ -121,7 +121,7 @@ class Slots:
 
 def effective_version(service: Service) -> tuple[ServiceSpec, int]:
     """Returns the spec and version that new tasks are created from."""
-    if service.waits_for and service.HasField("previous_spec"):
+    if service.waits_for and service.HasField("previous_spec") and not service.has_run:
         return service.previous_spec, service.previous_spec_version
     return service.spec, service.spec_version
 

@@ -1,0 +1,61 @@
+"""``orch stack history`` and ``orch stack diff``."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from typing import Final
+
+from orch_cli.connection import connect
+from orch_cli.errors import EXIT_OK
+from orch_cli.handler import CommandHandler
+from orch_cli.output.listing import add_list_options, print_listing
+from orch_cli.output.objects import to_json
+from orch_cli.output.plan import format_changes
+from orch_cli.output.releases import HISTORY as HISTORY_COLUMNS
+from orch_cli.output.releases import history_rows
+
+
+def version_number(text: str) -> int:
+    """Parses the number of a stack's version."""
+    if not (text.isascii() and text.isdigit() and 0 < int(text) < 2**32):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a version number; orch stack history lists them")
+    return int(text)
+
+
+def _configure_history(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("stack", metavar="STACK")
+    add_list_options(parser, no_trunc=True)
+
+
+async def _run_history(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+        versions = await cluster.stacks.history(arguments.stack)
+    rows = history_rows(versions, in_full=arguments.no_trunc or arguments.format != "table")
+    print_listing(HISTORY_COLUMNS, rows, arguments)
+    return EXIT_OK
+
+
+def _configure_diff(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("stack", metavar="STACK")
+    for name, text in (("old", "the version that a rollback would restore"), ("new", "what runs now")):
+        parser.add_argument(
+            name, metavar=name.upper(), type=version_number, nargs="?", default=0, help=f"a version (default: {text})"
+        )
+    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
+
+
+async def _run_diff(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+        response = await cluster.stacks.diff(arguments.stack, arguments.old, arguments.new)
+    if arguments.format == "json":
+        print(json.dumps(to_json(response), indent=4, ensure_ascii=False))
+        return EXIT_OK
+    span = f"from version {response.from_version} to " + (f"version {arguments.new}" if arguments.new else "what runs")
+    lines = format_changes(response.changes)
+    print(f"Changes {span}:" if lines else f"No changes {span}", *lines, sep="\n")
+    return EXIT_OK
+
+
+HISTORY: Final = CommandHandler(_configure_history, _run_history)
+DIFF: Final = CommandHandler(_configure_diff, _run_diff)

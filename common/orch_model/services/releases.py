@@ -1,0 +1,34 @@
+"""Which versions of a service or a stack have run, and can therefore be returned to."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_MONITORED, RELEASE_OUTCOME_SUCCEEDED, Service, Stack, StackVersion
+from orch_proto.specs_pb2 import ServiceSpec
+
+_RAN: Final = (RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED)
+
+
+def spec_has_run(service: Service) -> bool:
+    """Returns whether the current spec of a service has worked in all its slots."""
+    return service.has_run or service.outcome in _RAN
+
+
+def can_roll_back(service: Service) -> bool:
+    """Returns whether a service has a previous spec that a rollback may restore."""
+    return service.HasField("previous_spec") and not service.previous_never_ran
+
+
+def version_has_run(version: StackVersion) -> bool:
+    """Returns whether a version of a stack has services, and all of them have worked."""
+    return version.outcome in _RAN and bool(version.spec.services)
+
+
+def restorable_specs(services: list[Service], stacks: list[Stack]) -> Iterator[ServiceSpec]:
+    """Yields the specs that a rollback of one of these services or stacks can restore."""
+    yield from (service.previous_spec for service in services if can_roll_back(service) and not service.pending_delete)
+    for stack in stacks:
+        for version in filter(version_has_run, () if stack.pending_delete else (stack.current, *stack.history)):
+            yield from version.spec.services

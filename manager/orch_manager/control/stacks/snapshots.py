@@ -1,0 +1,89 @@
+"""Describes a stack as it is stored now, in the form of a version of its history."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from orch_manager.state.objects import copy_spec
+from orch_manager.state.queries import label_of, name_of
+from orch_manager.store.tables import StoreReader
+from orch_model.labels import is_listed
+from orch_model.services.modes import is_standalone
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, StackVersion, Volume
+from orch_proto.specs_pb2 import StackSpec
+
+Part = Service | Network | Secret | Config | Volume
+_KINDS: Final[tuple[Any, ...]] = (Service, Network, Secret, Config, Volume)
+
+
+def snapshot(reader: StoreReader, stack_id: str, name: str) -> StackVersion:
+    """Returns a version with the stack's objects, and nothing about who deployed them or when."""
+    version = StackVersion(spec=StackSpec(name=name))
+    for kind in _KINDS:
+        for item in sorted(filter(is_declared, reader.find(kind, stack_id=stack_id)), key=name_of):
+            _add(reader, version, item)
+    _list_externals(version.spec)
+    return version
+
+
+def amend(reader: StoreReader, version: StackVersion, item: Part, *, is_removed: bool) -> None:
+    """Brings one object of a snapshot up to date."""
+    entries = _entries(version, item)
+    for index in reversed(range(len(entries))):
+        if entries[index].annotations.name == name_of(item):
+            del entries[index]
+    if isinstance(item, Secret | Config):
+        content_ids(version, type(item)).pop(name_of(item), None)
+    if not is_removed:
+        _add(reader, version, item)
+        entries.sort(key=lambda entry: entry.annotations.name)
+    _list_externals(version.spec)
+
+
+def content_ids(version: StackVersion, kind: Any) -> Any:
+    """Returns the IDs of a version's secrets or configs, by name."""
+    return version.secret_ids if kind is Secret else version.config_ids
+
+
+def is_declared(item: Part) -> bool:
+    """Returns whether an object corresponds to a stack file entry. Credentials and objects being removed do not."""
+    if isinstance(item, Service | Network):
+        return not item.pending_delete
+    return isinstance(item, Volume) or is_listed(item)
+
+
+def declaration(reader: StoreReader, item: Part) -> Any:
+    """Returns an object's spec as stored in a stack version, with data omitted and networks referenced by name."""
+    if isinstance(item, Network | Volume):
+        return item.spec
+    if not isinstance(item, Service):
+        return type(item.spec)(annotations=item.spec.annotations, templated=item.spec.templated)
+    spec = copy_spec(item.spec)
+    spec.task.force_update = 0  # a restart is not a new version
+    for attachment in spec.task.networks:
+        if network := reader.get(Network, attachment.target):
+            attachment.target = name_of(network)
+    return spec
+
+
+def _entries(version: StackVersion, item: Part) -> Any:
+    return getattr(version.spec, f"{label_of(type(item))}s")
+
+
+def _add(reader: StoreReader, version: StackVersion, item: Part) -> None:
+    if isinstance(item, Service) and is_standalone(item):
+        return  # a container with the stack's label is not deployed, and not rolled back
+    _entries(version, item).append(declaration(reader, item))
+    if isinstance(item, Secret | Config):
+        content_ids(version, type(item))[name_of(item)] = item.id
+
+
+def _list_externals(spec: StackSpec) -> None:
+    tasks = [service.task for service in spec.services]
+    used = {
+        "networks": {network.target for task in tasks for network in task.networks},
+        "secrets": {secret.secret_name for task in tasks for secret in task.container.secrets},
+        "configs": {config.config_name for task in tasks for config in task.container.configs},
+    }
+    for kind, names in used.items():
+        getattr(spec, f"external_{kind}")[:] = sorted(names - {entry.annotations.name for entry in getattr(spec, kind)})

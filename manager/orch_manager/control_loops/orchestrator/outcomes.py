@@ -1,0 +1,76 @@
+"""Decides whether the latest change to a service has worked. Only a spec that has run becomes a rollback target."""
+
+from __future__ import annotations
+
+from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
+from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, ROLLING, effective_config
+from orch_manager.state import task_states
+from orch_model.services.job_completions import SlotState, current_run
+from orch_model.services.modes import Slot, desired_tasks, is_job, monitor_ms, slot_of
+from orch_proto import defaults
+from orch_proto import objects_pb2 as objects
+from orch_proto.objects_pb2 import ReleaseOutcome, Task
+from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE
+
+
+def decide(context: ServiceContext, decisions: Decisions) -> ReleaseOutcome.ValueType:
+    """Returns the outcome of a service so far, and adds the time to look again to `decisions`."""
+    service = context.service
+    state, desired = service.update_status.state, desired_tasks(service)
+    if state in PAUSED:
+        return objects.RELEASE_OUTCOME_PAUSED
+    if service.waits_for or desired is None:
+        return objects.RELEASE_OUTCOME_IN_PROGRESS
+    good, has_failed = _job_results(context) if is_job(service) else _task_results(context, decisions)
+    if state in ROLLING:
+        return objects.RELEASE_OUTCOME_MONITORED if good >= desired else objects.RELEASE_OUTCOME_IN_PROGRESS
+    # A completed update may have tolerated failures, or skipped nodes.
+    if good >= desired or (state and good):
+        return objects.RELEASE_OUTCOME_SUCCEEDED
+    if has_failed or service.outcome == objects.RELEASE_OUTCOME_FAILED:
+        return objects.RELEASE_OUTCOME_FAILED
+    was_good = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED
+    return service.outcome if was_good else objects.RELEASE_OUTCOME_IN_PROGRESS
+
+
+def _job_results(context: ServiceContext) -> tuple[int, bool]:
+    """Returns the number of completions, and whether an attempt has failed for good or repeatedly."""
+    run = current_run(context.service, context.tasks).values()
+    has_failed = any(slot.state is SlotState.FAILED or slot.task.restart_count > 1 for slot in run)
+    return sum(slot.state is SlotState.COMPLETED for slot in run), has_failed
+
+
+def _task_results(context: ServiceContext, decisions: Decisions) -> tuple[int, bool]:
+    """Returns the number of slots in which the spec works, and whether a task has failed or is overdue."""
+    service, config = context.service, effective_config(context)
+    deadline_ms = config.progress_deadline_ms or defaults.UPDATE_PROGRESS_DEADLINE_MS
+    placement, period_ms = service.spec.task.placement, monitor_ms(config)
+    good: set[Slot] = set()
+    has_failed = False
+    for task in context.tasks:
+        if task.spec_version != service.spec_version or task.spec.placement != placement:
+            continue
+        if task.status.state == task_states.COMPLETE and _has_finished_its_work(task):
+            good.add(slot_of(task))
+        elif task_states.has_failed(task):
+            has_failed = True
+        elif task_states.should_run(task) and not task_states.is_terminal(task):
+            is_up = task.status.state == task_states.RUNNING and not task_states.awaits_limits(task)
+            created_ms = task.meta.created_at_unix_ms or context.now_ms
+            due_ms = task.running_since_unix_ms + period_ms if is_up else created_ms + deadline_ms
+            if is_up and (context.now_ms >= due_ms or task.status.health.state == HEALTH_STATE_HEALTHY):
+                good.add(slot_of(task))
+            elif context.now_ms >= due_ms or task.restart_count > 1:
+                has_failed = True
+            if context.now_ms < due_ms:
+                decisions.wake_at(due_ms)
+    return len(good), has_failed
+
+
+def _has_finished_its_work(task: Task) -> bool:
+    """Returns whether a task that exited with code 0 is meant to: it runs once, or again after a long delay."""
+    policy = task.spec.restart
+    runs_once = policy.condition in (RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE)
+    return task.desired_state <= task_states.SHUTDOWN and (
+        runs_once or policy.delay_ms > defaults.DEPLOY_RESTART_WAIT_MS
+    )

@@ -1,0 +1,75 @@
+"""Records in a stack's history how its current version has fared."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from orch_manager.state.faults import attempt
+from orch_manager.store.schema import Kind, StoreObject, copy_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_model.services.modes import is_standalone
+from orch_proto import objects_pb2 as objects
+from orch_proto.objects_pb2 import ReleaseOutcome, Service, Stack
+
+#: A version has the first of these that one of its services has.
+_WORST_FIRST: Final = (
+    objects.RELEASE_OUTCOME_FAILED,
+    objects.RELEASE_OUTCOME_PAUSED,
+    objects.RELEASE_OUTCOME_IN_PROGRESS,
+    objects.RELEASE_OUTCOME_MONITORED,
+    objects.RELEASE_OUTCOME_SUCCEEDED,
+)
+_FINAL: Final = (objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_ROLLED_BACK)
+
+
+class StackOutcomeRecorder:
+    """The control loop that derives the outcome of a stack's current version from those of its services."""
+
+    def __init__(self) -> None:
+        self._dirty: dict[str, None] = {}
+
+    def reset(self, reader: StoreReader) -> None:
+        """Queues the stacks whose outcome can still change."""
+        self._dirty = {stack.id: None for stack in reader.all(Stack) if stack.current.outcome not in _FINAL}
+
+    def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
+        """Queues a stack that was deployed, or that has a service with a new outcome."""
+        if isinstance(new, Stack) and new.current.outcome == objects.RELEASE_OUTCOME_IN_PROGRESS:
+            self._dirty[object_id] = None
+        elif kind is Service and isinstance(old, Service) and old.outcome != getattr(new, "outcome", None):
+            self._dirty[old.stack_id] = None
+
+    def has_work(self) -> bool:
+        """Returns whether an outcome may have changed."""
+        return bool(self._dirty)
+
+    def step(self, transaction: Transaction) -> int | None:
+        """Stores the outcomes that have changed."""
+        for stack_id in list(self._dirty):
+            if not transaction.has_room():
+                break
+            del self._dirty[stack_id]
+            if is_open(transaction, stack_id) and (stack := transaction.get(Stack, stack_id)):
+                attempt(stack, _record, transaction, stack)
+        return None
+
+
+def _record(transaction: Transaction, stack: Stack) -> None:
+    services = transaction.find(Service, stack_id=stack.id)
+    found = {service.outcome for service in services if not service.pending_delete and not is_standalone(service)}
+    set_outcome(transaction, stack, min(found, key=_WORST_FIRST.index, default=objects.RELEASE_OUTCOME_SUCCEEDED))
+
+
+def is_open(reader: StoreReader, stack_id: str) -> bool:
+    """Returns whether the outcome of a stack's current version can still change."""
+    stack = reader.get(Stack, stack_id)
+    return stack is not None and stack.current.outcome not in _FINAL
+
+
+def set_outcome(transaction: Transaction, stack: Stack, outcome: ReleaseOutcome.ValueType) -> None:
+    """Stores the outcome of a stack's current version."""
+    if outcome != stack.current.outcome and not stack.pending_delete:
+        edited = copy_of(stack)
+        edited.current.outcome = outcome
+        transaction.stage(edited)

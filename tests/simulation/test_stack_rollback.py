@@ -1,0 +1,159 @@
+"""A stack's history records outcomes, and keeps what a rollback needs, on a whole manager in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from orch_manager.control.stacks.rollback import diff
+from orch_manager.relay.images_in_use import images_in_use
+from orch_model.enums import enum_word
+from orch_model.labels import is_listed
+from orch_proto import defaults
+from orch_proto.control_pb2 import (
+    CHANGE_KIND_REPLACE,
+    ApplyStackRequest,
+    ApplyStackResponse,
+    DiffStackRequest,
+    StackRollback,
+)
+from orch_proto.dispatcher_pb2 import ImageNames, WantedImagesRequest
+from orch_proto.objects_pb2 import ReleaseOutcome, Secret, Service, Stack
+from orch_proto.specs_pb2 import StackSpec
+from orch_rpc.authorization import calling_as
+from orch_rpc.callers import Caller, CallerKind
+from orch_rpc.errors import FailedPrecondition, NotFound
+from simulation.cluster import service
+from simulation.test_deploy_changes import LABEL, ROLL_BACK, V2, Cluster, deployed, shop, with_extras
+from simulation.test_releases import BROKEN, V3, edit, environment
+from simulation.virtual_time import run
+
+
+async def roll_back(cluster: Cluster, to: int = 0, *, force: bool = False, request_id: str = "") -> ApplyStackResponse:
+    rollback = StackRollback(to_version=to, force=force)
+    request = ApplyStackRequest(spec=StackSpec(name="shop"), rollback=rollback, request_id=request_id)
+    response = await cluster.manager.control._stacks.apply(request)
+    await asyncio.sleep(15)
+    return response
+
+
+def outcomes(cluster: Cluster) -> list[str]:
+    (stack,) = cluster.store.all(Stack)
+    return [enum_word(ReleaseOutcome, version.outcome) for version in reversed([stack.current, *stack.history])]
+
+
+def with_worker(spec: StackSpec, version: str) -> StackSpec:
+    worker = service("worker", 1)
+    worker.task.container.image = f"worker:{version}"
+    spec.services.append(worker)
+    return spec
+
+
+def test_the_leader_records_each_outcome() -> None:
+    """No client waits here, and the leader changes in the middle of a deploy."""
+
+    async def scenario() -> None:
+        async with deployed() as cluster:
+            cluster.behaviour.broken_env = "BROKEN=1"
+            await cluster.deploy(shop(BROKEN))
+            await cluster.deploy(shop())
+            await cluster.deploy(shop(BROKEN + ROLL_BACK))
+            await cluster.deploy(shop(V2 + BROKEN))
+            await cluster.apply(shop(V2))
+            await cluster.apply(shop(V3))
+            await cluster.stop()
+            await cluster.start()
+            await asyncio.sleep(30)
+            assert outcomes(cluster) == ["failed", "succeeded", "rolled_back", "paused", "superseded", "succeeded"]
+            with pytest.raises(FailedPrecondition, match="version 4 never ran"):
+                await roll_back(cluster, 4)
+            with pytest.raises(NotFound, match="no version 9"):
+                await roll_back(cluster, 9)
+            assert (await roll_back(cluster)).restored_version == 2
+            assert (await roll_back(cluster, 5, force=True)).restored_version == 5
+
+    run(scenario())
+
+
+def test_a_half_new_stack_returns_with_its_secrets() -> None:
+    """The service that rolled back by itself keeps its tasks. A retry changes nothing, and a repeat is refused."""
+
+    async def scenario() -> None:
+        async with deployed(with_worker(with_extras(b"one"), "1")) as cluster:
+            cluster.behaviour.broken_env = "BROKEN=1"
+            before = {item.id: item.spec for item in cluster.store.all(Service)}
+            bad = with_worker(with_extras(b"two"), "2")
+            bad.services[0].MergeFrom(type(bad.services[0])(update=shop(ROLL_BACK).services[0].update))
+            bad.services[0].task.container.env.append("BROKEN=1")
+            bad.services.append(service("extra", 1))
+            await cluster.deploy(bad)
+            changed = {
+                change.name: change.change for change in diff(cluster.store, DiffStackRequest(name="shop")).changes
+            }
+            assert changed.keys() == {"key", "settings", "shop_worker", "shop_extra"}
+            assert changed["key"] == changed["shop_worker"] == CHANGE_KIND_REPLACE
+            tasks = set(cluster.running())
+            await roll_back(cluster, request_id="once")
+            assert {item.id: item.spec for item in cluster.store.all(Service)} == before
+            assert len(tasks & cluster.running().keys()) == 3
+            assert [item.spec.data for item in filter(is_listed, cluster.store.all(Secret))] == [b"one"]
+            assert not diff(cluster.store, DiffStackRequest(name="shop", from_version=1)).changes
+            assert (await roll_back(cluster, request_id="once")).version == 3
+            with pytest.raises(FailedPrecondition, match="rolled back to version 1 already"):
+                await roll_back(cluster)
+            assert outcomes(cluster) == ["succeeded", "rolled_back", "succeeded"]
+
+    run(scenario())
+
+
+def test_a_rollback_brings_back_what_was_pruned() -> None:
+    """That includes a service, a network, and contents that were replaced before the prune."""
+
+    async def scenario() -> None:
+        async with deployed(with_worker(with_extras(b"one"), "1"), with_extras(b"two"), shop()) as cluster:
+            await roll_back(cluster, 1)
+            await cluster.converge()
+            secret = cluster.store.get(Secret, cluster.web.spec.task.container.secrets[0].secret_id)
+            assert secret is not None
+            assert (secret.spec.data, is_listed(secret), len(cluster.running())) == (b"one", True, 4)
+
+    run(scenario())
+
+
+def test_scaling_and_labels_neither_use_up_the_step_nor_are_undone() -> None:
+    """Not even if they fill the whole history. A count that came with the release is undone with it."""
+
+    async def scenario() -> None:
+        async with deployed(shop(), shop(V2), shop(V2 + LABEL)) as cluster:
+            for count in range(4, 4 + defaults.STACK_HISTORY):
+                await edit(cluster, lambda spec, count=count: setattr(spec.mode.replicated, "replicas", count))  # type: ignore[misc]
+            await cluster.scale("shop_web", 2)
+            response = await roll_back(cluster)
+            assert response.warnings == ["service shop_web stays scaled to 2; version 1 had 3"]
+            assert (environment(cluster), len(cluster.running())) == ([], 2)
+            await cluster.deploy(shop(V3 + "mode {replicated {replicas: 5}}"))
+            await roll_back(cluster)
+            assert len(cluster.running()) == 2
+
+    run(scenario())
+
+
+def test_failed_deploys_do_not_push_out_the_last_good_version_or_its_images() -> None:
+    """The history stays bounded, and so do the secrets and images that it keeps."""
+
+    async def scenario() -> None:
+        async with deployed(with_worker(with_extras(b"good"), "good")) as cluster:
+            cluster.behaviour.broken_env = "BROKEN=1"
+            for number in range(defaults.STACK_HISTORY + 3):
+                bad = with_worker(with_extras(b"%d" % number), str(number))
+                bad.services[0].task.container.env.append("BROKEN=1")
+                await cluster.deploy(bad)
+            assert len(outcomes(cluster)) == len(cluster.store.all(Secret)) == defaults.STACK_HISTORY
+            calling_as(Caller(CallerKind.LOCAL))
+            images = [ImageNames(id=tag, names=[f"worker:{tag}"]) for tag in ("good", "5")]
+            assert images_in_use(cluster.store, WantedImagesRequest(images=images)).ids == ["good"]
+            assert (await roll_back(cluster)).restored_version == 1
+            await cluster.converge()
+
+    run(scenario())
