@@ -203,7 +203,7 @@ def read_task(value: object, where: str = "task") -> Task:
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A running task of a service on any node. ``aliases`` are the task's own names, such as its hostname."""
+    """A task of a service on any node. ``aliases`` are the task's own names, such as its hostname."""
 
     task_id: str
     slot: int
@@ -251,6 +251,19 @@ class Service:
     stack_id: str = ""
     #: Whether the network is only shared with the service's stack, which limits its names (see `dns.zone`).
     guest: bool = False
+    #: Tasks that are not healthy yet. Only their own names resolve.
+    starting: tuple[Endpoint, ...] = ()
+
+    @property
+    def backends(self) -> tuple[Endpoint, ...]:
+        """The tasks that the service's name leads to.
+
+        Until a task is healthy, those are the ones that have this name as their hostname: their peers know no other.
+        """
+        if self.endpoints:
+            return self.endpoints
+        names = {name.lower() for name in (self.name, *self.aliases)}
+        return tuple(task for task in self.starting if not names.isdisjoint(map(str.lower, task.aliases)))
 
 
 class _CachingParser(Generic[T]):
@@ -347,6 +360,7 @@ def read_service(value: object, where: str = "service") -> Service:
         avoided=fields.objects("avoided", limits.MAX_ENDPOINTS, _read_endpoint_address, ()),
         stack_id=fields.optional_identifier("stack_id"),
         guest=fields.boolean("guest", default=False),
+        starting=fields.objects("starting", limits.MAX_ENDPOINTS, _read_endpoint, ()),
     )
     fields.done()
     if service.vip or service.vip6:

@@ -1093,6 +1093,8 @@ class TaskEndpoint(_message.Message):
     DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
     ADDRESS6_FIELD_NUMBER: _builtins.int
     GIVEN_HOSTNAME_FIELD_NUMBER: _builtins.int
+    DOMAINNAME_FIELD_NUMBER: _builtins.int
+    STOPPING_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     slot: _builtins.int
     address: _builtins.str
@@ -1104,6 +1106,10 @@ class TaskEndpoint(_message.Message):
     """Empty on a network without IPv6."""
     given_hostname: _builtins.str
     """The host name from the service spec. If empty, the first twelve characters of the task ID are used."""
+    domainname: _builtins.str
+    """The domain name from the service spec, which follows the host name in the task's full name."""
+    stopping: _builtins.bool
+    """The task has been told to stop, so its names no longer resolve."""
     def __init__(
         self,
         *,
@@ -1115,10 +1121,12 @@ class TaskEndpoint(_message.Message):
         data_path_address: _builtins.str = ...,
         address6: _builtins.str = ...,
         given_hostname: _builtins.str = ...,
+        domainname: _builtins.str = ...,
+        stopping: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "data_path_address", b"data_path_address", "given_hostname", b"given_hostname", "hostname", b"hostname", "node_id", b"node_id", "slot", b"slot", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "data_path_address", b"data_path_address", "domainname", b"domainname", "given_hostname", b"given_hostname", "hostname", b"hostname", "node_id", b"node_id", "slot", b"slot", "stopping", b"stopping", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -179,6 +179,9 @@ class UpstreamServer:
                 reply.add_answer(dnslib.RR(query.q.qname, rdata=dnslib.A("198.51.100.7"), ttl=60))
             elif self.mode == "fail":
                 reply.header.rcode = SERVFAIL
+            elif self.mode == "deny":
+                reply.header.rcode = NXDOMAIN
+                reply.add_auth(dnslib.RR(".", dnslib.QTYPE.SOA, rdata=dnslib.SOA("a.", "b.", (86400,) * 5), ttl=86400))
             if self.mode != "silent":
                 self.udp.sendto(reply.pack(), client)
 
@@ -231,6 +234,13 @@ def test_forwarded_queries_are_limited_per_task(upstream: UpstreamServer, net: N
         upstream.mode = "answer"
         assert addresses(resolve(other, "example.com")) == ["198.51.100.7"]
     assert net.stats()["dns_queries"]["overload"] == 1
+
+
+def test_a_name_that_a_task_may_get_is_not_cached_as_missing(upstream: UpstreamServer, path: str) -> None:
+    """Negative answers for single labels and empty slots lack the SOA record that caches need."""
+    upstream.mode = "deny"
+    answers = [resolve(path, name) for name in ("peer", "9.web", "missing.example")]
+    assert [(each.header.rcode, len(each.auth)) for each in answers] == [(NXDOMAIN, 0), (0, 0), (NXDOMAIN, 1)]
 
 
 def test_upstream_failure_is_passed_on(upstream: UpstreamServer, path: str) -> None:

@@ -74,6 +74,13 @@ def test_terminated_by_handler_and_by_init(node: RuntimeNode, client: RuntimeCli
         client.delete(plan["id"])
 
 
+def test_init_has_its_own_name(node: RuntimeNode, client: RuntimeClient) -> None:
+    """`ps` and `top` do not show the supervisor's command line."""
+    script = "cat /proc/1/comm; tr -d '\\0' </proc/1/cmdline"
+    _, output = node.run_to_completion(client, node.plan(["sh", "-c", script], init=True))
+    assert output.split() == ["orch-init", "orch-init"]
+
+
 def test_init_reaps_and_passes_the_code(node: RuntimeNode, client: RuntimeClient) -> None:
     """With `init`, the program is not PID 1, orphans are reaped and the program's exit code is preserved."""
     # A zombie stays in /proc.

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 from orch_agent.network.mtu import encryption_bytes, overlay_mtu
 from orch_agent.network.port_conflicts import PROTOCOLS
 from orch_model.network.features import DIRECT_DRIVERS, MACVLAN, allows_cloud_metadata
-from orch_model.templates.placeholders import short_id
+from orch_model.templates.placeholders import full_hostname, short_id
 from orch_network import limits, protocol
 from orch_network.direct_settings import DirectSettings
 from orch_network.fields import is_name
@@ -120,8 +120,9 @@ def _is_peer_address(data_path_address: str, local_node: LocalNode) -> bool:
 
 
 def _task_aliases(endpoint: dispatcher.TaskEndpoint) -> tuple[str, ...]:
-    """Returns a task's container name and hostname, omitting any that is not a valid DNS name."""
-    names = (endpoint.hostname, endpoint.given_hostname or short_id(endpoint.task_id))
+    """Returns a task's container name, hostname and full hostname, omitting any that is not a valid DNS name."""
+    hostname = endpoint.given_hostname or short_id(endpoint.task_id)
+    names = (endpoint.hostname, hostname, full_hostname(hostname, endpoint.domainname))
     return tuple(dict.fromkeys(name for name in names if is_name(name)))
 
 
@@ -140,6 +141,20 @@ def services_on_networks(
         spanning: the IDs of the networks that extend to other nodes.
         direct: the IDs of the networks whose tasks attach directly to host interfaces.
     """
+
+    def reachable(network_id: str, endpoints: Iterable[dispatcher.TaskEndpoint]) -> tuple[protocol.Endpoint, ...]:
+        return tuple(
+            protocol.Endpoint(
+                task_id=endpoint.task_id,
+                slot=endpoint.slot,
+                address=endpoint.address.split("/")[0],
+                address6=endpoint.address6,
+                aliases=_task_aliases(endpoint),
+            )
+            for endpoint in endpoints
+            if network_id in direct or _is_reachable(endpoint, local_node, spans=network_id in spanning)
+        )
+
     return {
         attachment.network_id: protocol.Service(
             id=service.service_id,
@@ -149,18 +164,8 @@ def services_on_networks(
             aliases=tuple(dict.fromkeys(attachment.aliases)),
             vip=attachment.virtual_ip if service.mode != types.ENDPOINT_MODE_DNSRR else "",
             vip6=attachment.virtual_ip6 if service.mode != types.ENDPOINT_MODE_DNSRR else "",
-            endpoints=tuple(
-                protocol.Endpoint(
-                    task_id=endpoint.task_id,
-                    slot=endpoint.slot,
-                    address=endpoint.address.split("/")[0],
-                    address6=endpoint.address6,
-                    aliases=_task_aliases(endpoint),
-                )
-                for endpoint in attachment.endpoints
-                if attachment.network_id in direct
-                or _is_reachable(endpoint, local_node, spans=attachment.network_id in spanning)
-            ),
+            endpoints=reachable(attachment.network_id, attachment.endpoints),
+            starting=reachable(attachment.network_id, (each for each in attachment.silent if not each.stopping)),
             remotes=tuple(
                 protocol.Remote(address, endpoint.data_path_address)
                 for endpoint in (*attachment.endpoints, *attachment.silent)

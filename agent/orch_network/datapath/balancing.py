@@ -127,7 +127,7 @@ class LoadBalancer:
 
     def _endpoints(self, service: Service) -> list[bytes]:
         pick = self._family.pick
-        texts = [text for endpoint in service.endpoints if (text := pick(endpoint.address, endpoint.address6))]
+        texts = [text for endpoint in service.backends if (text := pick(endpoint.address, endpoint.address6))]
         if service.avoided:
             texts = [text for text in texts if text not in service.avoided] or texts
         return [parse_address(text, "endpoint") for text in texts]

@@ -148,11 +148,13 @@ class DnsServer:
 
         def reply(response: bytes | None, outcome: str) -> None:
             self._counters.dns(outcome)
-            if response is None:
-                missing = outcome == "no_upstream" and "." not in query.name
-                rcode = message.NXDOMAIN if missing else message.SERVFAIL
-                response = message.build_answer(query, rcode, limit_bytes=limit)
-            send(response)
+            is_unknown = (
+                outcome == "no_upstream" if response is None else message.rcode_of(response) == message.NXDOMAIN
+            )
+            if is_unknown and "." not in query.name:
+                # A task may get this name at any moment. Without an SOA record, nobody caches the answer (RFC 2308, 5).
+                response = message.build_answer(query, message.NXDOMAIN, limit_bytes=limit)
+            send(response or message.build_answer(query, message.SERVFAIL, limit_bytes=limit))
 
         if view.may_forward or view.own_servers:
             self._upstream.forward(view.task_id, query, data, reply, over_tcp=over_tcp, task_servers=view.own_servers)

@@ -9,6 +9,8 @@ A service called ``web`` has these names::
     NAME.NETWORK            any of the above on a specific network
     _80._tcp.web            an SRV record per endpoint; also _http._tcp.web if the port has that name
 
+The names of a slot and of a task resolve before the task is healthy, unless a healthy task has the same name.
+
 If a name exists in the task's own stack, services of other stacks are omitted from the answer. A guest, which is
 a service on a network that is only shared with it, answers other stacks last and only for its `guest_names`.
 """
@@ -140,7 +142,8 @@ class Zone:
         """Returns the addresses of a lower-case name in a scope, or None."""
         matches = self._find(self._names, name, scope)
         if not matches:
-            return None
+            # A slot that has no task yet is not looked up outside, where the negative answer may be valid for a day.
+            return Addresses((), ()) if scope != _GUESTS and self.belongs_to(name, scope) else None
         return matches[0] if len(matches) == 1 else _merge(matches)
 
     def srv_targets(self, name: str, scope: str = _MEMBERS) -> tuple[SrvTarget, ...] | None:
@@ -150,11 +153,7 @@ class Zone:
         if not services or port[:1] != "_" or protocol[:1] != "_":
             return None
         return tuple(
-            SrvTarget(
-                number,
-                f"{_task_name(endpoint, service)}{self._suffix}",
-                _parse_addresses(endpoint.address, endpoint.address6, "endpoint"),
-            )
+            SrvTarget(number, f"{_task_name(endpoint, service)}{self._suffix}", _addresses_of(endpoint))
             for service in services
             if (number := _port_number(service, port[1:], protocol[1:]))
             for endpoint in service.endpoints
@@ -187,32 +186,34 @@ def _task_name(endpoint: Endpoint, service: Service) -> str:
 
 def service_names(service: Service) -> dict[str, Addresses]:
     """Returns all names of a service, in lower case, with their addresses."""
-    endpoints = [
-        (endpoint, _parse_addresses(endpoint.address, endpoint.address6, "endpoint")) for endpoint in service.endpoints
-    ]
-    all_endpoints = _merge(addresses for _, addresses in endpoints)
-    service_addresses = (
-        _parse_addresses(service.vip, service.vip6, "vip") if service.vip or service.vip6 else all_endpoints
+    healthy = _merge(map(_addresses_of, service.endpoints))
+    if service.vip or service.vip6:
+        balanced = _parse_addresses(service.vip, service.vip6, "vip")
+    else:
+        balanced = healthy if service.endpoints else _merge(map(_addresses_of, service.backends))
+    own = _name_and_aliases(service)
+    # Later ones win. Services often use their own name as the hostname, and it must still resolve to the service.
+    return (
+        _task_names(service.starting, own)
+        | _task_names(service.endpoints, own)
+        | {f"tasks.{name}": healthy for name in own}
+        | dict.fromkeys(own, balanced)
     )
-    names: dict[str, Addresses] = {}
 
-    def add(name: str, addresses: Addresses) -> None:
-        lowered = name.lower()
-        names[lowered] = _merge((names[lowered], addresses)) if lowered in names else addresses
 
-    for name in dict.fromkeys((service.name, *service.aliases)):
-        add(name, service_addresses)
-        add(f"tasks.{name}", all_endpoints)
-        for endpoint, addresses in endpoints:
-            if endpoint.slot:
-                add(f"{endpoint.slot}.{name}", addresses)
-    # Services often use their own name as the hostname. That name must still resolve to the service.
-    taken = frozenset(names)
-    for endpoint, addresses in endpoints:
-        for alias in endpoint.aliases:
-            if alias.lower() not in taken:
-                add(alias, addresses)
-    return names
+def _addresses_of(endpoint: Endpoint) -> Addresses:
+    return _parse_addresses(endpoint.address, endpoint.address6, "endpoint")
+
+
+def _task_names(endpoints: Iterable[Endpoint], own: Sequence[str]) -> dict[str, Addresses]:
+    """Returns the slot names and aliases of tasks. ``own`` are the names of their service."""
+    found: dict[str, list[Addresses]] = {}
+    for endpoint in endpoints:
+        addresses = _addresses_of(endpoint)
+        slot_names = (f"{endpoint.slot}.{name}" for name in own if endpoint.slot)
+        for name in (*slot_names, *endpoint.aliases):
+            found.setdefault(name.lower(), []).append(addresses)
+    return {name: matches[0] if len(matches) == 1 else _merge(matches) for name, matches in found.items()}
 
 
 def guest_names(service: Service, suffix: str) -> frozenset[str]:
@@ -227,7 +228,7 @@ def guest_names(service: Service, suffix: str) -> frozenset[str]:
     if "_" not in name:
         return frozenset({name})
     names = {name, f"tasks.{name}"}
-    for endpoint in service.endpoints:
+    for endpoint in (*service.starting, *service.endpoints):
         names.add(f"{endpoint.slot}.{name}")
         names.update(alias.lower() for alias in endpoint.aliases if alias.endswith(f".{endpoint.task_id}"))
     return frozenset({*names, *(each + suffix for each in names)})
@@ -236,7 +237,7 @@ def guest_names(service: Service, suffix: str) -> frozenset[str]:
 def service_reverse(service: Service) -> dict[bytes, str]:
     """Returns the PTR name of each address of a service, without the network suffix."""
     reverse: dict[bytes, str] = {}
-    for endpoint in service.endpoints:
+    for endpoint in (*service.starting, *service.endpoints):
         name = _task_name(endpoint, service)
         for address in filter(None, (endpoint.address, endpoint.address6)):
             reverse[parse_address(address, "endpoint")] = name

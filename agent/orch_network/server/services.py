@@ -120,8 +120,10 @@ def _check(router: Router, services: Iterable[Service]) -> None:
     for service in services:
         # The parser returns the same object for an unchanged endpoint, which has already been checked.
         current = router.services.get(service.id)
-        known = set(map(id, (*current.endpoints, *current.remotes))) if current is not None else set()
-        endpoints = (endpoint for endpoint in service.endpoints if id(endpoint) not in known)
+        known = (
+            set(map(id, (*current.endpoints, *current.starting, *current.remotes))) if current is not None else set()
+        )
+        endpoints = (endpoint for endpoint in (*service.endpoints, *service.starting) if id(endpoint) not in known)
         remotes = (remote.address for remote in service.remotes if id(remote) not in known)
         texts = (text for endpoint in endpoints for text in (endpoint.address, endpoint.address6))
         for text in (*_vips(service), *texts, *remotes):

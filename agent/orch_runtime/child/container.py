@@ -20,6 +20,7 @@ from orch_kernel import KernelError
 from orch_kernel import process as kernel
 from orch_runtime.child import apparmor, execute, identity, rootfs, stage, terminal, userns
 from orch_runtime.child.init import run_init
+from orch_runtime.child.reaper import rename_process
 from orch_runtime.child.steps import (
     close_all_except,
     disable_imports,
@@ -181,6 +182,8 @@ def _start_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> Non
     warnings: list[str] = []
     process = plan["process"]
     kernel.setns(prepared.host_mounts_fd, kernel.CLONE_NEWNS, "the host's mount namespace")
+    if plan["init"]:
+        rename_process(b"orch-init")
     if plan["oom_score_adj"]:
         set_oom_score(plan["oom_score_adj"], warnings)
     _enter_network(prepared, plan, netns_fd)  # before mounting sysfs, which is tied to the network namespace

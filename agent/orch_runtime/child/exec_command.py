@@ -57,7 +57,7 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
         close_all_except(*{fd for fd in (pidfd, status, console, *standard) if fd >= 0})
         disable_imports()
         if reap:
-            reaper.rename_process()
+            reaper.rename_process(b"orch-reaper")
         # Do this before the container can see us, because our /proc/PID exposes the host's interpreter.
         kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
         join_cgroups(join)

@@ -16,13 +16,12 @@ from orch_runtime.errors import SetupFailed
 
 #: Tells the reaper to kill the check. The supervisor has no handler for it that a new fork could inherit.
 ABORT_SIGNAL: int = signal.SIGALRM
-_NAME = b"orch-reaper"
 #: Fields of /proc/PID/stat, counted from the one after the name (proc_pid_stat(5)).
 _PARENT, _ARGUMENTS_START, _ARGUMENTS_END = 1, 45, 46
 
 
-def rename_process() -> None:
-    """Replaces this process's name and command line, so that a check such as `pgrep python` does not match it.
+def rename_process(title: bytes) -> None:
+    """Replaces this process's name and command line, so that `ps` and `pgrep` do not show the supervisor's.
 
     Call this while the host's /proc is still visible.
     """
@@ -30,11 +29,11 @@ def rename_process() -> None:
     start, end = int(fields[_ARGUMENTS_START]), int(fields[_ARGUMENTS_END])
     try:
         with open("/proc/self/comm", "wb", buffering=0) as name:
-            name.write(_NAME)
+            name.write(title)
         with open("/proc/self/mem", "wb", buffering=0) as memory:
-            os.pwrite(memory.fileno(), _NAME[: end - start - 1].ljust(end - start, b"\0"), start)
+            os.pwrite(memory.fileno(), title[: end - start - 1].ljust(end - start, b"\0"), start)
     except OSError:
-        return  # Hardened kernels deny this. The check still runs.
+        return  # Hardened kernels deny this. The process works all the same.
 
 
 def fork_below_reaper() -> None:

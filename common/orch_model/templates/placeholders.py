@@ -149,6 +149,12 @@ def task_hostname(task: objects.Task, node: NodeFacts) -> str:
     )
 
 
+def full_hostname(hostname: str, domainname: str) -> str:
+    """Returns the name that ``hostname -f`` prints."""
+    domain = domainname.strip(".")
+    return f"{hostname}.{domain}" if domain else hostname
+
+
 def facts_of(task: objects.Task, node: NodeFacts) -> dict[str, str]:
     """Returns the value of each placeholder field."""
     return {

@@ -187,6 +187,8 @@ def _task_endpoints(task: Task, node: Node) -> dict[str, TaskEndpoint | None]:
                 hostname=f"{task.service_name}.{slot_of(task)}.{task.id}",
                 data_path_address=node.description.data_path_address,
                 given_hostname=hostname,
+                domainname=task.spec.container.domainname,
+                stopping=not task_states.should_run(task),
             )
     return endpoints
 
@@ -253,5 +255,7 @@ def changes_endpoints(old: Task | None, new: Task | None) -> bool:
     return _endpoint_state(old) != _endpoint_state(new)
 
 
-def _endpoint_state(task: Task | None) -> tuple[bool, bool]:
-    return (_is_on_network(task), gets_traffic(task)) if task is not None else (False, False)
+def _endpoint_state(task: Task | None) -> tuple[bool, bool] | None:
+    if task is None or not _is_on_network(task):
+        return None
+    return gets_traffic(task), task_states.should_run(task)

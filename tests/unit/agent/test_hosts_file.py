@@ -36,3 +36,13 @@ def test_other_tasks_get_their_own_entries() -> None:
     assert "10.0.1.5\t0123456789ab\nfd00::5\t0123456789ab\n" in text
     assert "printer" not in text
     assert "::1\tlocalhost" in text
+
+
+def test_the_full_name_comes_first() -> None:
+    """`hostname -f` prints the first name of the line, with or without a network."""
+    own = task()
+    own.spec.container.domainname = "example.test"
+    assert hosts_file(own, "mail", "10.1.2.3").endswith("127.0.1.1\tmail.example.test mail\n")
+    own.networks.add(addresses=["10.0.1.5/24"])
+    assert hosts_file(own, "mail", "10.1.2.3").endswith("10.0.1.5\tmail.example.test mail\n")
+    assert hosts_file(task(), "mail.example.test", "10.1.2.3").endswith("\tmail.example.test mail\n")

@@ -325,3 +325,12 @@ def test_service_removed_during_a_sync_stays_removed() -> None:
         return link.last(protocol.OP_SERVICES_SET)["services"]  # type: ignore[no-any-return]
 
     assert asyncio.run(play()) == []
+
+
+def test_starting_tasks_are_named_and_stopping_ones_are_not() -> None:
+    """A task that gets no traffic yet has its names, including the one with its domain."""
+    sent = service()
+    starting, stopping = sent.networks[0].silent
+    starting.given_hostname, starting.domainname, stopping.stopping = "mail", "example.test", True
+    (known,) = services_on_networks(sent, LOCAL_NODE, SPANNING)["n1"].starting
+    assert (known.address, known.aliases) == ("10.0.1.5", ("mail", "mail.example.test"))

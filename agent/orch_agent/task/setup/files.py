@@ -6,6 +6,7 @@ They are stored in the task's directory below the run directory, which is a tmpf
 from __future__ import annotations
 
 import os
+import re
 import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -16,7 +17,7 @@ from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.templates import FileRenderer
 from orch_images.layers.merged import Attributes, LayerWriter, PathProblem
 from orch_model.services.container_settings import HOST_GATEWAY, SECRETS_DIRECTORY
-from orch_model.templates.placeholders import NodeFacts, task_hostname
+from orch_model.templates.placeholders import NodeFacts, full_hostname, task_hostname
 from orch_network.dns.upstream import parse_resolv_conf
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -55,34 +56,47 @@ def hosts_file(task: objects.Task, own_name: str, gateway: str, host_text: str =
     for entry in task.spec.container.hosts:
         address = gateway if entry.address == HOST_GATEWAY else entry.address
         lines.append(f"{address}\t{entry.hostname}\n")
+    # The first name is the canonical one, which `hostname -f` prints.
+    full_name = full_hostname(own_name, task.spec.container.domainname)
+    names = " ".join(dict.fromkeys((full_name, own_name, own_name.partition(".")[0])))
     for attachment in task.networks:
-        lines.extend(f"{address.split('/')[0]}\t{own_name}\n" for address in attachment.addresses)
+        lines.extend(f"{address.split('/')[0]}\t{names}\n" for address in attachment.addresses)
     known = {name for line in lines for name in line.split()}
-    if not task.networks and own_name not in known:
-        lines.append(f"127.0.1.1\t{own_name}\n")
+    if not task.networks and full_name not in known:
+        lines.append(f"127.0.1.1\t{names}\n")
     return "".join(lines)
 
 
 def resolv_conf(task: objects.Task, host_text: str) -> str:
     """Returns the task's /etc/resolv.conf, which uses 127.0.0.11, or the host's servers with host networking.
 
-    As in Docker, the task inherits the host's search domains unless it sets its own, or "." for none. With ``ndots:0``,
-    a name is first looked up without a search domain, so service names never reach external servers.
+    As in Docker, the task inherits the host's search domains and options unless it sets its own, or "." for no domain.
+    With ``ndots:0``, a name is first looked up without a search domain, so service names never reach external servers.
+    Only the task's own options can change that.
     """
     spec = task.spec.container
     on_host = spec.namespaces.network == "host"
     if on_host and not spec.dns.ByteSize():
         return host_text
     search = list(spec.dns.search) or _last_line(host_text, "search") or _last_line(host_text, "domain")
-    servers, options = ["127.0.0.11"], ["ndots:0"]
+    servers, options = ["127.0.0.11"], " ".join(spec.dns.options).split()
     if on_host:
         servers = list(spec.dns.nameservers) or list(parse_resolv_conf(host_text))
-        options = _last_line(host_text, "options")
-    options = list(spec.dns.options) or options
+        options = options or _host_options(host_text)
+    else:
+        options = options or [option for option in _host_options(host_text) if not option.startswith("ndots:")]
+        if not any(option.startswith("ndots:") for option in options):
+            options.append("ndots:0")
     lines = [f"search {' '.join(search)}"] if search and search != ["."] else []
     lines += [f"nameserver {server}" for server in servers]
     lines += [f"options {' '.join(options)}"] if options else []
     return "\n".join(lines) + "\n"
+
+
+def _host_options(text: str) -> list[str]:
+    """Returns the options of a resolv.conf(5). Unlike other settings, they add up."""
+    lines = (re.split("[#;]", line)[0].split() for line in text.splitlines())
+    return [option for words in lines if words[:1] == ["options"] for option in words[1:]]
 
 
 def _last_line(text: str, key: str) -> list[str]:
