@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from contextlib import aclosing
 from typing import BinaryIO, Final, Literal
 
 from orch._connection.connection import CALL_TIMEOUT_S, Connection, closing_call
 from orch._connection.notices import Notice
-from orch._connection.reconnect import resuming, retrying
+from orch._connection.reconnect import ending_at, resuming, retrying
 from orch._objects import WriteResult, as_filters, repeat_if_out_of_date
 from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
@@ -19,6 +20,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 from orch_rpc.backups import write_part
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import InvalidArgument, NotFound, Unauthenticated, Unavailable, rpc_errors
+from orch_support.clock import now_unix_ms
 
 _POLL_S: Final = 0.5
 _BACKUP_TIMEOUT_S: Final = 180.0
@@ -241,14 +243,15 @@ class ClusterHandle:
 
     # ---- events ----------------------------------------------------------------------------------
 
-    def events(
-        self, *filters: control.Filter, since_unix_ms: int = 0, **where: str | Iterable[str]
+    async def events(
+        self, *filters: control.Filter, since_unix_ms: int = 0, until_unix_ms: int = 0, **where: str | Iterable[str]
     ) -> AsyncGenerator[control.ClusterEvent]:
         """Follows what happens in the cluster, and why. After an outage it resumes, with a notice about the gap.
 
         Args:
             *filters: conditions, as in `Objects.list`.
             since_unix_ms: reserved for past events. Managers do not store them, so a time raises `InvalidArgument`.
+            until_unix_ms: stop following at this time. 0 means no limit.
             **where: conditions with the keys ``id``, ``name``, ``label``, ``stack``, ``service`` and ``node``.
 
         Raises:
@@ -256,9 +259,14 @@ class ClusterHandle:
         """
         request = control.EventsRequest(since_unix_ms=since_unix_ms, filters=[*filters, *as_filters(**where)])
         gap = "events that occurred while contact was lost are not shown"
-        return resuming(
+        stream = resuming(
             self._connection, lambda: self._connection.control.Events(request), "follow the events", gap_warning=gap
         )
+        async with aclosing(ending_at(until_unix_ms, stream)) as events:
+            async for event in events:
+                if 0 < until_unix_ms < event.timestamp_unix_ms:
+                    return
+                yield event
 
     async def object_events(
         self, *, since_unix_ns: int = 0, follow: bool = False
@@ -274,11 +282,12 @@ class ClusterHandle:
                     yield event
 
     async def audit_log(
-        self, *, since_unix_ms: int = 0, follow: bool = False
+        self, *, since_unix_ms: int = 0, until_unix_ms: int = 0, follow: bool = False
     ) -> AsyncGenerator[control.AuditLogResponse]:
         """Yields the audit records of all managers in pages, and with `follow` continues with new ones.
 
         A page names the managers that did not answer in ``missing_managers``. Each of them also causes a notice.
+        Records after `until_unix_ms` are skipped, and following ends then. 0 means no limit.
 
         Raises:
             Unavailable: reconnecting failed.
@@ -286,14 +295,19 @@ class ClusterHandle:
         connection, request = self._connection, control.AuditLogRequest(since_unix_ms=since_unix_ms)
         missing: set[str] = set()
         while True:
+            is_last = not follow or 0 < until_unix_ms < now_unix_ms()
             page = await retrying(connection, lambda: connection.control.AuditLog(request), "read the audit log")
             for name in sorted(set(page.missing_managers) - missing):
                 connection.on_notice(Notice(f"manager {name} does not answer; its records are missing until it does"))
             missing = set(page.missing_managers)
             request.cursors.update(page.cursors)
+            is_complete = len(page.records) < defaults.AUDIT_PAGE_RECORDS
+            for position in reversed(range(len(page.records))):
+                if 0 < until_unix_ms < page.records[position].timestamp_unix_ms:
+                    del page.records[position]
             yield page
-            if len(page.records) < defaults.AUDIT_PAGE_RECORDS:
-                if not follow:
+            if is_complete:
+                if is_last:
                     return
                 await asyncio.sleep(_POLL_S)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Iterable, Mapping
 from datetime import datetime
@@ -10,6 +11,9 @@ from typing import Any, Final
 from orch_docker.documents import Json, omit_empty, timestamp_ms
 from orch_proto.node_pb2 import ImageInspectResult, ImageSummary
 
+#: The digest of no bytes, which stands for an image that was built or loaded. Docker's clients warn unless they get a
+#: digest to append to a service's image. It is dropped there, and the manager pins the image by its ID.
+NO_MANIFEST_DIGEST: Final = f"sha256:{hashlib.sha256().hexdigest()}"
 #: The fields of ``Config`` that Docker writes even if they are empty.
 _EMPTY_CONFIG: Final[Json] = {
     **dict.fromkeys(("Hostname", "Domainname", "User", "Image", "WorkingDir"), ""),

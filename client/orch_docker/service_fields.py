@@ -8,6 +8,7 @@ from typing import Any, Final
 from orch_docker import fields
 from orch_docker.documents import Document, Json
 from orch_docker.fields import JsonField, child, children, choice, duration, flag, integer, mapping, text, texts
+from orch_docker.images import NO_MANIFEST_DIGEST
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
@@ -24,7 +25,7 @@ def pinned_image(container: ContainerSpec) -> str:
 
 
 def _read_image(body: Document, container: ContainerSpec) -> None:
-    container.image = body.text("Image")
+    container.image = body.text("Image").removesuffix(f"@{NO_MANIFEST_DIGEST}")
     name, _, digest = container.image.partition("@")
     if digest and ":" in name.rpartition("/")[2]:
         container.image, container.image_digest = name, f"{name.rpartition(':')[0]}@{digest}"

@@ -72,7 +72,12 @@ def test_import_save_prune_and_load(docker: DockerCli, api: ApiClient, tmp_path:
     assert docker("images", "-q", "--no-trunc", "tri*").stdout == image_id
     assert docker("images", "-q", "--filter", "label=trip", "--filter", "dangling=true").stdout == ""
     assert docker("history", "--format", "{{.Size}}", "trip:1").stdout.split()[-1] == "9MB"
-    assert "built or loaded" in api.request("GET", "/distribution/trip:1/json").json()["message"]
+    docker("tag", "trip:1", "127.0.0.1:1/trip:1")
+    for name in ("trip:1", "127.0.0.1:1/trip:1"):
+        assert not docker("service", "create", "-d", "--name", "trip", "--replicas", "0", name).stderr
+        assert api.get("/services/trip")["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"] == name
+        docker("service", "rm", "trip")
+    docker("rmi", "127.0.0.1:1/trip:1")
     docker("save", "-o", archive, "trip")
     prune = ("image", "prune", "-af", "--filter", "label=trip")
     assert "trip" not in docker(*prune, "--filter", "until=1h").stdout

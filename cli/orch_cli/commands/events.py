@@ -7,7 +7,7 @@ import json
 from typing import Final
 
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters, parse_time
 from orch_cli.output.inspection import chosen_template
@@ -16,6 +16,7 @@ from orch_cli.output.units import format_time
 from orch_model.enums import enum_word
 from orch_proto.control_pb2 import AuditRecord
 from orch_proto.types_pb2 import ObjectKind
+from orch_support.clock import now_unix_ms
 
 _AUDIT_FILTERS: Final = ("caller", "address", "action", "method", "object", "decision", "outcome")
 _OUTCOMES: Final = {"OK": "done", "STARTED": "started", "CANCELLED": "cancelled"}
@@ -25,8 +26,9 @@ def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--audit", action="store_true", help="show the audit log of all managers (admins only)")
     parser.add_argument("--no-follow", action="store_true", help="with --audit: exit after the stored records")
     parser.add_argument(
-        "--since", default="", metavar="TIME", help="show events since this time (2026-01-31T12:00:00Z or 10m)"
+        "--since", default="", metavar="TIME", help="with --audit: start at this time (2026-01-31T12:00:00Z or 10m)"
     )
+    parser.add_argument("--until", default="", metavar="TIME", help="exit at this time")
     parser.add_argument(
         "-f", "--filter", metavar="KEY=VALUE", action="append", default=[], help="show only matching events"
     )
@@ -34,15 +36,18 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-    since = parse_time(arguments.since)
+    since, until = parse_time(arguments.since), parse_time(arguments.until)
     if arguments.audit:
-        return await _show_audit_log(arguments, since)
+        return await _show_audit_log(arguments, since, until)
     if arguments.no_follow:
         raise UsageError("cannot show events", "--no-follow applies only to the audit log", "add --audit")
+    if 0 < until <= now_unix_ms() and not since:
+        warn("the time of --until has passed, and past events are not stored")
+        return EXIT_OK
     template = chosen_template(arguments.format)
     filters = parse_filters(arguments.filter, ("id", "name", "label", "stack", "service", "node"))
     async with connect(arguments) as cluster:
-        async for event in cluster.cluster.events(*filters, since_unix_ms=since):
+        async for event in cluster.cluster.events(*filters, since_unix_ms=since, until_unix_ms=until):
             kind = enum_word(ObjectKind, event.kind)
             if template:
                 fields = {
@@ -63,14 +68,17 @@ async def _run(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-async def _show_audit_log(arguments: argparse.Namespace, since_unix_ms: int) -> int:
+async def _show_audit_log(arguments: argparse.Namespace, since_unix_ms: int, until_unix_ms: int) -> int:
     """Prints the stored records, then new ones. With ``--no-follow``, fails if a manager's records are missing."""
     filters = parse_filters(arguments.filter, _AUDIT_FILTERS)
     template = chosen_template(arguments.format)
     render = template.render if template else json.dumps
     is_complete = True
     async with connect(arguments) as cluster:
-        async for page in cluster.cluster.audit_log(since_unix_ms=since_unix_ms, follow=not arguments.no_follow):
+        follow = not arguments.no_follow
+        async for page in cluster.cluster.audit_log(
+            since_unix_ms=since_unix_ms, until_unix_ms=until_unix_ms, follow=follow
+        ):
             is_complete = not page.missing_managers
             for record in page.records:
                 if all(any(value in getattr(record, each.key) for value in each.values) for each in filters):

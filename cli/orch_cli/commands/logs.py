@@ -31,7 +31,9 @@ def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--since", default="", metavar="TIME", help="show lines since this time (2026-01-31T12:00:00Z or 10m)"
     )
-    parser.add_argument("--until", default="", metavar="TIME", help="show lines before this time")
+    parser.add_argument(
+        "--until", default="", metavar="TIME", help="show lines before this time, and stop following then"
+    )
     parser.add_argument("-t", "--timestamps", action="store_true", help="show timestamps")
     parser.add_argument("--raw", action="store_true", help="print the exact bytes, without a prefix")
     parser.add_argument("--no-task-ids", action="store_true", help="omit task IDs from the prefix")

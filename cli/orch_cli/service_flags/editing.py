@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError
 from orch_cli.service_flags.table import CONTAINER, FLAGS, ServiceFlag
-from orch_cli.service_flags.values import JsonObject, capability, locate
+from orch_cli.service_flags.values import JsonObject, capability, is_id_of, locate
 from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.networks import LOCAL_NETWORKS
 from orch_docker.service_from_docker import read_service_spec
@@ -67,7 +67,7 @@ def build_spec(
     for attachment in document["TaskTemplate"].get("Networks", []):
         attachment["Target"] = names.get(attachment["Target"], attachment["Target"])
     for name in given.keys() & {"--network-add", "--network-rm"}:
-        given[name] = [names.get(text, text) for text in given[name]]
+        given[name] = [_network_name(text, names) for text in given[name]]
     _clear_overridden(document, given, no_healthcheck=arguments.no_healthcheck)
     flags = [flag for flag in _flags_of(command) if flag.names in given]
     warnings = [warning for flag in flags for warning in _apply(document, flag, given[flag.names])]
@@ -77,9 +77,17 @@ def build_spec(
     except InvalidDocumentError as error:
         culprit = next((flag.names.split()[-1] for flag in reversed(flags) if flag.path in str(error)), "service")
         raise UsageError(f"invalid {culprit}", str(error), f"see `orch service {command} --help`") from error
+    if "--domainname" in given:  # Docker's format has no such field
+        spec.task.container.domainname = given["--domainname"]
     if "@" not in given.get("--image", "@"):
         spec.task.container.image_digest = ""  # the tag may have moved
     return spec, [*warnings, *ignored, *_set_swap(spec, document["TaskTemplate"].get("Resources", {}))]
+
+
+def _network_name(text: str, names: Mapping[str, str]) -> str:
+    """Returns the name of the network with this ID, or else the text. `names` are keyed by ID."""
+    found = [name for network_id, name in names.items() if is_id_of(text, network_id)]
+    return found[0] if len(found) == 1 and text not in names.values() else text
 
 
 def _initial_document(arguments: argparse.Namespace, stored: ServiceSpec | None) -> JsonObject:
@@ -128,11 +136,13 @@ def _apply(document: JsonObject, flag: ServiceFlag, given: Any) -> Iterator[str]
 
 
 def _without(items: Any, flag: ServiceFlag, text: str) -> Any:
-    name = text.partition("=")[0]
     if isinstance(items, dict):
-        return {key: value for key, value in items.items() if key != name}
-    selects = flag.type.selects or (lambda _text, item: flag.type.identity(item) in (text, name))
-    return [item for item in items if not selects(text, item)]
+        return {key: value for key, value in items.items() if text not in (key, f"{key}={value}")}
+    if flag.type.selects:
+        return [item for item in items if not flag.type.selects(text, item)]
+    parsed = flag.type.parse(text) if "=" in text else []
+    named = parsed if isinstance(parsed, list) else [parsed]
+    return [item for item in items if flag.type.identity(item) != text and item not in named]
 
 
 def _add(items: Any, flag: ServiceFlag, value: Any) -> None:

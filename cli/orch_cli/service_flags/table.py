@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from operator import itemgetter
+from pathlib import PurePosixPath
 from typing import Any, Final, NamedTuple
 
 from orch_cli.service_flags import values
@@ -22,7 +23,7 @@ class FlagType(NamedTuple):
     collection: type | None = None
     #: A new list item replaces existing items with the same identity.
     identity: Callable[[Any], object] = lambda item: item
-    #: Whether the value of ``--NAME-rm`` selects an item. By default, it must be the item's identity.
+    #: Whether the value of ``--NAME-rm`` selects an item. By default, it must be the item's identity or all of it.
     selects: Callable[[str, Any], bool] | None = None
     removal_metavar: str = "NAME"
 
@@ -44,7 +45,31 @@ def _files(kind: str) -> FlagType:
         partial(values.file_reference, kind),
         list,
         lambda item: (item[f"{kind}Name"], item["File"]["Name"]),
-        lambda text, item: text == item[f"{kind}Name"],
+        partial(_selects_file, kind),
+        "NAME|ID",
+    )
+
+
+def _selects_file(kind: str, text: str, item: Any) -> bool:
+    named = values.file_reference(kind, text)
+    source = named[f"{kind}Name"]
+    is_same = source == item[f"{kind}Name"] or values.is_id_of(source, item.get(f"{kind}ID", ""))
+    return is_same and ("target=" not in text.lower() or named["File"]["Name"] == item["File"]["Name"])
+
+
+def _selects_mount(text: str, item: Any) -> bool:
+    named = {"Target": text} if text.startswith("/") or "=" not in text else values.mount(text)
+    is_same_source = named.get("Source") in (None, item.get("Source"))
+    return is_same_source and PurePosixPath(named["Target"]) == PurePosixPath(item["Target"])
+
+
+def _selects_port(text: str, item: Any) -> bool:
+    """Compares what is named. The protocol is TCP by default, so ``80`` selects every pair with the target 80/tcp."""
+    return any(
+        _target_port(named) == _target_port(item)
+        and named.get("PublishedPort", 0) in (0, item.get("PublishedPort", 0))
+        and ("mode=" not in text.lower() or named["PublishMode"] == item["PublishMode"])
+        for named in values.ports(text)
     )
 
 
@@ -69,8 +94,10 @@ _LIST: Final = FlagType("VALUE", str, list, removal_metavar="VALUE")
 _CAPABILITIES: Final = FlagType("CAPABILITY", values.capability, list)
 _ENV: Final = FlagType("NAME=VALUE", values.variable, list, lambda item: item.partition("=")[0])
 _ENV_FILE: Final = _ENV._replace(metavar="FILE", parse=values.env_file)
-_MOUNTS: Final = FlagType("type=TYPE,src=SOURCE,dst=PATH", values.mount, list, itemgetter("Target"), None, "PATH")
-_NETWORKS: Final = FlagType("NAME|name=NAME,alias=ALIAS", values.network, list, itemgetter("Target"))
+_MOUNTS: Final = FlagType(
+    "type=TYPE,src=SOURCE,dst=PATH", values.mount, list, itemgetter("Target"), _selects_mount, "PATH"
+)
+_NETWORKS: Final = FlagType("NAME|name=NAME,alias=ALIAS", values.network, list, itemgetter("Target"), None, "NAME|ID")
 _ULIMITS: Final = FlagType("NAME=SOFT:HARD", values.ulimit, list, itemgetter("Name"))
 _GENERIC: Final = FlagType("KIND=COUNT", values.generic_resource, list, lambda item: next(iter(item.values()))["Kind"])
 _RULES: Final = FlagType("RULE", str, list, _unspaced, lambda text, item: _unspaced(text) == _unspaced(item), "RULE")
@@ -78,7 +105,7 @@ _HOSTS: Final = FlagType(
     "NAME:ADDRESS",
     values.host,
     list,
-    selects=lambda text, item: values.host(text) == item if ":" in text else text == item.split()[1],
+    selects=lambda text, item: values.host(text) == item if {":", "="} & {*text} else text == item.split()[1],
 )
 _SPREAD: Final = FlagType(
     "spread=LABEL",
@@ -92,8 +119,8 @@ _PORTS: Final = FlagType(
     values.ports,
     list,
     lambda item: (_target_port(item), item.get("PublishedPort", 0)),
-    lambda text, item: _target_port(item) in map(_target_port, values.ports(text)),
-    "TARGET",
+    _selects_port,
+    "[PUBLISHED:]TARGET",
 )
 
 CONTAINER: Final = "TaskTemplate.ContainerSpec"
@@ -140,6 +167,7 @@ FLAGS: Final = (
     ServiceFlag("--endpoint-mode", "EndpointSpec.Mode", _TEXT, "vip or dnsrr"),
     ServiceFlag("--network", "TaskTemplate.Networks", _NETWORKS, "a network"),
     ServiceFlag("--hostname", f"{CONTAINER}.Hostname", _TEXT, "host name of the containers"),
+    ServiceFlag("--domainname", f"{CONTAINER}.Domainname", _TEXT, "domain that follows the host name"),
     ServiceFlag("--host", f"{CONTAINER}.Hosts", _HOSTS, "an entry in /etc/hosts"),
     ServiceFlag("--dns", f"{CONTAINER}.DNSConfig.Nameservers", _LIST, "a DNS server"),
     ServiceFlag("--dns-option", f"{CONTAINER}.DNSConfig.Options", _LIST, "a resolver option"),

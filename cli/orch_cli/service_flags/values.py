@@ -18,6 +18,7 @@ from orch_support.units import parse_duration_ms, parse_size_bytes
 JsonObject = dict[str, Any]
 #: Maps each long-syntax key and its aliases to a field path and a parser.
 _Keys = Mapping[str, tuple[str, Callable[[str], Any]]]
+_MIN_ID_PREFIX: Final = 6
 
 
 def locate(document: JsonObject, path: str) -> tuple[JsonObject, str]:
@@ -26,6 +27,11 @@ def locate(document: JsonObject, path: str) -> tuple[JsonObject, str]:
     for name in parents:
         document = document.setdefault(name, {})
     return document, key
+
+
+def is_id_of(text: str, object_id: str) -> bool:
+    """Returns whether a text is an ID, or enough of its start that it is no misspelt name."""
+    return text == object_id or (len(text) >= _MIN_ID_PREFIX and object_id.startswith(text))
 
 
 def integer(text: str) -> int:

@@ -17,6 +17,8 @@ from orch_rpc.errors import OrchError, OutcomeUnknown, Unavailable, rpc_errors
 RECONNECT_S: Final = defaults.CLIENT_RECONNECT_MS / 1000
 _FIRST_PAUSE_S: Final = 0.05
 _LAST_PAUSE_S: Final = 1.0
+#: How long after its time a message may still be on its way.
+_LATE_MESSAGES_S: Final = 1.0
 T = TypeVar("T")
 
 
@@ -84,6 +86,19 @@ async def retrying(
         if outage is not None:
             connection.on_notice(Notice("reconnected"))
         return result
+
+
+async def ending_at(until_unix_ms: int, stream: AsyncGenerator[T]) -> AsyncGenerator[T]:
+    """Yields the messages of a stream until a time has passed and no more are on their way. 0 means no limit."""
+    async with aclosing(stream):
+        while True:
+            left_s = max(until_unix_ms / 1000 - time.time(), 0) + _LATE_MESSAGES_S if until_unix_ms else None
+            try:
+                async with asyncio.timeout(left_s):
+                    message = await anext(stream)
+            except (StopAsyncIteration, TimeoutError):
+                return
+            yield message
 
 
 async def resuming(

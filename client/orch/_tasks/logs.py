@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Any, Final
 
 from orch._connection.connection import Connection
-from orch._connection.reconnect import resuming
+from orch._connection.reconnect import ending_at, resuming
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import LogLine
 from orch_rpc.errors import rpc_errors
@@ -17,8 +15,6 @@ from orch_support.clock import now_unix_ms
 
 #: Resumed logs start this long before the newest line seen, because the clocks of nodes differ.
 _LOG_OVERLAP_MS: Final = 60_000
-#: How long after ``until`` a line may still be on its way.
-_LATE_LINES_S: Final = 1.0
 
 
 class LogCursor:
@@ -75,17 +71,8 @@ async def read_logs(connection: Connection, request: LogsRequest, *, reconnect: 
     def open_stream() -> Any:
         return connection.control.Logs(cursor.next_request())
 
-    def time_left_s() -> float | None:
-        if options.follow and options.until_unix_ms:
-            return max(options.until_unix_ms / 1000 - time.time(), 0) + _LATE_LINES_S
-        return None
-
-    async with aclosing(resuming(connection, open_stream, action) if resumes else open_stream()) as batches:
-        while True:
-            try:
-                with rpc_errors(action):
-                    async with asyncio.timeout(time_left_s()):
-                        lines = (await anext(batches)).lines
-            except (StopAsyncIteration, TimeoutError):
-                return
-            yield list(filter(cursor.advance, lines) if resumes else lines)
+    stream = resuming(connection, open_stream, action) if resumes else open_stream()
+    with rpc_errors(action):
+        async with aclosing(ending_at(options.until_unix_ms if options.follow else 0, stream)) as batches:
+            async for batch in batches:
+                yield list(filter(cursor.advance, batch.lines) if resumes else batch.lines)

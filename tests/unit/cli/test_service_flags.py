@@ -5,6 +5,7 @@ import pytest
 from orch_cli.dispatch import parse
 from orch_cli.errors import UsageError
 from orch_cli.service_flags.editing import build_spec
+from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ServiceSpec
 
 
@@ -65,3 +66,59 @@ def test_errors_name_the_flag(words: str) -> None:
     """Invalid and unsupported values are refused."""
     with pytest.raises(UsageError, match=words.replace("=", " ").split()[0]):
         built(f"{words} web")
+
+
+@pytest.mark.parametrize(
+    ("created", "removal", "left"),
+    [
+        ("-p 81:80 -p 82:80", "--publish-rm 82:80", "-p 81:80"),
+        ("-p 81:80 -p 82:80 -p 81:80/udp", "--publish-rm 80", "-p 81:80/udp"),
+        ("-p 81-83:91-93/udp", "--publish-rm 82-83:92-93/udp", "-p 81:91/udp"),
+        ("-p 81:80 -p published=82,target=80,mode=host", "--publish-rm target=80,mode=host", "-p 81:80"),
+        ("-p 81:80", "--publish-rm 82:80", None),
+        ("-p 81:80", "--publish-rm 81", None),
+        ("-e A=1 -e B=2 -e C=3", "--env-rm A --env-rm B=2", "-e C=3"),
+        ("-e A=1", "--env-rm A=2", None),
+        ("-l a=1 -l b=2 -l c=3", "--label-rm a --label-rm b=2", "-l c=3"),
+        ("--container-label a=1", "--container-label-rm a=2", None),
+        ("--sysctl net.a=1 --sysctl net.b=1", "--sysctl-rm net.a=1", "--sysctl net.b=1"),
+        ("--ulimit core=1 --ulimit nofile=9", "--ulimit-rm nofile=9", "--ulimit core=1"),
+        ("--ulimit core=1", "--ulimit-rm core=2", None),
+        ("--generic-resource a=1 --generic-resource b=1", "--generic-resource-rm a", "--generic-resource b=1"),
+        ("--host a:10.0.0.1 --host a:10.0.0.2", "--host-rm a=10.0.0.1", "--host a:10.0.0.2"),
+        ("--mount src=a,dst=/a --mount src=a,dst=/b", "--mount-rm /a/", "--mount src=a,dst=/b"),
+        ("--mount src=a,dst=/a --mount src=a,dst=/b", "--mount-rm src=a,dst=/b", "--mount src=a,dst=/a"),
+        ("--mount src=a,dst=/a", "--mount-rm src=b,dst=/a", None),
+        ("--secret a --secret src=a,target=b", "--secret-rm src=a,target=b", "--secret a"),
+        ("--config a --config b", "--config-rm a", "--config b"),
+        ("--dns-option a:1 --dns-option b", "--dns-option-rm a:1", "--dns-option b"),
+        ("--constraint a==1 --constraint a!=2", "--constraint-rm a==1", "--constraint a!=2"),
+        ("--group 1", "--group-rm 2", None),
+    ],
+)
+def test_a_removal_takes_exactly_what_it_names(created: str, removal: str, left: str | None) -> None:
+    """Everything else stays, and a removal that matches nothing says so."""
+    _, arguments = parse("service", "update", f"{removal} web".split(), "")
+    spec, warnings = build_spec(arguments, built(f"{created} web"))
+    assert spec == built(f"{left or created} web")
+    assert warnings == ([] if left else [f"{removal} has no effect: the service has no such entry"])
+
+
+@pytest.mark.parametrize("length", [25, 12])
+def test_ids_work_like_names(length: int) -> None:
+    """Secrets, configs and networks can be removed by their ID, in full or as `ls` shows it."""
+    stored, object_id = built("--secret a --config a --network a web"), "0123456789abcdefghijklmno"
+    container = stored.task.container
+    container.secrets[0].secret_id = container.configs[0].config_id = stored.task.networks[0].target = object_id
+    network = Network(id=object_id)
+    network.spec.annotations.name = "a"
+    words = [f"--{kind}-rm={object_id[:length]}" for kind in ("secret", "config", "network")]
+    assert build_spec(parse("service", "update", [*words, "web"], "")[1], stored, [network]) == (built("web"), [])
+    assert built("--secret-rm 0 web", stored).task.container.secrets
+
+
+def test_the_domain_name_survives_other_updates() -> None:
+    """Docker's form has no field for it."""
+    stored = built("--domainname example.test web")
+    assert built("--hostname mail web", stored).task.container.domainname == "example.test"
+    assert built("--domainname= web", stored) == built("web")

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from orch import InvalidArgument, NotFound, TransferProgress, Unauthenticated, Unimplemented, UserRole
+from orch import InvalidArgument, OrchError, TransferProgress, Unauthenticated, Unimplemented, UserRole
 from orch_docker.documents import Json, omit_empty
-from orch_docker.images import tags_of
+from orch_docker.images import NO_MANIFEST_DIGEST, tags_of
 from orch_gateway.docker.engine.images import find_image, node_images, with_tag
 from orch_gateway.docker.registry_auth import header_login, parse_login
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
@@ -28,6 +28,10 @@ _PHASES: Final = {
     calls.ImageTransfer.PHASE_UNPACKING: "Extracting",
     calls.ImageTransfer.PHASE_COMPRESSING: "Preparing",
     calls.ImageTransfer.PHASE_PUSHING: "Pushing",
+}
+_NO_MANIFEST: Final[Json] = {
+    "Descriptor": {"mediaType": "application/octet-stream", "digest": NO_MANIFEST_DIGEST, "size": 0},
+    "Platforms": [],
 }
 #: Byte counts are dropped while a slow client has this many reports to read. Messages are a few per layer.
 _PENDING_REPORTS: Final = 256
@@ -49,11 +53,17 @@ async def check_login(request: ApiRequest) -> web.Response:
 
 async def inspect_distribution(request: ApiRequest) -> web.Response:
     """Returns an image's digest and platforms in its registry, with which clients pin a service's image."""
-    name = request.reference
-    if await _is_local_only(request, name):
-        raise NotFound(f"image {name} is not from a registry", "it was built or loaded on this node")
+    name, node_id = request.reference, await request.backend.node_id()
+    # No official image may replace the user's own, such as web:1.
+    if "/" not in repository_of(name) and await _is_local_only(request, name, node_id):
+        return web.json_response(_NO_MANIFEST)
     login = header_login(request, name)
-    found = await request.backend.client.images.resolve(name, login=login, node=await request.backend.node_id())
+    try:
+        found = await request.backend.client.images.resolve(name, login=login, node=node_id)
+    except OrchError:
+        if await _is_local_only(request, name):
+            return web.json_response(_NO_MANIFEST)
+        raise
     manifest = found.manifest
     descriptor = {"mediaType": manifest.media_type, "digest": manifest.digest, "size": manifest.size_bytes}
     platforms = [
@@ -62,13 +72,12 @@ async def inspect_distribution(request: ApiRequest) -> web.Response:
     return web.json_response({"Descriptor": descriptor, "Platforms": list(map(omit_empty, platforms))})
 
 
-async def _is_local_only(request: ApiRequest, name: str) -> bool:
-    """Returns whether a name such as ``web:1`` is the user's own, so that no official image may replace it."""
-    repository = repository_of(name)
-    if "/" not in repository:
-        with suppress(NotFound):
-            image = (await find_image(request.backend, name)).image
-            return not any(reference.startswith(f"{repository}@") for reference in image.references)
+async def _is_local_only(request: ApiRequest, name: str, node_id: str = "") -> bool:
+    """Returns whether an image was built or loaded, on one node or on any, and has never been in its registry."""
+    with suppress(OrchError):
+        found = await request.backend.client.images.inspect(name, node=node_id)
+        references = (reference for each in found for reference in each.image.references)
+        return not any(reference.startswith(f"{repository_of(name)}@") for reference in references)
     return False
 
 
