@@ -5,7 +5,9 @@ from __future__ import annotations
 import builtins
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 
+from orch._connection.reconnect import repeating
 from orch._objects import Objects, WriteResult
 from orch._services import Services
 from orch_model.network.features import PREDEFINED
@@ -108,9 +110,10 @@ class Networks(Objects[Network]):
     ) -> builtins.list[str]:
         """Removes the `unused` networks that have no tasks, and returns their names. `on_removed` gets each at once."""
         removed = []
-        for network in await self.unused(only=only):
-            with suppress(FailedPrecondition, NotFound):
-                await self._remove(network.id)
+        for network in await repeating(self._connection, partial(self.unused, only=only)):
+            with suppress(FailedPrecondition):
+                with suppress(NotFound):  # an interrupted attempt may have removed it
+                    await repeating(self._connection, partial(self._remove, network.id))
                 removed.append(network.spec.annotations.name)
                 on_removed(removed[-1])
         return removed

@@ -7,7 +7,8 @@ from typing import Generic, TypeVar
 
 from orch._connection.connection import Connection
 from orch._connection.notices import Notice
-from orch_model.nodes import call_timeout_s
+from orch._connection.reconnect import repeating
+from orch_model.nodes import REPEATABLE_CALLS, call_timeout_s
 from orch_proto.control_pb2 import CallNodesRequest, NodeResponse
 from orch_proto.node_pb2 import NodeCall
 from orch_rpc.errors import NotFound, Unavailable, from_call_error, rpc_errors
@@ -37,12 +38,18 @@ async def ask_nodes(
         call: the request.
         action: completes the message "cannot ...".
         node: the name or ID of one node, or an empty string for all.
-        timeout_s: replaces the default, which is longer than the manager's limit for the call.
+        timeout_s: replaces the default, which is longer than the manager's limit for the call. The call is then
+            not repeated after a change of leader.
     """
     request = CallNodesRequest(node=node, call=call)
-    with rpc_errors(action):
-        response = await connection.control.CallNodes(request, timeout=timeout_s or call_timeout_s(call) + 5)
-    return list(response.answers)
+
+    async def attempt() -> list[NodeResponse]:
+        with rpc_errors(action):
+            response = await connection.control.CallNodes(request, timeout=timeout_s or call_timeout_s(call) + 15)
+        return list(response.answers)
+
+    is_repeatable = call.WhichOneof("call") in REPEATABLE_CALLS and not timeout_s
+    return await (repeating(connection, attempt) if is_repeatable else attempt())
 
 
 async def call_nodes(connection: Connection, call: NodeCall, action: str, node: str = "") -> list[NodeResponse]:

@@ -20,7 +20,7 @@ from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import NodeResponse, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume, NodeCall
 from orch_proto.objects_pb2 import Volume
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, from_call_error
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, Unavailable, from_call_error
 
 #: The maximum number of tasks listed when a volume is in use.
 _USERS_SHOWN: Final = 3
@@ -37,17 +37,31 @@ class Volumes:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
-    async def list(self, *, node: str = "") -> builtins.list[LocalVolume]:
-        """Returns the volumes of one node, or of all ready nodes."""
-        return _volumes(await self._ask(node))
+    async def list(self, *, node: str = "", sizes: bool = False) -> builtins.list[LocalVolume]:
+        """Returns the copies on one node or on all nodes.
 
-    async def inspect(self, name: str, *, node: str = "") -> builtins.list[LocalVolume]:
-        """Returns each node's copy of a volume.
+        They include the copies on record that are not on their node's disk (``is_missing``), and without `node`
+        those on unreachable nodes (``is_unseen``).
+
+        Args:
+            node: only this node.
+            sizes: measure them, which takes long if they have many files.
+        """
+        return _volumes(await self._ask(calls.VolumeListCall(sizes=sizes), node))
+
+    async def recorded(self, *, node: str = "") -> builtins.list[LocalVolume]:
+        """Returns the copies with data that the cluster has on record, without asking any node."""
+        call = NodeCall(volume_list=calls.VolumeListCall(only_recorded=True))
+        return _volumes(await ask_nodes(self._connection, call, "list the volumes", node))
+
+    async def inspect(self, name: str, *, node: str = "", sizes: bool = False) -> builtins.list[LocalVolume]:
+        """Returns each node's copy of a volume, like `list`.
 
         Raises:
             NotFound: no node has it.
         """
-        if copies := [volume for volume in await self.list(node=node) if volume.name == name]:
+        listed = _volumes(await self._ask(calls.VolumeListCall(name=name, sizes=sizes), node))
+        if copies := [volume for volume in listed if volume.name == name]:
             return copies
         raise NotFound(f"cannot inspect the volume {name}", "it was not found", _LIST_ADVICE)
 
@@ -59,6 +73,7 @@ class Volumes:
         labels: Mapping[str, str] | None = None,
         options: Mapping[str, str] | None = None,
         node: str = "",
+        holds_data: bool = True,
     ) -> LocalVolume:
         """Creates a volume on a node unless it exists, and returns it.
 
@@ -68,6 +83,7 @@ class Volumes:
             labels: its labels.
             options: ``type``, ``device`` and ``o``, to mount a file system such as NFS.
             node: the node. The default is the manager's.
+            holds_data: with `node`, this copy counts as the volume's data, so tasks that mount it run there.
 
         Raises:
             InvalidArgument: the name, the driver or an option is invalid.
@@ -77,8 +93,8 @@ class Volumes:
             raise InvalidArgument(f"invalid driver {driver!r}", "orch has no volume plugins", "use the local driver")
         if not name:
             name, labels = os.urandom(32).hex(), {**(labels or {}), ANONYMOUS_LABEL: ""}
-        node = node or (await ClusterHandle(self._connection).info()).node_id
-        call = NodeCall(volume_create=calls.VolumeCreateCall(name=name, labels=labels, options=options))
+        create = calls.VolumeCreateCall(name=name, labels=labels, options=options, holds_data=holds_data and bool(node))
+        call, node = NodeCall(volume_create=create), node or (await ClusterHandle(self._connection).info()).node_id
         return (await call_nodes(self._connection, call, f"create the volume {name}", node))[0].result.volume_create
 
     async def prune(
@@ -115,12 +131,14 @@ class Volumes:
             if not await self._remove_copy(name, node) and not missing_ok:
                 raise NotFound(what, f"node {node} does not have it", _LIST_ADVICE)
             return []
-        responses = await self._ask("")
-        responded = {response.node_id for response in responses}
+        responses = await self._ask(calls.VolumeListCall(name=name), "")
+        responded = {
+            each.node_id for each in responses if not any(v.is_unseen for v in each.result.volume_list.volumes)
+        }
         nodes = await Nodes(self._connection).list()
         silent = sorted(each.description.hostname or each.id for each in nodes if each.id not in responded)
-        copies = [volume for volume in _volumes(responses) if volume.name == name]
-        if not copies and not missing_ok:
+        copies = [volume for volume in _volumes(responses) if volume.name == name and not volume.is_unseen]
+        if not copies and not missing_ok and not any(volume.name == name for volume in _volumes(responses)):
             raise NotFound(what, "no reachable node has it" if silent else "no node has it", _LIST_ADVICE)
         _require_unused(copies, what)
         failures = []
@@ -210,9 +228,8 @@ class Volumes:
         start = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name=name, source=source, target=node, force=force)
         return await results(self._connection, start, f"move volume {name}", on_progress)
 
-    async def _ask(self, node: str) -> builtins.list[NodeResponse]:
-        call = NodeCall(volume_list=calls.VolumeListCall())
-        return await call_nodes(self._connection, call, "list the volumes", node)
+    async def _ask(self, call: calls.VolumeListCall, node: str) -> builtins.list[NodeResponse]:
+        return await call_nodes(self._connection, NodeCall(volume_list=call), "list the volumes", node)
 
     async def _remove_copy(self, name: str, node: str) -> bool:
         """Removes a node's copy, and returns whether it had one."""
@@ -220,6 +237,10 @@ class Volumes:
         action = f"remove the volume {name}"
         (response,) = await ask_nodes(self._connection, call, action, node)
         error = response.result.error
+        if error.code == "UNAVAILABLE":
+            name_of_node = response.node_hostname or node
+            advice = f"repeat the command when it is back; if it is lost for good: orch node rm --force {name_of_node}"
+            raise Unavailable(f"cannot {action}", f"node {name_of_node} is unreachable", advice)
         if error.code and error.code not in ("NOT_FOUND", "INVALID_ARGUMENT"):  # no volume has an invalid name
             raise from_call_error(error.code, error.message)
         return not error.code
@@ -246,6 +267,8 @@ def _volumes(responses: Sequence[NodeResponse]) -> list[LocalVolume]:
 
 
 def _require_unused(copies: Sequence[LocalVolume], what: str) -> None:
+    if any(copy.is_held for copy in copies):
+        raise FailedPrecondition(what, "it is being moved or restored", "try again when that has finished")
     if users := [f"{task} on node {copy.node_hostname}" for copy in copies for task in copy.used_by]:
         more = f" and {len(users) - _USERS_SHOWN} more" if len(users) > _USERS_SHOWN else ""
         why = f"it is used by {', '.join(users[:_USERS_SHOWN])}{more}"

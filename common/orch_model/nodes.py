@@ -22,6 +22,14 @@ _DISK_CALLS: Final = ("disk_usage", "image_remove", "volume_prune", "volume_remo
 READ_ONLY_CALLS: Final = frozenset(
     {"disk_usage", "image_list", "image_inspect", "image_transfers", "volume_list", "task_stats"}
 )
+#: The calls that do no harm if they are repeated after an interruption.
+REPEATABLE_CALLS: Final = READ_ONLY_CALLS | {
+    "image_resolve",
+    "image_tag",
+    "volume_create",
+    "volume_prune",
+    "volume_remove",
+}
 
 #: The prefixes of the keys in placement constraints and preferences.
 NODE_ATTRIBUTES = ("node.", "engine.")
@@ -55,7 +63,9 @@ def node_status(node: Node) -> str:
 def call_timeout_s(call: NodeCall) -> float:
     """Returns how long to wait for a node's response. Calls that scan its disk get more time."""
     is_slow = call.WhichOneof("call") in _DISK_CALLS
-    return (defaults.DISK_CALL_TIMEOUT_MS if is_slow else defaults.NODE_CALL_TIMEOUT_MS) / 1000
+    return (
+        defaults.DISK_CALL_TIMEOUT_MS if is_slow or call.volume_list.sizes else defaults.NODE_CALL_TIMEOUT_MS
+    ) / 1000
 
 
 def manager_addresses(nodes: Iterable[Node]) -> list[str]:

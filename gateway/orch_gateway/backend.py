@@ -62,10 +62,14 @@ class Backend:
         """Whether a manager on this node serves the request."""
         return self._upstreams.sockets.has_manager and not self._bypasses_manager
 
-    def require_manager(self, advice: str = "Run this command on a manager") -> None:
-        """Raises `Unavailable` unless this node is a manager, with the sentence that Docker's clients look for."""
+    def require_leader(self) -> None:
+        """Raises `Unavailable` if this node is a manager that is bypassed because it reaches no leader."""
         if self._bypasses_manager:
             raise Unavailable("the cluster has no leader", "", "bring more than half of the managers online")
+
+    def require_manager(self, advice: str = "Run this command on a manager") -> None:
+        """Raises `Unavailable` unless this node is a manager, with the sentence that Docker's clients look for."""
+        self.require_leader()
         if not self.is_manager:
             raise Unavailable(
                 f"This node is not a swarm manager. {advice}, "

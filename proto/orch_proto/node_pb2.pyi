@@ -587,6 +587,15 @@ class LocalVolume(_message.Message):
     USED_BY_FIELD_NUMBER: _builtins.int
     DAMAGE_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    IS_EMPTY_FIELD_NUMBER: _builtins.int
+    SUPERSEDED_BELOW_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    USERS_FIELD_NUMBER: _builtins.int
+    IS_HELD_FIELD_NUMBER: _builtins.int
+    IS_MISSING_FIELD_NUMBER: _builtins.int
+    IS_UNSEEN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
     created_at_unix_ms: _builtins.int
@@ -595,6 +604,19 @@ class LocalVolume(_message.Message):
     node_hostname: _builtins.str
     damage: _builtins.str
     """What is wrong with the volume's metadata; empty if it is intact."""
+    size_bytes: _builtins.int
+    """The disk space that it uses, if the call asked for that."""
+    is_empty: _builtins.bool
+    superseded_below: _builtins.int
+    """The node refuses tasks that expect a generation below this one."""
+    state: _types_pb2.VolumeCopyState.ValueType
+    """The manager sets the remaining fields. The state is unspecified for a volume that ties no task to its node."""
+    is_held: _builtins.bool
+    """A move or an import is using it."""
+    is_missing: _builtins.bool
+    """It is on record, but not on the node's disk."""
+    is_unseen: _builtins.bool
+    """It is on record, and the node did not answer or was not asked."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -604,6 +626,14 @@ class LocalVolume(_message.Message):
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Set by the manager: the driver options, without passwords."""
+
+    @_builtins.property
+    def replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The replicas that this copy belongs to, including those of a removed service."""
+
+    @_builtins.property
+    def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The tasks that mount it, and the replicas of existing services that it belongs to."""
 
     def __init__(
         self,
@@ -618,12 +648,23 @@ class LocalVolume(_message.Message):
         used_by: _abc.Iterable[_builtins.str] | None = ...,
         damage: _builtins.str = ...,
         options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        size_bytes: _builtins.int | None = ...,
+        is_empty: _builtins.bool = ...,
+        superseded_below: _builtins.int = ...,
+        state: _types_pb2.VolumeCopyState.ValueType = ...,
+        replicas: _abc.Iterable[_builtins.str] | None = ...,
+        users: _abc.Iterable[_builtins.str] | None = ...,
+        is_held: _builtins.bool = ...,
+        is_missing: _builtins.bool = ...,
+        is_unseen: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "labels", b"labels", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "used_by", b"used_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_held", b"is_held", "is_missing", b"is_missing", "is_unseen", b"is_unseen", "labels", b"labels", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "state", b"state", "superseded_below", b"superseded_below", "used_by", b"used_by", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
+    _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__size_bytes) -> _WhichOneofReturnType__size_bytes | None: ...
 
 Global___LocalVolume: _TypeAlias = LocalVolume  # noqa: Y015
 
@@ -676,7 +717,13 @@ class VolumeCreateCall(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
+    HOLDS_DATA_FIELD_NUMBER: _builtins.int
+    IS_EXPECTED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    holds_data: _builtins.bool
+    """The user chose this node, so its copy counts as the volume's data even while it is empty."""
+    is_expected: _builtins.bool
+    """Set by the manager: the node should have it already, and must not create it empty."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -689,14 +736,41 @@ class VolumeCreateCall(_message.Message):
         name: _builtins.str = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        holds_data: _builtins.bool = ...,
+        is_expected: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["labels", b"labels", "name", b"name", "options", b"options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holds_data", b"holds_data", "is_expected", b"is_expected", "labels", b"labels", "name", b"name", "options", b"options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeCreateCall: _TypeAlias = VolumeCreateCall  # noqa: Y015
+
+@_typing.final
+class VolumeSupersedeCall(_message.Message):
+    """Notes on the node's disk that a copy is superseded. Only the leader sends it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    BELOW_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    below: _builtins.int
+    """See LocalVolume.superseded_below."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        below: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["below", b"below", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeSupersedeCall: _TypeAlias = VolumeSupersedeCall  # noqa: Y015
 
 @_typing.final
 class VolumePruneCall(_message.Message):
@@ -757,12 +831,25 @@ Global___VolumePruneResult: _TypeAlias = VolumePruneResult  # noqa: Y015
 class VolumeListCall(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    NAME_FIELD_NUMBER: _builtins.int
+    SIZES_FIELD_NUMBER: _builtins.int
+    ONLY_RECORDED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Only this volume."""
+    sizes: _builtins.bool
+    """Measure the volumes, which reads all their directories."""
+    only_recorded: _builtins.bool
+    """The manager answers from its record, without asking the node."""
     def __init__(
         self,
+        *,
+        name: _builtins.str = ...,
+        sizes: _builtins.bool = ...,
+        only_recorded: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "only_recorded", b"only_recorded", "sizes", b"sizes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -773,16 +860,22 @@ class VolumeListResult(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUMES_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LocalVolume]: ...
+    @_builtins.property
+    def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The volumes that were removed on the node without a manager. Only managers see this."""
+
     def __init__(
         self,
         *,
         volumes: _abc.Iterable[Global___LocalVolume] | None = ...,
+        removed: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -793,15 +886,19 @@ class VolumeRemoveCall(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
+    IS_LOCAL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    is_local: _builtins.bool
+    """Set by the server: no manager knows of this removal."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
+        is_local: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_local", b"is_local", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1380,6 +1477,7 @@ class NodeCall(_message.Message):
     VOLUME_REMOVE_FIELD_NUMBER: _builtins.int
     VOLUME_CREATE_FIELD_NUMBER: _builtins.int
     VOLUME_PRUNE_FIELD_NUMBER: _builtins.int
+    VOLUME_SUPERSEDE_FIELD_NUMBER: _builtins.int
     TASK_STATS_FIELD_NUMBER: _builtins.int
     IMAGE_RESOLVE_FIELD_NUMBER: _builtins.int
     DISK_USAGE_FIELD_NUMBER: _builtins.int
@@ -1406,6 +1504,8 @@ class NodeCall(_message.Message):
     @_builtins.property
     def volume_prune(self) -> Global___VolumePruneCall: ...
     @_builtins.property
+    def volume_supersede(self) -> Global___VolumeSupersedeCall: ...
+    @_builtins.property
     def task_stats(self) -> Global___TaskStatsCall: ...
     @_builtins.property
     def image_resolve(self) -> Global___ImageResolveCall: ...
@@ -1430,6 +1530,7 @@ class NodeCall(_message.Message):
         volume_remove: Global___VolumeRemoveCall | None = ...,
         volume_create: Global___VolumeCreateCall | None = ...,
         volume_prune: Global___VolumePruneCall | None = ...,
+        volume_supersede: Global___VolumeSupersedeCall | None = ...,
         task_stats: Global___TaskStatsCall | None = ...,
         image_resolve: Global___ImageResolveCall | None = ...,
         disk_usage: Global___DiskUsageCall | None = ...,
@@ -1437,11 +1538,11 @@ class NodeCall(_message.Message):
         ports_try: Global___PortsTryCall | None = ...,
         image_transfers: Global___ImageTransfersCall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "client", b"client", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "client", b"client", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "volume_supersede", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 

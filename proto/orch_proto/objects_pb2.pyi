@@ -947,6 +947,26 @@ class Task(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class ExpectedVolumesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
@@ -970,6 +990,7 @@ class Task(_message.Message):
     RUNNING_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     CONTAINER_REMOVED_FIELD_NUMBER: _builtins.int
     IS_ON_ONLY_NODE_FIELD_NUMBER: _builtins.int
+    EXPECTED_VOLUMES_FIELD_NUMBER: _builtins.int
     OWNER_NAME_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
@@ -1015,6 +1036,12 @@ class Task(_message.Message):
     def endpoint(self) -> _types_pb2.Endpoint: ...
     @_builtins.property
     def assigned_resources(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.GenericResource]: ...
+    @_builtins.property
+    def expected_volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The volumes whose data was on the node when the task was assigned, each with the generation of that copy.
+        The node rejects the task if one of them is missing or superseded.
+        """
+
     def __init__(
         self,
         *,
@@ -1041,11 +1068,12 @@ class Task(_message.Message):
         running_since_unix_ms: _builtins.int = ...,
         container_removed: _builtins.bool = ...,
         is_on_only_node: _builtins.bool = ...,
+        expected_volumes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         owner_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_resources", b"assigned_resources", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_resources", b"assigned_resources", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__job_iteration: _TypeAlias = _typing.Literal["job_iteration"]  # noqa: Y015
     _WhichOneofArgType__job_iteration: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration"]  # noqa: Y015
@@ -1372,6 +1400,7 @@ class VolumeCopy(_message.Message):
     REPLICAS_FIELD_NUMBER: _builtins.int
     IS_SHARED_FIELD_NUMBER: _builtins.int
     HOLD_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """"NODE_ID/VOLUME" """
     volume: _builtins.str
@@ -1379,6 +1408,8 @@ class VolumeCopy(_message.Message):
     state: _types_pb2.VolumeCopyState.ValueType
     is_shared: _builtins.bool
     """The data did not come from a replica, but from a container, a job or an import. New replicas share it."""
+    generation: _builtins.int
+    """Counts how often a move, a restore or a user has made it current again."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1400,10 +1431,11 @@ class VolumeCopy(_message.Message):
         replicas: _abc.Iterable[Global___VolumeReplicas] | None = ...,
         is_shared: _builtins.bool = ...,
         hold: Global___VolumeHold | None = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "id", b"id", "is_shared", b"is_shared", "meta", b"meta", "node_id", b"node_id", "replicas", b"replicas", "state", b"state", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "hold", b"hold", "id", b"id", "is_shared", b"is_shared", "meta", b"meta", "node_id", b"node_id", "replicas", b"replicas", "state", b"state", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

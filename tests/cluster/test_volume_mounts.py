@@ -30,7 +30,7 @@ def test_mounted_volumes_and_images(clean: Playground) -> None:
     with clean.strict_policy():
         refusal = clean.deploy("bad", STACK.replace("type: tmpfs", "type: proc"), ok=False).stderr
     assert "privileged (to mount volume bad_memory of type proc)" in refusal
-    assert "data of mnt_writer (volume mnt_disk), which" in clean.orch("node", "drain", "self", ok=False).stderr
+    assert "data of mnt_writer (volume mnt_disk)" in clean.orch("node", "drain", "self", ok=False).stderr
     clean.orch("stack", "rm", "mnt")
     wait_for(lambda: not list((clean.node.run_dir / "mounts").iterdir()), "everything is unmounted")
     assert "mnt_disk" in clean.orch("node", "inspect", "self").stdout

@@ -17,7 +17,7 @@ from orch_manager.store.errors import StoreError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import AssignmentAction, AssignmentChange, Replacement, StatusBatch, TaskStatusUpdate
-from orch_proto.node_pb2 import NodeCallResult
+from orch_proto.node_pb2 import NodeCallResult, VolumeListResult
 from orch_proto.objects_pb2 import EngineDescription, NodeDescription, Task
 from orch_proto.types_pb2 import Platform, Resources, TaskState, TaskStatus
 from orch_raft.errors import ProposalError
@@ -78,6 +78,8 @@ class SimulatedAgent:
         self._ids = IdSource(rng)
         self._last_contact_s = float("inf")
         self.connected = True
+        #: What the node says is on its disk.
+        self.volumes = VolumeListResult()
 
     def running(self) -> list[str]:
         """The IDs of the tasks that are currently running."""
@@ -155,7 +157,10 @@ class SimulatedAgent:
             for message in session.take_outbox():
                 if message.HasField("call"):
                     response = NodeCallResult(call_id=message.call.call_id)
-                    response.image_inspect.image.id = "sha256:1"
+                    if message.call.HasField("volume_list"):
+                        response.volume_list.CopyFrom(self.volumes)
+                    else:
+                        response.image_inspect.image.id = "sha256:1"
                     session.set_result(response)
             # Local replacements are reported before the new assignments are applied.
             await self._report(registry, session)

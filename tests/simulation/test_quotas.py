@@ -10,6 +10,7 @@ import pytest
 
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
+from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ApplyStackRequest, CreateRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -155,3 +156,19 @@ async def test_unusable_quotas_are_refused(cluster: QuotaCluster) -> None:
         await cluster.set_quota(tasks=0)
     with pytest.raises(FailedPrecondition, match="shop_web has no memory limit"):
         await cluster.set_quota(memory_bytes=MIB)
+
+
+@simulated
+async def test_the_copies_of_a_prefix_are_bounded(cluster: QuotaCluster) -> None:
+    """A task that would create one too many waits and says why. Other stacks are not affected."""
+    await cluster.set_quota(tasks=10)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(defaults, "QUOTA_VOLUME_COPIES", 1)
+        for name in ("shop-1", "shop-2", "blog"):
+            spec = service("db", 1, stack=name)
+            spec.task.container.mounts.add(type=types.MOUNT_TYPE_VOLUME, source=f"{name}_data", target="/data")
+            await cluster.apply(stack(spec, name=name))
+            await asyncio.sleep(5)
+    (waiting,) = (task for task in cluster.store.all(Task) if not task.node_id)
+    assert waiting.service_name == "shop-2_db"
+    assert "allows no further volumes" in waiting.status.message

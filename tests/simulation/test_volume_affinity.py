@@ -66,7 +66,7 @@ def places(cluster: SimulatedCluster, name: str = "db") -> list[str]:
 
 
 def copies(cluster: SimulatedCluster, volume: str = "data") -> dict[str, tuple[int, list[str]]]:
-    return {copy.node_id: (copy.state, replica_names(copy)) for copy in copies_of(cluster.store, volume)}
+    return {copy.node_id: (copy.state, replica_names(copy.replicas)) for copy in copies_of(cluster.store, volume)}
 
 
 async def set_node2(cluster: SimulatedCluster, availability: str, *, force: bool = False) -> list[str]:

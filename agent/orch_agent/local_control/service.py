@@ -98,7 +98,11 @@ class LocalControlService:
         if request.call.volume_create.options:
             raise needs_manager("create a volume with driver options")
         request.call.client = current_call().caller.share
+        if kind == "volume_remove":
+            request.call.volume_remove.is_local = True
         result = await view.calls.handle(request.call)
+        if kind == "volume_list" and not result.HasField("error"):
+            result.volume_list.ClearField("removed")
         hide_other_stacks(result, (controller.task for controller in view.controllers.values()))
         answer = control.NodeResponse(node_id=view.node.id, node_hostname=view.node.description.hostname, result=result)
         return control.CallNodesResponse(answers=[answer])

@@ -173,19 +173,27 @@ class NodeCallHandler:
             case "image_tag":
                 self._images.tag(call.image_tag.source, call.image_tag.target)
                 result.image_tag.SetInParent()
+            case "volume_list" | "volume_create" | "volume_prune" | "volume_remove" | "volume_supersede":
+                self._handle_volume_call(call, result)
+            case kind:
+                raise AgentError(f"this node does not support the call {kind}; upgrade it")
+        return result
+
+    def _handle_volume_call(self, call: calls.NodeCall, result: calls.NodeCallResult) -> None:
+        match call.WhichOneof("call"):
             case "volume_list":
-                result.volume_list.volumes.extend(map(self._local_volume, self._volumes.list()))
-                result.volume_list.SetInParent()
+                result.volume_list.CopyFrom(self._list_volumes(call.volume_list))
             case "volume_create":
                 result.volume_create.CopyFrom(self._create_volume(call.volume_create))
             case "volume_prune":
                 result.volume_prune.CopyFrom(self._prune_volumes(call.volume_prune))
+            case "volume_supersede":
+                self._volumes.supersede(call.volume_supersede.name, call.volume_supersede.below)
             case "volume_remove":
                 self._volumes.remove(call.volume_remove.name, users=self._volume_users)
+                if call.volume_remove.is_local:
+                    self._volumes.note_removal(call.volume_remove.name)
                 result.volume_remove.SetInParent()
-            case kind:
-                raise AgentError(f"this node does not support the call {kind}; upgrade it")
-        return result
 
     def _local_volume(self, volume: Volume) -> calls.LocalVolume:
         return calls.LocalVolume(
@@ -198,11 +206,21 @@ class NodeCallHandler:
             node_id=self._node.id,
             node_hostname=self._node.hostname,
             used_by=self._volume_users(volume.name),
+            is_empty=self._volumes.is_empty(volume.name),
+            superseded_below=self._volumes.superseded_below(volume.name),
         )
+
+    def _list_volumes(self, call: calls.VolumeListCall) -> calls.VolumeListResult:
+        volumes = [self._local_volume(volume) for volume in self._volumes.list() if call.name in ("", volume.name)]
+        for volume in volumes if call.sizes else ():
+            volume.size_bytes = tree_bytes(Path(volume.mountpoint))
+        return calls.VolumeListResult(volumes=volumes, removed=self._volumes.noted_removals())
 
     def _create_volume(self, call: calls.VolumeCreateCall) -> calls.LocalVolume:
         if call.options:
             raise VolumeError(f"cannot create volume {call.name}: the cluster stores driver options; use a manager")
+        if call.is_expected:
+            self._volumes.require(call.name, None, self._node.hostname)
         return self._local_volume(self._volumes.ensure(call.name, labels=call.labels))
 
     def _prune_volumes(self, call: calls.VolumePruneCall) -> calls.VolumePruneResult:

@@ -23,6 +23,10 @@ from orch_support.state_files import remove_file, sync_directory, write_file
 _DATA = "_data"
 _METADATA_FILE = "volume.json"
 _POPULATING = "populating"
+_SUPERSEDED = "superseded"
+#: Has an empty file for each volume that was removed without a manager.
+_REMOVED = ".removed"
+_REMOVALS_KEPT = 1000
 
 
 class VolumeError(Exception):
@@ -99,6 +103,54 @@ class VolumeStore:
                 self._populate(name, directory, image_layers, image_path, durable=durable)
         return self._read(name, directory)
 
+    def require(self, name: str, generation: int | None, node: str) -> None:
+        """Checks a volume whose data the managers expect on this node, so that it is not recreated empty.
+
+        Args:
+            name: the volume's name.
+            generation: that of the copy which a task is about to mount. None accepts a superseded copy.
+            node: this node's name, for the advice.
+
+        Raises:
+            VolumeError: it has vanished, or it was superseded after the state that the managers have.
+        """
+        forget = f"orch volume rm --node {node} {name}"
+        if not (self._directory(name) / _DATA).is_dir() and not (self._root / _REMOVED / name).exists():
+            raise VolumeError(
+                f"the data of volume {name} is missing from the disk of {node}; bring it back, restore it with "
+                f"orch volume import, or start with an empty volume after: {forget}"
+            )
+        if generation is not None and generation < self.superseded_below(name):
+            raise VolumeError(
+                f"volume {name} was moved away from {node} after the managers' backup; find the newer copy with "
+                f"orch volume ls, then run: orch volume create --node NODE {name} && {forget}"
+            )
+
+    def supersede(self, name: str, below: int) -> None:
+        """Notes that the generations of a volume below a number are superseded."""
+        self.inspect(name)
+        write_file(self._directory(name) / _SUPERSEDED, str(below).encode())
+
+    def superseded_below(self, name: str) -> int:
+        """Returns the number that `supersede` has noted, or 0."""
+        try:
+            return int((self._directory(name) / _SUPERSEDED).read_bytes())
+        except (OSError, ValueError):
+            return 0
+
+    def note_removal(self, name: str) -> None:
+        """Remembers that a user removed a volume without a manager, so that it does not count as lost."""
+        with files.locked(self._root / ".lock"):
+            (self._root / _REMOVED).mkdir(exist_ok=True)
+            write_file(self._root / _REMOVED / name, b"")
+            notes = sorted((self._root / _REMOVED).iterdir(), key=lambda path: path.stat().st_mtime)
+            for path in notes[:-_REMOVALS_KEPT]:
+                path.unlink()
+
+    def noted_removals(self) -> Sequence[str]:
+        """Returns the volumes from `note_removal` that have not been created again."""
+        return sorted(path.name for path in self._root.glob(f"{_REMOVED}/*"))
+
     def inspect(self, name: str) -> Volume:
         """Returns the volume `name`.
 
@@ -141,7 +193,10 @@ class VolumeStore:
 
     def is_empty(self, name: str) -> bool:
         """Returns whether a volume has no files or does not exist."""
-        with contextlib.suppress(FileNotFoundError), os.scandir(self._directory(name) / _DATA) as children:
+        with (
+            contextlib.suppress(FileNotFoundError, NotADirectoryError),
+            os.scandir(self._directory(name) / _DATA) as children,
+        ):
             return next(children, None) is None
         return True
 
@@ -182,6 +237,7 @@ class VolumeStore:
             kept = self._read(name, directory).labels if exists else {}
             _write_metadata(staged.parent, labels or kept, durable=True)
             (files.exchange if exists else os.rename)(staged.parent, directory)
+            (self._root / _REMOVED / name).unlink(missing_ok=True)
             sync_directory(self._root)
 
     def discard(self, staged: Path) -> None:
@@ -200,6 +256,7 @@ class VolumeStore:
         data.chmod(0o755)
         _write_metadata(stage, labels, durable=durable)
         stage.rename(directory)
+        (self._root / _REMOVED / directory.name).unlink(missing_ok=True)
         if durable:
             sync_directory(self._root)
 

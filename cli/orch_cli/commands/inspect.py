@@ -27,6 +27,7 @@ from orch_docker.service_to_docker import service_document, task_document
 from orch_docker.volumes import volume_document
 from orch_model.name_resolution import SHORTEST_PREFIX
 from orch_model.templates.placeholders import NodeFacts, container_id, slot_name, task_name
+from orch_model.volumes.copies import copy_state
 from orch_proto.objects_pb2 import Config, Node, Secret, Service, Task
 
 #: In the order of the search. Images and volumes come last because every node must be asked for them.
@@ -38,7 +39,9 @@ async def _run(arguments: argparse.Namespace) -> int:
     kind = getattr(arguments, "type", arguments.command_group)
     found: list[InspectedObject] = []
     async with connect(arguments) as cluster:
-        inspector = ObjectInspector(cluster, getattr(arguments, "node", ""), docker_form=bool(arguments.format))
+        inspector = ObjectInspector(
+            cluster, getattr(arguments, "node", ""), docker_form=bool(arguments.format), is_stale=arguments.stale
+        )
 
         async def handle(reference: str) -> None:
             found.extend(await (inspector.describe(kind, reference) if kind else inspector.search(KINDS, reference)))
@@ -60,7 +63,8 @@ class InspectedObject(NamedTuple):
 class ObjectInspector:
     """Looks up objects: images and volumes on `node` if given. Without `docker_form`, documents may be empty."""
 
-    def __init__(self, cluster: Client, node: str, *, docker_form: bool) -> None:
+    def __init__(self, cluster: Client, node: str, *, docker_form: bool, is_stale: bool = False) -> None:
+        self._is_stale = is_stale
         self._cluster, self._node, self._docker_form = cluster, node, docker_form
         self._lists: dict[str, dict[str, Any]] = {}
 
@@ -99,6 +103,8 @@ class ObjectInspector:
             return [await self._network(reference)]
         item = await self._handle(kind).get(reference)
         value, document = to_json(item), {}
+        if isinstance(item, Node) and not self._is_stale:
+            value |= await self._node_volumes(item)
         if self._docker_form:
             document = await self._document(item)
             if kind == "container":  # Templates see the task's fields too.
@@ -150,9 +156,22 @@ class ObjectInspector:
         return list(found.values())
 
     async def _volumes(self, name: str) -> list[InspectedObject]:
-        found = await self._cluster.volumes.inspect(name, node=self._node)
-        documents = ({**volume_document(each), "Node": each.node_hostname, "UsedBy": [*each.used_by]} for each in found)
+        documents = (
+            volume_document(each)
+            | {"State": copy_state(each), "Replicas": [*each.replicas]}
+            | {"Node": each.node_hostname, "Reachable": not each.is_unseen, "UsedBy": [*each.used_by]}
+            | {"Size": each.size_bytes if each.HasField("size_bytes") else None}
+            for each in await self._cluster.volumes.inspect(name, node=self._node, sizes=True)
+        )
         return [InspectedObject(document, document) for document in documents]
+
+    async def _node_volumes(self, node: Node) -> dict[str, Any]:
+        try:
+            copies = await self._cluster.volumes.recorded(node=node.id)
+        except OrchError:  # the node itself is still worth showing
+            return {}
+        found = [{"volume": each.name, "state": copy_state(each), "replicas": [*each.replicas]} for each in copies]
+        return {"volumes": found} if found else {}
 
 
 def _full_names(item: Any) -> tuple[str, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 from typing import Final
 
 from orch_cli.connection import connect, for_each
@@ -12,10 +13,19 @@ from orch_cli.options.nodes import add_node_filter, add_target_node
 from orch_cli.options.values import parse_pairs
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.units import format_size, format_time
-from orch_proto.node_pb2 import PruneFilter
+from orch_model.volumes.copies import copy_state
+from orch_proto.node_pb2 import LocalVolume, PruneFilter
 
+_USERS_SHOWN: Final = 4
 VOLUMES: Final = Listing(
-    columns=(("Driver", "DRIVER"), ("Name", "VOLUME NAME"), ("Node", "NODE")),
+    columns=(
+        ("Driver", "DRIVER"),
+        ("Name", "VOLUME NAME"),
+        ("Node", "NODE"),
+        ("Size", "SIZE"),
+        ("State", "STATE"),
+        ("Users", "USERS"),
+    ),
     quiet="Name",
     extra=(("Mountpoint", "MOUNTPOINT"), ("CreatedAt", "CREATED AT"), ("Labels", "LABELS")),
 )
@@ -26,14 +36,30 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
     add_list_options(parser)
 
 
+def _shows_sizes(arguments: argparse.Namespace) -> bool:
+    """Returns whether the output needs the sizes, which take long to measure."""
+    return not arguments.quiet and (
+        "{{" not in (arguments.format or "") or bool(re.search("Size|json", arguments.format))
+    )
+
+
+def _users(volume: LocalVolume) -> str:
+    users = sorted(volume.users or volume.used_by, key=natural_key)
+    more = f" and {len(users) - _USERS_SHOWN} more" if len(users) > _USERS_SHOWN else ""
+    return ", ".join(users[:_USERS_SHOWN]) + more
+
+
 async def _run_ls(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
-        volumes = await cluster.volumes.list(node=arguments.node)
+        volumes = await cluster.volumes.list(node=arguments.node, sizes=_shows_sizes(arguments))
     rows = [
         {
             "Driver": volume.driver or "local",
             "Name": volume.name,
             "Node": volume.node_hostname or volume.node_id,
+            "Size": format_size(volume.size_bytes) if volume.HasField("size_bytes") and not volume.options else "-",
+            "State": "unreachable" if volume.is_unseen else copy_state(volume),
+            "Users": _users(volume),
             "Mountpoint": volume.mountpoint,
             "CreatedAt": format_time(volume.created_at_unix_ms),
             "Labels": ",".join(f"{name}={value}" for name, value in sorted(volume.labels.items())),

@@ -19,6 +19,7 @@ _FIRST_PAUSE_S: Final = 0.05
 _LAST_PAUSE_S: Final = 1.0
 #: How long after its time a message may still be on its way.
 _LATE_MESSAGES_S: Final = 1.0
+_REPEATS: Final = 3
 T = TypeVar("T")
 
 
@@ -99,6 +100,26 @@ async def ending_at(until_unix_ms: int, stream: AsyncGenerator[T]) -> AsyncGener
             except (StopAsyncIteration, TimeoutError):
                 return
             yield message
+
+
+async def repeating(connection: Connection, attempt: Callable[[], Awaitable[T]]) -> T:
+    """Repeats an operation that a change of leader has interrupted. Unlike `retrying`, it does not outlast an outage.
+
+    Args:
+        connection: is asked whether there is a leader again.
+        attempt: must be safe to repeat.
+    """
+    for number in range(_REPEATS):
+        try:
+            return await attempt()
+        except (Unavailable, OutcomeUnknown) as error:
+            await asyncio.sleep(_FIRST_PAUSE_S * 4**number)
+            try:
+                with rpc_errors("reach the leader"):
+                    await connection.control.List(probe_request(), timeout=defaults.RPC_TIMEOUT_MS / 1000)
+            except OrchError:
+                raise error from None
+    return await attempt()
 
 
 async def resuming(

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 from orch._connection.connection import Connection
+from orch._connection.reconnect import repeating
 from orch._containers.container import Container, ContainerNotStartedError, watch_container
 from orch._containers.networks import resolve_network, set_attachment
 from orch._networks import Networks
@@ -115,6 +116,19 @@ class Containers:
                 what = f"container {spec.annotations.name} was created, but its state is unknown"
                 raise OutcomeUnknown(what, error.why, "once a manager responds, start or remove it") from error
             yield container
+
+    async def remove_if_stopped(self, container: str | Task) -> bool:
+        """Removes a container unless it is running, even across a change of leader. Returns whether it is gone."""
+
+        async def attempt() -> bool:
+            with suppress(NotFound):
+                async with self.open(container) as opened:
+                    if opened.is_running:
+                        return False
+                    await opened.remove()
+            return True
+
+        return await repeating(self._connection, attempt)
 
     @asynccontextmanager
     async def open(self, container: str | Task) -> AsyncIterator[Container]:

@@ -7,10 +7,12 @@ import builtins
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
+from functools import partial
 from typing import BinaryIO
 
 from orch._builds.transports import build_locally, build_through_manager
 from orch._connection.connection import Connection
+from orch._connection.reconnect import repeating
 from orch._images.delivery import DeliveryResult, deliver, inspect_call, source_of
 from orch._images.transfer import OnProgress, TransferProgress, outputs, transfer
 from orch._node_calls import NodeResult, ask_nodes, call_nodes
@@ -106,13 +108,15 @@ class Images:
         """
         call = RelayCall(image_prune=calls.ImagePruneCall(all=tagged, filter=only))
         action = f"remove unused images on node {node}" if node else "remove unused images"
-        return (await transfer(self._connection, call, action, node, on_progress=on_progress)).image_prune
+        attempt = partial(transfer, self._connection, call, action, node, on_progress=on_progress)
+        return (await repeating(self._connection, attempt)).image_prune
 
     async def prune_build_cache(self, *, node: str = "", on_progress: OnProgress = None) -> calls.ImagePruneResult:
         """Removes the unused build cache of a node, by default the manager's."""
         call = RelayCall(image_prune=calls.ImagePruneCall(only_build_cache=True))
         action = f"remove the build cache on node {node}" if node else "remove the build cache"
-        return (await transfer(self._connection, call, action, node, on_progress=on_progress)).image_prune
+        attempt = partial(transfer, self._connection, call, action, node, on_progress=on_progress)
+        return (await repeating(self._connection, attempt)).image_prune
 
     async def disk_usage(
         self, *, node: str = "", only_containers: bool = False

@@ -295,7 +295,7 @@ _CALLS: Final[_Table] = {
         **_allowed("call_id client"),  # the server overwrites these
         **_allowed("image_list image_inspect image_resolve image_transfers"),
         **_allowed("volume_list volume_create task_stats disk_usage"),
-        **_forbidden("image_remove image_tag volume_remove volume_prune network_examine ports_try"),
+        **_forbidden("image_remove image_tag volume_remove volume_prune volume_supersede network_examine ports_try"),
     },
     "RelayCall": {
         **_allowed("client stack_prefix reserved_images"),  # the server overwrites these
@@ -313,7 +313,11 @@ _CALLS: Final[_Table] = {
     "ImageFetchCall": _allowed("reference image_id tagged_at_unix_ms"),
     "ImageImportCall": _allowed("reference changes platform"),
     "ImageBuildCall": _allowed("registries name"),
-    "VolumeCreateCall": {**_allowed("name labels"), "options": lambda call: _volume_options("", call.options)},
+    "VolumeListCall": _allowed("name sizes only_recorded"),
+    "VolumeCreateCall": {
+        **_allowed("name labels holds_data is_expected"),
+        "options": lambda call: _volume_options("", call.options),
+    },
     "TaskStatsCall": _allowed("task_ids"),
     "DiskUsageCall": _allowed("only_containers"),
     "ExecCall": _allowed("task_id command env user working_dir tty interactive rows columns outlives_caller exec_id"),

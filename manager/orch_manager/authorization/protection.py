@@ -200,7 +200,7 @@ class Protection:
         """Checks a short call to the nodes."""
         if call.HasField("volume_remove"):
             self.check_volume(call.volume_remove.name, "remove")
-        if call.volume_create.options:
+        if call.volume_create.options or call.volume_create.holds_data:
             self.check_volume(call.volume_create.name, "define")
         if call.HasField("image_tag"):
             self.check_image(call.image_tag.target, "replace")

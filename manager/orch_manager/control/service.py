@@ -26,16 +26,16 @@ from orch_manager.control.volume_calls import VolumeCalls
 from orch_manager.control.volume_transfers.service import VolumeTransferApi
 from orch_manager.control.watching import watch
 from orch_manager.dispatcher.calls import NodeCallClient
-from orch_manager.errors import translate_errors
+from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.state.queries import kind_of, redacted
 from orch_manager.state.registry_credentials import add_credentials
 from orch_manager.store.store import Store
 from orch_model.event_history import EventHistory
-from orch_model.nodes import READ_ONLY_CALLS
+from orch_model.nodes import READ_ONLY_CALLS, REPEATABLE_CALLS
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.control_pb2_grpc import ControlServicer
-from orch_proto.node_pb2 import LogLines, RelayOutput
+from orch_proto.node_pb2 import LogLines, NodeCall, RelayOutput
 from orch_proto.objects_pb2 import Node
 from orch_rpc.access import Callers, category_of
 from orch_rpc.actions import AuditAction
@@ -234,7 +234,8 @@ class ControlService(ControlServicer):
     async def CallNodes(self, request: control.CallNodesRequest, context: _Context) -> control.CallNodesResponse:
         """Sends a short request to one node or to all ready nodes."""
         del context
-        nodes = [resolve(self._store, Node, request.node)] if request.node else self._calls.ready_nodes()
+        only = resolve(self._store, Node, request.node) if request.node else None
+        nodes = [] if request.call.volume_list.only_recorded else await self._calls.nodes_to_call(only)
         if request.call.HasField("image_resolve"):
             add_credentials(self._store, request.call.image_resolve)
         if request.call.WhichOneof("call") not in READ_ONLY_CALLS:
@@ -242,10 +243,19 @@ class ControlService(ControlServicer):
             await in_thread(self._store, lambda: Protection(self._store, caller).check_node_call(request.call))
         await self._volumes.prepare(request.call, nodes)
         responses = await self._calls.call_all(nodes, request.call)
-        await self._volumes.complete(request.call, responses)
+        if not responses or any(response.result.error.code == "UNAVAILABLE" for response in responses):
+            # If the nodes have left for a new leader, this fails, and the call is repeated there.
+            await self._confirm_leadership(request.call)
+        await self._volumes.complete(request.call, responses, only)
         for response in responses if current_call().caller.stack_prefix else ():
             await in_thread(self._store, partial(hide_other_stacks, self._store, response.result))
         return control.CallNodesResponse(answers=responses)
+
+    async def _confirm_leadership(self, call: NodeCall) -> None:
+        if call.WhichOneof("call") in REPEATABLE_CALLS and not call.volume_list.only_recorded:
+            await self._barrier(stale=False)
+            if not self._calls.is_leader:
+                raise LeaderRequired("cannot call the nodes")
 
     async def Logs(self, request: control.LogsRequest, context: _Context) -> AsyncIterator[LogLines]:
         """Streams log lines."""

@@ -1,71 +1,149 @@
-"""The manager's side of volume calls to nodes. Nodes hold the data, and the store holds the driver options."""
+"""The manager's side of volume calls to nodes. Nodes hold the data, and the store holds the rest."""
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from functools import partial
+from typing import Final
 
 from orch_manager.admission import validation
 from orch_manager.clock import IdSource
 from orch_manager.control.threads import in_thread
+from orch_manager.control.volume_inventory import VolumeInventory
+from orch_manager.control.volume_listing import complete_listing, describe
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state.objects import cluster_rules
-from orch_manager.state.volume_copies import forget
+from orch_manager.state.quotas import all_quotas
+from orch_manager.state.volume_copies import (
+    CURRENT,
+    copy_on,
+    forget,
+    held_copies,
+    is_at_limit,
+    node_name,
+    record_created,
+)
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.access import privileges
 from orch_model.access.node_policy import Policy, how_to_allow
+from orch_model.access.stack_prefix import prefix_covers
 from orch_model.services.releases import restorable_specs
-from orch_model.volumes.drivers import LOCAL, LOCAL_OPTIONS, FileSystem, options_problem, redact
+from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, FileSystem, options_problem
 from orch_proto.control_pb2 import NodeResponse
-from orch_proto.node_pb2 import NodeCall, NodeCallResult, VolumeCreateCall, VolumeListCall
+from orch_proto.node_pb2 import NodeCall, VolumeCreateCall, VolumeListCall, VolumePruneCall
 from orch_proto.objects_pb2 import Node, Service, Stack, Volume
 from orch_proto.specs_pb2 import VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Annotations
 from orch_rpc.access import is_admin
 from orch_rpc.authorization import current_call
-from orch_rpc.errors import AlreadyExists, InvalidArgument, PolicyRefusal
+from orch_rpc.errors import AlreadyExists, Denial, FailedPrecondition, InvalidArgument, PolicyRefusal
+
+_REMOVALS_PER_WRITE: Final = 200
 
 
 class VolumeCalls:
     """Keeps the store in sync as users create and remove volumes on nodes."""
 
-    def __init__(self, store: Store, calls: NodeCallClient, ids: IdSource) -> None:
+    def __init__(self, store: Store, calls: NodeCallClient, inventory: VolumeInventory, ids: IdSource) -> None:
         self._store = store
         self._calls = calls
+        self._inventory = inventory
         self._ids = ids
 
     async def prepare(self, call: NodeCall, nodes: Sequence[Node]) -> None:
         """Completes a call in place, before it goes to the nodes.
 
         Raises:
-            OrchError: a new volume's options are invalid, break a node's policy or differ from the existing ones.
+            OrchError: a new volume's options are invalid, break a node's policy or differ from the existing ones, or a
+                move or an import holds the copy to be removed.
         """
+        if call.WhichOneof("call") in ("volume_create", "volume_prune", "volume_remove"):
+            with translate_errors("cannot change the volumes"):
+                await self._store.read_barrier()  # a new leader may not have applied the latest services yet
         if call.HasField("volume_prune"):
-            call.volume_prune.keep.extend(self._mounted_patterns(with_rollbacks=True))
-        if call.volume_create.options:
-            await self._record_options(call.volume_create, nodes)
-            call.volume_create.ClearField("options")
+            held = {copy.volume for copy in held_copies(self._store)}
+            call.volume_prune.keep.extend(self._mounted_patterns(with_rollbacks=True) | held)
+        if call.HasField("volume_remove"):
+            call.volume_remove.is_local = False
+            self._check_not_held(call.volume_remove.name, nodes)
+        if call.HasField("volume_create"):
+            await self._prepare_creation(call.volume_create, nodes)
 
-    async def complete(self, call: NodeCall, responses: Sequence[NodeResponse]) -> None:
-        """Adds driver options to the responses, and drops the claims and options of removed volumes."""
-        if call.WhichOneof("call") in ("volume_list", "volume_create"):
-            for response in responses:
-                await in_thread(self._store, partial(self._add_options, response.result))
-        if call.WhichOneof("call") not in ("volume_remove", "volume_prune"):
-            return
-        removed_from: dict[str, list[str]] = {}
-        for response in responses:
-            result = response.result
-            for name in [call.volume_remove.name] if result.HasField("volume_remove") else result.volume_prune.deleted:
-                removed_from.setdefault(name, []).append(response.node_id)
-        for name, node_ids in removed_from.items():
-            with translate_errors(f"cannot record the removal of volume {name}"):
-                for node_id in node_ids:
-                    await self._store.update(partial(forget, node_id=node_id, volumes=[name]), reason="remove volume")
+    async def complete(self, call: NodeCall, responses: list[NodeResponse], only: Node | None) -> None:
+        """Records what the nodes have done, and adds what the store knows to their responses.
+
+        Args:
+            call: the request.
+            responses: edited in place.
+            only: the node that the request names, if any.
+        """
+        match call.WhichOneof("call"):
+            case "volume_list":
+                listed = {response.node_id for response in responses if response.result.HasField("volume_list")}
+                unasked = [node for node in ([only] if only else self._store.all(Node)) if node.id not in listed]
+                if only and responses:
+                    unasked = []  # the one node that was asked for has to answer
+                work = partial(complete_listing, self._store, responses, unasked, call.volume_list.name)
+                await in_thread(self._store, work)
+            case "volume_create":
+                for response in (each for each in responses if each.result.HasField("volume_create")):
+                    await self._record_creation(call.volume_create, response.node_id)
+                    describe(self._store, response.node_id, response.result.volume_create)
+            case "volume_remove":
+                name = call.volume_remove.name
+                for response in responses:
+                    if response.result.error.code == "NOT_FOUND" and copy_on(self._store, name, response.node_id):
+                        response.result.ClearField("error")  # only its record was left
+                        response.result.volume_remove.SetInParent()
+                await self._record_removals(
+                    {each.node_id: [name] for each in responses if each.result.HasField("volume_remove")}
+                )
+            case "volume_prune":
+                pruned = [response for response in responses if response.result.HasField("volume_prune")]
+                await self._record_removals({each.node_id: [*each.result.volume_prune.deleted] for each in pruned})
+                # An interrupted prune may have deleted volumes without recording it.
+                is_pruned = partial(_would_prune, call.volume_prune)
+                await asyncio.gather(*(self._inventory.check(each.node_id, is_pruned=is_pruned) for each in pruned))
+
+    def _check_not_held(self, name: str, nodes: Sequence[Node]) -> None:
+        for copy in held_copies(self._store):
+            if copy.volume == name and any(node.id in (copy.node_id, copy.hold.target_node_id) for node in nodes):
+                why = f"its copy on {node_name(self._store, copy.node_id)} is being moved or restored"
+                raise FailedPrecondition(f"cannot remove the volume {name}", why, "try again when that has finished")
+
+    async def _prepare_creation(self, call: VolumeCreateCall, nodes: Sequence[Node]) -> None:
+        copies = [copy_on(self._store, call.name, node.id) for node in nodes]
+        call.is_expected = any(copy is not None and copy.state == CURRENT for copy in copies)
+        for quota in all_quotas(self._store) if None in copies else ():
+            if prefix_covers(quota.prefix, call.name) and is_at_limit(self._store, quota.prefix):
+                what, why = (
+                    f"cannot create volume {call.name}",
+                    f"the quota for {quota.prefix}* allows no further volumes",
+                )
+                raise PolicyRefusal(what, why, "ask an admin to remove unused ones", denial=Denial.QUOTA)
+        if call.options:
+            await self._record_options(call, nodes)
+            call.ClearField("options")
+
+    async def _record_creation(self, call: VolumeCreateCall, node_id: str) -> None:
+        has_options = any(record.spec.driver_options for record in self._store.find(Volume, name=call.name))
+        if not has_options and ANONYMOUS_LABEL not in call.labels:
+            write = partial(record_created, volume=call.name, node_id=node_id, holds_data=call.holds_data)
+            with translate_errors(f"cannot record volume {call.name}"):
+                await self._store.update(write, reason="create volume")
+
+    async def _record_removals(self, by_node: dict[str, list[str]]) -> None:
+        with translate_errors("cannot record the removal of a volume"):
+            for node_id, names in by_node.items():
+                for first in range(0, len(names), _REMOVALS_PER_WRITE):
+                    write = partial(forget, node_id=node_id, volumes=names[first : first + _REMOVALS_PER_WRITE])
+                    await self._store.update(write, reason="remove volume")
+            for name in sorted({name for names in by_node.values() for name in names}):
                 if self._unused_records(name) and not await self._may_exist(name, list(self._store.all(Node))):
                     await self._store.update(partial(self._drop_records, name), reason="remove volume")
 
@@ -98,12 +176,6 @@ class VolumeCalls:
                 why = f"it needs {refused}, which the policy of node {node.description.hostname} does not allow"
                 raise PolicyRefusal(what, why, how_to_allow([refused]))
 
-    def _add_options(self, result: NodeCallResult) -> None:
-        for volume in [result.volume_create] if result.HasField("volume_create") else result.volume_list.volumes:
-            for record in self._store.find(Volume, name=volume.name):
-                volume.options.update(record.spec.driver_options)
-                redact(volume.options)
-
     def _mounted_patterns(self, *, with_rollbacks: bool = False) -> set[str]:
         """Returns glob patterns for the volumes that services mount, whether or not they have tasks."""
         services = self._store.all(Service)
@@ -123,8 +195,13 @@ class VolumeCalls:
 
     async def _may_exist(self, name: str, nodes: Sequence[Node]) -> bool:
         """Returns whether one of the nodes has a volume, or fails to respond."""
-        responses = await self._calls.call_all(nodes, NodeCall(volume_list=VolumeListCall()))
+        responses = await self._calls.call_all(nodes, NodeCall(volume_list=VolumeListCall(name=name)))
         return any(
             item.result.HasField("error") or any(volume.name == name for volume in item.result.volume_list.volumes)
             for item in responses
         )
+
+
+def _would_prune(call: VolumePruneCall, name: str) -> bool:
+    """Returns whether a prune certainly covers a named volume. The labels that a filter tests are not on record."""
+    return call.all and not call.filter.ByteSize() and not any(fnmatchcase(name, pattern) for pattern in call.keep)

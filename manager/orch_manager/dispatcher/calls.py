@@ -21,10 +21,20 @@ class NodeCallClient:
     def __init__(self, registry: SessionRegistry) -> None:
         self._registry = registry
 
+    @property
+    def is_leader(self) -> bool:
+        """Whether agents attach to this manager."""
+        return self._registry.is_leader
+
     def ready_nodes(self) -> list[Node]:
         """Returns the ready nodes that have a session."""
         nodes = (node for node in self._registry.store.all(Node) if node.status.state == NodeState.NODE_STATE_READY)
         return [node for node in nodes if node.id in self._registry.sessions]
+
+    async def nodes_to_call(self, node: Node | None) -> list[Node]:
+        """Returns one node or all ready nodes, once they have had time to attach to a new leader."""
+        await self._registry.wait_for_agents(node.id if node else "")
+        return [node] if node else self.ready_nodes()
 
     def unattached_nodes(self) -> list[Node]:
         """Returns the ready nodes that have not attached to this leader yet."""

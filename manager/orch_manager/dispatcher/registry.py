@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -54,6 +54,7 @@ from orch_support import loggers
 
 _log = loggers.get("dispatcher")
 _DRAINED_BATCH_ITEMS = 1_000
+_ATTACH_POLL_S = 0.05
 
 
 class SessionRegistry:
@@ -78,6 +79,10 @@ class SessionRegistry:
         self.sessions: dict[str, AgentSession] = {}
         self.dropped_statuses: Counter[str] = Counter()
         self.is_leader = False
+        #: Called with the ID of each node whose agent has attached.
+        self.on_attach: Callable[[str], None] = lambda _node_id: None
+        #: Until this monotonic time, agents may still be on their way from the former leader.
+        self._attach_deadline_s = 0.0
         self._liveness_changed = asyncio.Event()
         #: The nodes notified of each service in the current batch of events.
         self._notified: dict[str, list[str]] = {}
@@ -94,6 +99,7 @@ class SessionRegistry:
             if node.status.state != NodeState.NODE_STATE_DOWN:
                 self._expect_first_heartbeat(node.id)
         self.is_leader = True
+        self._attach_deadline_s = self.clock.monotonic_s() + defaults.AGENT_ATTACH_WAIT_MS / 1000
         try:
             with self.store.watch(Task, Service, Network, Node, Secret, Config, Cluster) as watch:
                 async with asyncio.TaskGroup() as group:
@@ -103,6 +109,14 @@ class SessionRegistry:
             self.is_leader = False
             for session in list(self.sessions.values()):
                 session.end("this manager is no longer the leader", reconnect=True)
+
+    async def wait_for_agents(self, node_id: str = "") -> None:
+        """Just after an election, waits for one ready node or all of them to attach, so that no call misses them."""
+        while self.is_leader and self.clock.monotonic_s() < self._attach_deadline_s:
+            ready = {node.id for node in self.store.all(Node) if node.status.state == NodeState.NODE_STATE_READY}
+            if (ready & {node_id} if node_id else ready) <= self.sessions.keys():
+                return
+            await asyncio.sleep(_ATTACH_POLL_S)
 
     # ---- changes -------------------------------------------------------------------------------------
 
@@ -288,6 +302,7 @@ class SessionRegistry:
         session = AgentSession(self.ids.new(), node_id, NodeAssignments(node_id, self.store, self.endpoints))
         session.assignments.mark_everything()
         self.sessions[node_id] = session
+        self.on_attach(node_id)
         _log.info("node.attached", node=node_id, hostname=description.hostname, session=session.session_id)
         return session
 

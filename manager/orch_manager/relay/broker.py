@@ -118,6 +118,7 @@ class RelayBroker:
             Unavailable: the node is not attached or does not open the stream in time.
             ResourceExhausted: too many relays are open.
         """
+        await self._registry.wait_for_agents(node_id)
         session = self._registry.sessions.get(node_id)
         if session is None:
             advice = "check that orchd is running there: orch node ls"

@@ -30,6 +30,7 @@ from orch_manager.control.stacks.service import StackApi
 from orch_manager.control.streams import StreamApi
 from orch_manager.control.threads import in_thread
 from orch_manager.control.volume_calls import VolumeCalls
+from orch_manager.control.volume_inventory import VolumeInventory
 from orch_manager.control.volume_transfers.service import VolumeTransferApi
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.registry import SessionRegistry
@@ -143,13 +144,18 @@ class Manager:
         self._certificates = CertificateCheck(self.store, self._clock)
         broker = RelayBroker(self.registry, self._certificates.is_revoked_user)
         transfers = VolumeTransferApi(self.registry, broker, calls, options.node_id)
+        inventory = VolumeInventory(self.registry, calls)
         self.leader_services = LeaderServices(
             self.store,
             self.registry,
             self.metrics,
             clock=self._clock,
             ids=self._ids,
-            extra_services={"managers": reconciler.run, "volume-holds": transfers.holds.release_abandoned},
+            extra_services={
+                "managers": reconciler.run,
+                "volume-holds": transfers.holds.release_abandoned,
+                "volume-inventory": inventory.run,
+            },
         )
         self._channels = ManagerChannels(options.identity) if options.identity is not None else None
         peers = Peers(self._channels.get) if self._channels is not None else None
@@ -161,8 +167,8 @@ class Manager:
         self._scope = StackScope(self.store)
         self.control = ControlService(
             self.store,
-            stacks=StackApi(self.store, calls, clock=self._clock, ids=self._ids),
-            volumes=VolumeCalls(self.store, calls, self._ids),
+            stacks=StackApi(self.store, calls, inventory, clock=self._clock, ids=self._ids),
+            volumes=VolumeCalls(self.store, calls, inventory, self._ids),
             transfers=transfers,
             objects=ObjectApi(
                 self.store, calls, NodeRules(self._roles, self._changes), clock=self._clock, ids=self._ids

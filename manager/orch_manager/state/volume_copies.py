@@ -14,10 +14,13 @@ from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.access.stack_prefix import prefix_covers
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_model.volumes.drivers import stores_data_on_node
-from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHold
+from orch_proto import defaults
+from orch_proto.node_pb2 import LocalVolume
+from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHold, VolumeReplicas
 from orch_proto.specs_pb2 import TaskSpec
 from orch_proto.types_pb2 import VolumeCopyState
 from orch_rpc.errors import FailedPrecondition
@@ -86,13 +89,24 @@ def held_copies(reader: StoreReader) -> list[VolumeCopy]:
     return reader.find(VolumeCopy, held=True)
 
 
-def replica_names(copy: VolumeCopy) -> list[str]:
-    """Returns the replicas that a copy belongs to, such as "shop_db.1". A global service appears by its name."""
+def replica_names(replicas: Iterable[VolumeReplicas]) -> list[str]:
+    """Returns the names of a copy's replicas, such as "shop_db.1". A global service appears by its name."""
     return [
         f"{entry.service_name}.{slot}" if slot else entry.service_name
-        for entry in copy.replicas
+        for entry in replicas
         for slot in sorted(entry.slots)
     ]
+
+
+def expected_volumes(reader: StoreReader, task: Task) -> dict[str, int]:
+    """Returns the volumes of an assigned task whose data is on its node, with the generation of each copy."""
+    copies = (copy_on(reader, volume, task.node_id) for volume in local_volumes(task))
+    return {copy.volume: copy.generation for copy in copies if copy is not None and copy.state == CURRENT}
+
+
+def is_at_limit(reader: StoreReader, prefix: str) -> bool:
+    """Returns whether a stack prefix with a quota may not create further volumes."""
+    return sum(prefix_covers(prefix, copy.volume) for copy in reader.all(VolumeCopy)) >= defaults.QUOTA_VOLUME_COPIES
 
 
 def node_name(reader: StoreReader, node_id: str) -> str:
@@ -148,10 +162,27 @@ def _add_replica(transaction: Transaction, copy: VolumeCopy, task: Task, edits: 
 
 
 def record_created(transaction: Transaction, volume: str, node_id: str, *, holds_data: bool) -> None:
-    """Records a copy that a user has created on a node. An existing copy is never downgraded."""
+    """Records a copy that a user has created on a node.
+
+    With `holds_data`, the copy becomes current, unless it is superseded by one that still exists.
+    """
     copy = _editable(transaction, volume, node_id)
-    if holds_data and copy.state == UNUSED:
-        copy.state, copy.is_shared = CURRENT, True
+    if holds_data and copy.state != CURRENT and not (copy.state == SUPERSEDED and _has_data(transaction, volume)):
+        copy.generation += copy.state == SUPERSEDED
+        copy.state, copy.is_shared = CURRENT, not copy.replicas
+    _save(transaction, copy)
+
+
+def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> None:
+    """Records a copy that was found on a node's disk. It does not displace the copies that are on record."""
+    copy = _editable(transaction, found.name, node_id)
+    held = (other for other in copies_of(transaction, found.name) if other.HasField("hold"))
+    if copy.state != UNUSED or any(node_id in (other.node_id, other.hold.target_node_id) for other in held):
+        return
+    if found.superseded_below:
+        copy.state, copy.generation = SUPERSEDED, found.superseded_below - 1
+    elif not found.is_empty:
+        copy.state, copy.is_shared = LEFT_BEHIND if _has_data(transaction, found.name) else CURRENT, True
     _save(transaction, copy)
 
 
@@ -230,6 +261,7 @@ def record_restored(transaction: Transaction, volume: str, node_id: str, *, repl
     if new.state != CURRENT:
         new.is_shared = not replaced or any(old.is_shared for old in replaced)
     new.state = CURRENT
+    new.generation += 1
     new.ClearField("hold")
     for old in replaced:
         for entry in old.replicas:
@@ -239,6 +271,10 @@ def record_restored(transaction: Transaction, volume: str, node_id: str, *, repl
         old.ClearField("hold")
         _save(transaction, old)
     _save(transaction, new)
+
+
+def _has_data(reader: StoreReader, volume: str) -> bool:
+    return any(copy.state == CURRENT for copy in reader.find(VolumeCopy, volume=volume))
 
 
 def _copy_id(volume: str, node_id: str) -> str:

@@ -17,6 +17,13 @@ HEARTBEAT_PERIOD_MIN_MS: Final = _group.add(
 HEARTBEAT_PERIOD_MAX_MS: Final = _group.add(
     "longest heartbeat period", 300_000, "ms", "limit", "detecting a dead node takes three periods"
 )
+FOUND_VOLUME_COPIES: Final = _group.add(
+    "volumes of a node that are recorded from its disk",
+    10_000,
+    "count",
+    "limit",
+    "those that tasks mount have no limit",
+)
 HEARTBEAT_PERIOD_MS: Final = _group.add("heartbeat", 5_000, "ms", "default", "as in Swarm")
 HEARTBEAT_JITTER_MS: Final = _group.add("heartbeat jitter", 500, "ms", "default", "as in Swarm")
 HEARTBEAT_GRACE_PERIODS: Final = _group.add("heartbeats missed until DOWN", 3, "count", "default", "as in Swarm")
@@ -90,6 +97,9 @@ NODE_TEXT_LENGTH: Final = _group.add(
 )
 NODE_FREE_INODES: Final = _group.add("free inodes needed", 100, "count", "limit", "the files of a few tasks")
 RPC_TIMEOUT_MS: Final = _group.add("unary call", 10_000, "ms", "default", "allows for a sync on a slow disk")
+AGENT_ATTACH_WAIT_MS: Final = _group.add(
+    "wait for nodes after an election", 5_000, "ms", "default", "then calls to nodes go on without them"
+)
 LEADER_WAIT_MS: Final = _group.add(
     "wait for a leader", 5_000, "ms", "default", "longer than an election; then the call fails"
 )

@@ -103,6 +103,7 @@ LIMITED_USER_PROBE_MS: Final = _group.add(
 LIMITED_USER_BACKOFF_MS: Final = _group.add(
     "lowest maximum restart backoff of a user with a stack prefix", 1000, "ms", "limit", "each restart is a write"
 )
+QUOTA_VOLUME_COPIES: Final = _group.add("copies of volumes under a quota", 2_000, "count", "limit", "bounds the store")
 AUDIT_FILE_BYTES: Final = _group.add("size of an audit file", 2 * MIB, "bytes", "limit", "about 6,000 records")
 AUDIT_FILES: Final = _group.add("audit files per category", 8, "count", "limit", "160 MiB for all ten categories")
 AUDIT_PRIVILEGES: Final = _group.add("privileges in an audit record", 200, "count", "limit", "the rest are counted")

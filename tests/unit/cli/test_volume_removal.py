@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import grpc
+
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import LocalVolume, NodeCallResult
 from orch_proto.objects_pb2 import Node
@@ -77,3 +79,23 @@ def test_unreachable_node_is_reported(tmp_path: Path) -> None:
     result = remove(tmp_path, nodes, "db")
     assert (result.status, result.out) == (1, "db\n")
     assert "node n2 is unreachable" in result.err
+
+
+@dataclass
+class Electing(Nodes):
+    """A cluster that loses its leader during the first two calls to nodes."""
+
+    failures: int = 2
+
+    async def CallNodes(self, request: Any, context: Any) -> Any:  # noqa: N802 - gRPC's
+        if self.failures:
+            self.failures -= 1
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "cannot call the nodes\nthe leader has changed\ntry again")
+        return await super().CallNodes(request, context)
+
+
+def test_a_call_to_nodes_is_repeated_after_a_change_of_leader(tmp_path: Path) -> None:
+    """The user sees no error."""
+    nodes = Electing(volumes={"node1": {"db": []}})
+    result = remove(tmp_path, nodes, "db")
+    assert (result.status, result.err, nodes.volumes) == (0, "", {"node1": {}})

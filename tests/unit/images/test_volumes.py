@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.volumes.store import InvalidVolumeName, VolumeInUse, VolumeNotFound, VolumeStore
+from orch_agent.volumes.store import InvalidVolumeName, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="volumes keep owners: needs root")
 
@@ -126,3 +126,28 @@ def test_image_volume_copies_no_host_files(tmp_path: Path, path: str) -> None:
     (layer / "link").symlink_to(decoy)
     volume = VolumeStore(tmp_path / "store").ensure("v", image_layers=[str(layer)], image_path=path)
     assert not any(Path(volume.path).iterdir())
+
+
+def test_an_expected_volume_is_not_recreated_empty(tmp_path: Path) -> None:
+    """Only a removal that a user asked for on the node excuses its absence, and only until it is created again."""
+    volumes = VolumeStore(tmp_path)
+    volumes.ensure("data")
+    volumes.require("data", 0, "n1")
+    volumes.remove("data")
+    with pytest.raises(VolumeError, match=r"missing from the disk of n1.*orch volume rm --node n1 data"):
+        volumes.require("data", 0, "n1")
+    volumes.note_removal("data")
+    volumes.require("data", 0, "n1")
+    assert (volumes.noted_removals(), volumes.list()) == (["data"], ())
+    volumes.ensure("data")
+    assert not volumes.noted_removals()
+
+
+def test_a_superseded_copy_is_refused_to_managers_with_an_older_state(tmp_path: Path) -> None:
+    """A later move back to the node has a higher generation."""
+    volumes = VolumeStore(tmp_path)
+    volumes.ensure("data")
+    volumes.supersede("data", 1)
+    with pytest.raises(VolumeError, match="moved away"):
+        volumes.require("data", 0, "n1")
+    volumes.require("data", 1, "n1")

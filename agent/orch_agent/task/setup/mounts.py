@@ -138,6 +138,8 @@ def build_mounts(
             case types.MOUNT_TYPE_VOLUME:
                 if not source:
                     source = anonymous_name(task.id, target)
+                if source in task.expected_volumes and mount.target not in mounted:
+                    _require_data(volumes, source, task.expected_volumes[source], node)
                 mounts[target] = _volume(mount, source, target, lower_dirs, volumes, point=mounted.get(mount.target))
             case _:
                 raise TaskFailure(
@@ -162,6 +164,13 @@ def _tmpfs(mount: types.Mount, target: str) -> OciMount:
     if mount.read_only:
         options.append("ro")
     return {"destination": target, "type": "tmpfs", "source": "tmpfs", "options": options}
+
+
+def _require_data(volumes: VolumeStore, name: str, generation: int, node: NodeFacts) -> None:
+    try:
+        volumes.require(name, generation, node.hostname)
+    except VolumeError as error:
+        raise TaskFailure(str(error), types.FAILURE_REASON_MOUNT) from error
 
 
 def _volume(

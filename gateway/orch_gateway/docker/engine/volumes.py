@@ -16,7 +16,8 @@ from orch_proto.node_pb2 import LocalVolume
 
 async def node_volumes(backend: Backend) -> list[LocalVolume]:
     """Returns the volumes of this node that the client may see."""
-    return await backend.client.volumes.list(node=await backend.node_id())
+    volumes = await backend.client.volumes.list(node=await backend.node_id())
+    return [volume for volume in volumes if not volume.is_missing]
 
 
 async def list_volumes(request: ApiRequest) -> web.Response:
@@ -26,7 +27,7 @@ async def list_volumes(request: ApiRequest) -> web.Response:
 
     def matches(volume: LocalVolume) -> bool:
         return (
-            dangling in (None, not volume.used_by)
+            dangling in (None, not (volume.used_by or volume.users))
             and filters.equals("driver", volume.driver)
             and filters.has_labels(volume.labels)
             and filters.matches_name(volume.name)
@@ -59,6 +60,7 @@ async def create_volume(request: ApiRequest) -> web.Response:
         labels=body.mapping("Labels"),
         options=body.mapping("DriverOpts"),
         node=await request.backend.node_id(),
+        holds_data=False,
     )
     return web.json_response(volume_document(volume), status=201)
 
@@ -79,6 +81,7 @@ async def prune_volumes(request: ApiRequest) -> web.Response:
     """Removes unused volumes. From API 1.42 on, named volumes need the filter ``all``."""
     filters = request.filters("all", "label", "label!")
     named, only = filters.flag("all") or request.version < (1, 42), filters.prune_filter()
+    request.backend.require_leader()
     if not request.backend.is_manager:
         raise Unavailable(
             "cannot prune volumes on a worker",

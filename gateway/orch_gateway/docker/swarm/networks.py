@@ -166,6 +166,7 @@ async def remove_network(request: ApiRequest) -> web.Response:
 async def prune_networks(request: ApiRequest) -> web.Response:
     """Removes the unused networks."""
     conditions = request.filters("label", "label!", "until").prune_filter()
+    request.backend.require_leader()
     removed = await request.backend.client.networks.prune(only=conditions) if request.backend.is_manager else []
     return web.json_response({"NetworksDeleted": removed})
 

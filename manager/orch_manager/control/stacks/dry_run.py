@@ -169,6 +169,8 @@ class DryRun:
         for copy in reader.all(VolumeCopy):
             nodes.volumes.put_copy(copy)
         services = {item.id: item for item in (*reader.all(Service), *written) if isinstance(item, Service)}
+        for service in services.values():
+            nodes.volumes.put_service(service.id, service)
         networks = {item.id: item for item in (*reader.all(Network), *written) if isinstance(item, Network)}
         for task in reader.all(Task):
             if task_states.should_run(task) or task_states.is_terminal(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import islice
 
 from orch_manager.admission import validation
@@ -18,7 +19,9 @@ from orch_manager.control.stacks.dry_run import DryRun
 from orch_manager.control.stacks.images import Pin, ResolvedImages, check_restorable, pins_of, resolve_images
 from orch_manager.control.stacks.masking import masked
 from orch_manager.control.stacks.rollback import version_to_restore
+from orch_manager.control.stacks.volume_warnings import external_without_data, volume_warnings
 from orch_manager.control.threads import in_thread
+from orch_manager.control.volume_inventory import VolumeInventory
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state.registry_credentials import credentials_for
@@ -54,13 +57,17 @@ class StackApi:
     Args:
         store: the cluster state.
         calls: queries nodes for images and ports.
+        inventory: finds the external volumes that are not on record.
         clock: the time source.
         ids: generates object IDs.
     """
 
-    def __init__(self, store: Store, calls: NodeCallClient, *, clock: Clock, ids: IdSource) -> None:
+    def __init__(
+        self, store: Store, calls: NodeCallClient, inventory: VolumeInventory, *, clock: Clock, ids: IdSource
+    ) -> None:
         self._store = store
         self._calls = calls
+        self._inventory = inventory
         self._clock = clock
         self._ids = ids
 
@@ -235,6 +242,12 @@ class StackApi:
                 self._store, image, stack=request.spec.name, pending_secrets=request.spec.secrets
             ),
         )
+        if not read_only and (
+            unknown := await in_thread(self._store, partial(external_without_data, self._store, request.spec))
+        ):
+            await self._inventory.find(unknown)
+        prefix = current_call().caller.stack_prefix
+        facts.warnings += await in_thread(self._store, lambda: [*volume_warnings(self._store, request.spec, prefix)])
         ports = await in_thread(self._store, lambda: ports_to_try(self._store, request.spec.services))
         if read_only:
             if ports:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
 
+from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements, first_rejection, may_fit_after_stops
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.control_loops.scheduler.volumes import Site
@@ -48,7 +49,7 @@ class _Choice:
         self._has_private_copy = any(map(self._is_private, self._sites))
         #: The nodes where other services have a replica with each number.
         self._by_slot: dict[int, set[str]] = {}
-        for site in self._sites:
+        for site in () if is_standalone(example) else self._sites:
             if not (self._has_private_copy and self._name in site.replicas) and self._is_allowed(site):
                 for slot in self._other_slots(site):
                     self._by_slot.setdefault(slot, set()).add(site.node_id)
@@ -131,19 +132,43 @@ class Affinities:
     @cached_property
     def blocked(self) -> dict[str, str]:
         """Why a task must not mount what a node has, by node ID."""
-        states = {SUPERSEDED: "superseded"} | ({LEFT_BEHIND: "left-behind"} if self._follows_data else {})
-        return {
-            copy.node_id: f"the {states[copy.state]} copy of volume {copy.volume} needs "
-            f"`orch volume rm --node {self._name(copy.node_id)} {copy.volume}`"
-            for copy in self._copies
-            if copy.state in states
-        } | self.held
+        found = {}
+        for copy in self._copies:
+            if copy.state == SUPERSEDED or (copy.state == LEFT_BEHIND and self._follows_data):
+                target = f"--node {self._name(copy.node_id)} {copy.volume}"
+                found[copy.node_id] = (
+                    f"superseded copy of volume {copy.volume} (remove it: orch volume rm {target})"
+                    if copy.state == SUPERSEDED
+                    else f"left-behind copy of volume {copy.volume} "
+                    f"(use it: orch volume create {target}; remove it: orch volume rm {target})"
+                )
+        return found | self.held
 
     def preferred(self) -> list[str]:
-        """Returns nodes for tasks that may run anywhere: those where a user has created one of the volumes."""
-        infos, service_id = self._nodes.infos, self._requirements.service_id
-        created = {copy.node_id for copy in self._copies if copy.state == UNUSED} if self._follows_data else ()
-        return sorted(node for node in created if node in infos and service_id not in infos[node].by_service)
+        """Returns the best nodes for a task that may run anywhere, or none if all are equal.
+
+        A new volume goes where the other services that mount it can follow, even if their tasks start later. Among
+        those nodes, it goes where a user has created it.
+        """
+        if not self._follows_data:
+            return []
+        index, infos, service_id = self._nodes.volumes, self._nodes.infos, self._requirements.service_id
+        users = dict.fromkeys(
+            user
+            for volume in self._volumes
+            if (others := index.other_users(volume, service_id)) and not index.sites(volume)
+            for user in others
+        )
+        created = {copy.node_id for copy in self._copies if copy.state == UNUSED and copy.node_id in infos}
+        wishes = [{key for key in infos if not first_violated(user.constraints, infos[key].node)} for user in users]
+        wishes += [{site.node_id for site in index.sites(volume)} for user in users for volume in sorted(user.volumes)]
+        wishes.append({key for key in created if service_id not in infos[key].by_service})
+        if not any(wishes):
+            return []
+        best = {key for key, info in infos.items() if not first_rejection(self._requirements, info)[0]}
+        for wish in wishes:
+            best = best & wish or best
+        return sorted(best)
 
     def waiting_reason(self, task: Task, affinity: Affinity) -> str:
         """Returns why none of the affinity's nodes can take the task now, or an empty string."""
@@ -153,6 +178,9 @@ class Affinities:
             return next((f"waiting: {self.held[copy.node_id]}" for copy in filling if self._follows_data), "")
         if not affinity.node_ids:
             return self._conflict(affinity)
+        if is_standalone(task) and len(affinity.node_ids) > 1:
+            nodes = ", ".join(sorted(map(self._name, affinity.node_ids)))
+            return f"volume {affinity.needs[0][0]} has separate copies on {nodes}; choose one: orch run --node NODE"
         reasons = [self._obstacle(task, self._nodes.infos[node_id], affinity) for node_id in affinity.node_ids]
         return reasons[0] if all(reasons) else ""
 
@@ -199,10 +227,12 @@ class Affinities:
         waiting = f"waiting for volume {', '.join(volumes)} on {info.node.description.hostname or node}"
         if name == "ready":
             leave = f"to start elsewhere without the data: orch node drain --force {node}"
-            if not task_states.node_is_up(info.node):
-                return f"{waiting}, which is down; {leave}"
-            return f"{waiting}, which is {reason}; to move the data: {move}; {leave}"
+            state = f"{reason}; to move the data: {move}" if task_states.node_is_up(info.node) else "down"
+            return f"{waiting}, which is {state}; {leave}"
         if is_stopping:
             return f"{waiting}: the previous task is still stopping"
+        if is_standalone(task) and name == "constraint":
+            advice = f"run the container there: orch run --node {node} ...; or use orch volume export or {move}"
+            return f"the data of volume {', '.join(volumes)} is on {node}; {advice}"
         leave = "" if is_standalone(task) else "; to start elsewhere without it, set x-orch.volume: any"
         return f"{waiting} ({reason}); to move the data: {move}{leave}"

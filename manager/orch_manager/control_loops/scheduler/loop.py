@@ -13,6 +13,7 @@ from orch_manager.control_loops.scheduler.quotas import within_quotas
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, replay
 from orch_manager.state.objects import cluster_rules
+from orch_manager.state.volume_copies import expected_volumes
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -43,7 +44,7 @@ class Scheduler:
         self._nodes = NodeSet(cluster_rules(reader))
         self._pending.clear()
         self._unplaced.clear()
-        replay(self.observe, [*reader.all(Node), *reader.all(VolumeCopy), *reader.all(Task)])
+        replay(self.observe, [*reader.all(Node), *reader.all(VolumeCopy), *reader.all(Service), *reader.all(Task)])
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Updates resource usage, and retries unplaced tasks when capacity may have become available."""
@@ -58,6 +59,8 @@ class Scheduler:
         elif isinstance(old, Node):
             self._nodes.drop_node(object_id)
             self._retry()  # tasks may have waited for its volumes
+        elif kind is Service:
+            self._nodes.volumes.put_service(object_id, new if isinstance(new, Service) else None)
         elif isinstance(new, VolumeCopy):
             self._nodes.volumes.put_copy(new)
             self._retry()
@@ -137,6 +140,7 @@ class Scheduler:
             edited = copy_of(placement.task)
             edited.node_id = placement.node_id
             edited.is_on_only_node = self._needs_and_has_one_node(edited)
+            edited.expected_volumes.update(expected_volumes(transaction, edited))
             edited.assigned_resources.extend(placement.resources)
             task_states.set_status(
                 edited,

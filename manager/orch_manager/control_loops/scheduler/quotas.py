@@ -7,6 +7,7 @@ keep running while an update is paused or while they stop.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
 
 from orch_manager.control_loops.scheduler.placement import Placement
 from orch_manager.state import task_states
@@ -19,6 +20,7 @@ from orch_manager.state.quotas import (
     lacks_memory_limit,
     owner_name,
 )
+from orch_manager.state.volume_copies import copies_of, is_at_limit, local_volumes
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.services.modes import Slot, slot_of
@@ -29,7 +31,8 @@ from orch_proto.specs_pb2 import Quota
 class _Account:
     """The tasks on nodes that count against one quota."""
 
-    def __init__(self, quota: Quota) -> None:
+    def __init__(self, reader: StoreReader, quota: Quota) -> None:
+        self._reader = reader
         self.quota = quota
         self.has_stopping_tasks = False
         self._used = Usage()
@@ -38,9 +41,15 @@ class _Account:
     def refusal_reason(self, task: Task) -> str:
         if lacks_memory_limit(self.quota, task.spec):
             return f"the quota for {self.quota.prefix}* requires a memory limit"
+        if any(not copies_of(self._reader, volume) for volume in local_volumes(task)) and self._has_all_volumes:
+            return f"the quota for {self.quota.prefix}* allows no further volumes; ask an admin to remove unused ones"
         # The message omits usage figures, because each new message rewrites all waiting tasks.
         is_over = exceeded_reason(self.quota, self._used, self._with(task))
         return f"the quota for {self.quota.prefix}* is used up (see orch quota ls)" if is_over else ""
+
+    @cached_property
+    def _has_all_volumes(self) -> bool:
+        return is_at_limit(self._reader, self.quota.prefix)
 
     def add(self, task: Task) -> None:
         self._used = self._with(task)
@@ -69,7 +78,9 @@ def within_quotas(reader: StoreReader, pending: Sequence[Task]) -> tuple[Sequenc
     if not (quotas := all_quotas(reader)):
         return pending, []
     owners = {owner_name(reader, task) for task in pending}
-    accounts = [_Account(quota) for quota in quotas if any(prefix_covers(quota.prefix, name) for name in owners)]
+    accounts = [
+        _Account(reader, quota) for quota in quotas if any(prefix_covers(quota.prefix, name) for name in owners)
+    ]
 
     def accounts_of(task: Task) -> list[_Account]:
         name = owner_name(reader, task)

@@ -7,8 +7,16 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import CURRENT, has_started, is_replica, local_volumes
-from orch_proto.objects_pb2 import Task, VolumeCopy
+from orch_manager.state.volume_copies import (
+    CURRENT,
+    has_started,
+    is_replica,
+    local_volumes,
+    stays_with_volumes,
+    volume_sources,
+)
+from orch_model.services.modes import is_global
+from orch_proto.objects_pb2 import Service, Task, VolumeCopy
 
 
 @dataclass(slots=True)
@@ -33,6 +41,14 @@ class _Arrival:
     slot: int
 
 
+@dataclass(frozen=True, slots=True)
+class User:
+    """What a service that stays with its volumes needs from their node."""
+
+    volumes: frozenset[str]
+    constraints: tuple[str, ...]
+
+
 class VolumeIndex:
     """The recorded copies of each volume, and the copies that assigned tasks are about to create."""
 
@@ -42,6 +58,24 @@ class VolumeIndex:
         self._owned: dict[tuple[str, str, int], dict[str, str]] = {}
         self._arrivals: dict[str, dict[str, _Arrival]] = {}
         self._by_task: dict[str, _Arrival] = {}
+        self._users: dict[str, dict[str, User]] = {}
+        self._by_service: dict[str, User] = {}
+
+    def put_service(self, service_id: str, service: Service | None) -> None:
+        """Indexes the volumes that a service mounts, whether or not it has tasks yet. None removes it."""
+        if known := self._by_service.pop(service_id, None):
+            for volume in known.volumes:
+                _discard(self._users, volume, service_id)
+        if service is None or service.pending_delete or is_global(service) or not stays_with_volumes(service.spec.task):
+            return
+        spec = service.spec.task
+        self._by_service[service_id] = user = User(frozenset(volume_sources(spec)), tuple(spec.placement.constraints))
+        for volume in user.volumes:
+            self._users.setdefault(volume, {})[service_id] = user
+
+    def other_users(self, volume: str, service_id: str) -> list[User]:
+        """Returns the services that mount a volume, except one."""
+        return [user for user_id, user in self._users.get(volume, {}).items() if user_id != service_id]
 
     def put_copy(self, copy: VolumeCopy) -> None:
         """Adds or updates the record of a copy."""

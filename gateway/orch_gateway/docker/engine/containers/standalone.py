@@ -136,14 +136,12 @@ async def remove(request: ApiRequest, container: Container) -> web.Response | No
 async def prune(request: ApiRequest) -> web.Response:
     """Removes this node's standalone containers that are not running. Their files were deleted when they exited."""
     backend, conditions = request.backend, request.filters("label", "label!", "until").prune_filter()
+    backend.require_leader()
     removed = []
     for task in await local_containers(backend) if backend.is_manager else ():
-        if is_standalone(task) and is_selected(conditions, task.spec.container.labels, task.meta.created_at_unix_ms):
-            with suppress(NotFound):
-                async with backend.client.containers.open(task) as container:
-                    if not container.is_running:
-                        await container.remove()
-                        removed.append(task.service_id)
+        is_wanted = is_selected(conditions, task.spec.container.labels, task.meta.created_at_unix_ms)
+        if is_standalone(task) and is_wanted and await backend.client.containers.remove_if_stopped(task):
+            removed.append(task.service_id)
     return web.json_response({"ContainersDeleted": removed, "SpaceReclaimed": 0})
 
 

@@ -1,0 +1,46 @@
+"""Warns about the services of a deploy that will start with an empty volume although the file suggests otherwise."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from orch_manager.authorization.ownership import owns_name
+from orch_manager.state.volume_copies import CURRENT, copies_of, node_name, volume_sources
+from orch_manager.store.tables import StoreReader
+from orch_proto.objects_pb2 import Service, Volume, VolumeCopy
+from orch_proto.specs_pb2 import StackSpec
+from orch_support.text import did_you_mean
+
+
+def external_without_data(reader: StoreReader, spec: StackSpec) -> set[str]:
+    """Returns the local volumes that a stack mounts without defining them, and whose data is not on record."""
+    mounted = {source for service in spec.services for source in volume_sources(service.task) if "{{" not in source}
+    external = mounted - {volume.annotations.name for volume in spec.volumes}
+    return {
+        name
+        for name in external
+        if all(copy.state != CURRENT for copy in copies_of(reader, name))
+        and not any(record.spec.driver_options for record in reader.find(Volume, name=name))
+    }
+
+
+def volume_warnings(reader: StoreReader, spec: StackSpec, stack_prefix: str) -> Iterator[str]:
+    """Yields the warnings for a stack. They suggest only the names of volumes within the caller's `stack_prefix`."""
+    external = sorted(external_without_data(reader, spec))
+    unknown = [name for name in external if not copies_of(reader, name) and not reader.find(Volume, name=name)]
+    known = {copy.volume for copy in reader.all(VolumeCopy)} if unknown else set()
+    visible = sorted(name for name in known if not stack_prefix or owns_name(reader, stack_prefix, Volume, name))
+    for name in unknown:
+        advice = did_you_mean(name, visible) or f"check its name, or create it first: orch volume create {name}"
+        yield f"the external volume {name} does not exist and will be created empty; {advice}"
+    for service in spec.services:
+        name = service.annotations.name
+        is_global = service.mode.WhichOneof("mode") in ("global", "global_job")
+        if not is_global or service.task.placement.ignore_volume_location:
+            continue
+        stored = {source for each in reader.find(Service, name=name) for source in volume_sources(each.spec.task)}
+        for volume in sorted(set(volume_sources(service.task)) - stored):
+            copies = [copy for copy in copies_of(reader, volume) if copy.state == CURRENT]
+            if copies and not any(entry.service_name == name for copy in copies for entry in copy.replicas):
+                nodes = ", ".join(node_name(reader, copy.node_id) for copy in copies)
+                yield f"service {name} is global: volume {volume} has its data on {nodes}, and is empty on other nodes"

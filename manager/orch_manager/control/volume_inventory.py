@@ -1,0 +1,143 @@
+"""Compares the record of copies with what is on the nodes' disks.
+
+They differ after a host has rejoined as a new node, after a restore of the managers, and after `docker volume create`
+or `rm` on a worker. A copy that has vanished for no known reason stays on record, so that no task starts without it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.dispatcher.registry import SessionRegistry
+from orch_manager.errors import translate_errors
+from orch_manager.state import task_states, volume_copies
+from orch_manager.state.volume_copies import SUPERSEDED, UNUSED
+from orch_manager.store.store import Store
+from orch_manager.store.transaction import Transaction
+from orch_manager.store.watch import Resync
+from orch_model.volumes.drivers import ANONYMOUS_LABEL, ANONYMOUS_PREFIX, VOLUME_NAME
+from orch_proto import defaults
+from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeListCall, VolumeListResult, VolumeSupersedeCall
+from orch_proto.objects_pb2 import Node, Task, VolumeCopy
+from orch_rpc.errors import OrchError
+from orch_support import loggers
+
+_log = loggers.get("volumes")
+_CHANGES_PER_WRITE: Final = 200
+
+
+class VolumeInventory:
+    """Keeps the record of copies and the nodes in step."""
+
+    def __init__(self, registry: SessionRegistry, calls: NodeCallClient) -> None:
+        self._registry, self._calls = registry, calls
+        self._store: Store = registry.store
+
+    async def run(self) -> None:
+        """Checks each node that attaches, or whose copy is superseded, until cancelled. Runs only on the leader."""
+        async with asyncio.TaskGroup() as group:
+            due: set[str] = set()
+
+            async def check(node_id: str) -> None:
+                await asyncio.sleep(0)  # the session first greets its agent
+                due.discard(node_id)
+                await self.check(node_id)
+
+            def start(node_id: str) -> None:
+                if node_id not in due:
+                    due.add(node_id)
+                    group.create_task(check(node_id), name="volume-inventory")
+
+            self._registry.on_attach = start
+            try:
+                with self._store.watch(VolumeCopy) as watch:
+                    async for event in watch:
+                        copy = None if isinstance(event, Resync) else event.new
+                        if isinstance(copy, VolumeCopy) and copy.state == SUPERSEDED:
+                            start(copy.node_id)
+            finally:
+                self._registry.on_attach = lambda _node_id: None
+
+    async def find(self, names: Collection[str]) -> None:
+        """Records the copies of these volumes that any node has."""
+        await asyncio.gather(*(self.check(node.id, names=names) for node in self._calls.ready_nodes()))
+
+    async def check(
+        self, node_id: str, *, names: Collection[str] = (), is_pruned: Callable[[str], bool] = lambda _name: False
+    ) -> None:
+        """Updates the record from one node's disk. A failure is logged, and the next check makes up for it.
+
+        Args:
+            node_id: the node.
+            names: only record these volumes, even if they are empty.
+            is_pruned: returns whether a prune explains that a volume is missing.
+        """
+        before = {copy.volume: copy for copy in self._store.find(VolumeCopy, node_id=node_id)}
+        try:
+            result = await self._calls.ask(node_id, NodeCall(volume_list=VolumeListCall()))
+            if not result.HasField("volume_list"):
+                return
+            listed = result.volume_list
+            await self._tell_superseded(node_id, listed)
+            changes = _differences(before, listed, names, is_pruned)
+            for first in range(0, len(changes), _CHANGES_PER_WRITE):
+                write = partial(_apply, node_id=node_id, changes=changes[first : first + _CHANGES_PER_WRITE])
+                with translate_errors("cannot record the volumes of a node"):
+                    await self._store.update(write, reason="volume inventory")
+        except OrchError as error:
+            _log.debug("volume.inventory_failed", node=node_id, error=error)
+
+    async def _tell_superseded(self, node_id: str, listed: VolumeListResult) -> None:
+        """Has a node note its superseded copies, so that it refuses them even to managers with an older state."""
+        for volume in listed.volumes:
+            copy = volume_copies.copy_on(self._store, volume.name, node_id)
+            if copy is not None and copy.state == SUPERSEDED and volume.superseded_below <= copy.generation:
+                call = VolumeSupersedeCall(name=volume.name, below=copy.generation + 1)
+                with suppress(OrchError):
+                    await self._calls.ask(node_id, NodeCall(volume_supersede=call))
+
+
+def _differences(
+    recorded: dict[str, VolumeCopy], listed: VolumeListResult, names: Collection[str], is_pruned: Callable[[str], bool]
+) -> list[LocalVolume | VolumeCopy]:
+    """Returns the records whose copies were removed on purpose, and the volumes whose data has no record."""
+    present, removed = {volume.name for volume in listed.volumes}, set(listed.removed)
+    gone = [
+        copy
+        for name, copy in recorded.items()
+        if name not in present
+        and not copy.HasField("hold")
+        and (name in removed or copy.state == UNUSED or is_pruned(name))
+    ]
+    unknown = [
+        volume
+        for volume in listed.volumes
+        if (volume.name not in recorded or (recorded[volume.name].state == UNUSED and not volume.is_empty))
+        and (volume.name in names if names else _is_worth_recording(volume))
+    ]
+    # A node must not be able to fill the store.
+    return [*gone, *unknown[: max(0, defaults.FOUND_VOLUME_COPIES - len(recorded))]]
+
+
+def _is_worth_recording(volume: LocalVolume) -> bool:
+    is_anonymous = volume.name.startswith(ANONYMOUS_PREFIX) or ANONYMOUS_LABEL in volume.labels
+    return not volume.is_empty and not is_anonymous and bool(VOLUME_NAME.match(volume.name))
+
+
+def _apply(transaction: Transaction, node_id: str, changes: list[LocalVolume | VolumeCopy]) -> None:
+    if transaction.get(Node, node_id) is None:
+        return
+    # A task may have created its volume since the listing, and records the copy itself when it starts.
+    tasks = filter(task_states.holds_resources, transaction.find(Task, node_id=node_id))
+    in_use = {volume for task in tasks for volume in volume_copies.local_volumes(task)}
+    for change in changes:
+        if isinstance(change, LocalVolume):
+            if change.name not in in_use:
+                volume_copies.record_found(transaction, node_id, change)
+        elif change.volume not in in_use and transaction.get(VolumeCopy, change.id) == change:
+            transaction.delete(VolumeCopy, change.id)

@@ -1,0 +1,57 @@
+"""Adds what the store knows to the volumes that nodes list."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from orch_manager.state.volume_copies import SUPERSEDED, UNUSED, copy_on, replica_names
+from orch_manager.store.tables import StoreReader
+from orch_model.volumes.drivers import LOCAL, redact
+from orch_proto.control_pb2 import NodeResponse
+from orch_proto.node_pb2 import LocalVolume
+from orch_proto.objects_pb2 import Node, Service, Volume, VolumeCopy
+
+
+def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
+    """Adds the driver options, the state and the users to a volume, in place."""
+    for record in reader.find(Volume, name=volume.name):
+        volume.options.update(record.spec.driver_options)
+        redact(volume.options)
+    copy = copy_on(reader, volume.name, node_id) or VolumeCopy()
+    volume.state = SUPERSEDED if volume.superseded_below > copy.generation else copy.state
+    volume.is_held = copy.HasField("hold")
+    volume.replicas[:] = replica_names(copy.replicas)
+    live = [entry for entry in copy.replicas if reader.find(Service, name=entry.service_name)]
+    running = {user.rpartition(".")[0] for user in volume.used_by}  # a global task has its node's ID as its slot
+    volume.users[:] = sorted({*volume.used_by, *(name for name in replica_names(live) if name not in running)})
+
+
+def complete_listing(reader: StoreReader, responses: list[NodeResponse], unasked: Sequence[Node], name: str) -> None:
+    """Describes the listed volumes, and adds the recorded copies that no node listed.
+
+    Args:
+        reader: the cluster state.
+        responses: edited in place.
+        unasked: further nodes to report on.
+        name: the only volume that was asked for, or an empty string.
+    """
+
+    def recorded(node_id: str) -> list[str]:
+        copies = reader.find(VolumeCopy, node_id=node_id, **({"volume": name} if name else {}))
+        return [copy.volume for copy in copies if copy.state != UNUSED]
+
+    for response in responses:
+        if response.result.HasField("volume_list"):
+            listed = response.result.volume_list
+            known = {volume.name for volume in listed.volumes}.union(listed.removed)
+            absent = (volume for volume in recorded(response.node_id) if volume not in known)
+            listed.volumes.extend(LocalVolume(name=volume, driver=LOCAL, is_missing=True) for volume in absent)
+            listed.ClearField("removed")
+    for node in unasked:
+        if volumes := recorded(node.id):
+            responses.append(response := NodeResponse(node_id=node.id, node_hostname=node.description.hostname))
+            unseen = (LocalVolume(name=volume, driver=LOCAL, is_unseen=True) for volume in volumes)
+            response.result.volume_list.volumes.extend(unseen)
+    for response in responses:
+        for volume in response.result.volume_list.volumes:
+            describe(reader, response.node_id, volume)

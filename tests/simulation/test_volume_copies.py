@@ -1,0 +1,231 @@
+"""No task gets an empty or outdated copy of a volume while the one that it means exists."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from orch_manager.state import task_states
+from orch_manager.state.queries import kind_of
+from orch_manager.state.volume_copies import CURRENT, LEFT_BEHIND, SUPERSEDED, UNUSED, record_created, record_restored
+from orch_proto import control_pb2 as control
+from orch_proto.node_pb2 import NodeCall, VolumeListCall
+from orch_proto.objects_pb2 import Task, VolumeCopy
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE, OBJECT_KIND_SERVICE, OBJECT_KIND_VOLUME_COPY
+from orch_rpc.errors import InvalidArgument
+from simulation.cluster import SimulatedCluster, stack
+from simulation.test_node_failure import DOWN_S
+from simulation.test_volume_affinity import copies, database, deploy, places, set_node2, simulated, tasks
+
+
+def job(name: str = "backup", *, volume: str = "data", on: str = "") -> ServiceSpec:
+    spec = database(name, volume=volume, on=on)
+    spec.ClearField("update")
+    spec.mode.replicated_job.total_completions = spec.mode.replicated_job.max_concurrent = 1
+    return spec
+
+
+def also_mounting(spec: ServiceSpec, volume: str) -> ServiceSpec:
+    spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=volume, target=f"/{volume}")
+    return spec
+
+
+async def apply(cluster: SimulatedCluster, *services: ServiceSpec) -> None:
+    await cluster.apply(stack(*services))
+    await asyncio.sleep(5)
+
+
+async def run_container(cluster: SimulatedCluster, name: str, *, volume: str = "data", on: str = "") -> Task:
+    """Runs and removes a standalone container, and returns its task."""
+    spec, objects = database(name, volume=volume, on=on), cluster.manager.control._objects
+    spec.task.ClearField("networks")
+    spec.task.standalone.SetInParent()
+    spec.standalone_state = task_states.RUNNING
+    await objects.create(control.CreateRequest(spec=control.Spec(service=spec)))
+    await asyncio.sleep(2)
+    (task,) = tasks(cluster, name)
+    await objects.remove(control.RemoveRequest(kind=OBJECT_KIND_SERVICE, reference=task.service_id))
+    await asyncio.sleep(15)
+    return task
+
+
+async def create(cluster: SimulatedCluster, volume: str, node: str, *, holds_data: bool) -> None:
+    await cluster.store.update(lambda tx: record_created(tx, volume, node, holds_data=holds_data), reason="create")
+
+
+async def reattach(cluster: SimulatedCluster) -> None:
+    await cluster.stop()
+    await cluster.start()
+    await asyncio.sleep(5)
+
+
+@simulated
+async def test_containers_and_jobs_run_where_the_data_is_and_leave_no_record(cluster: SimulatedCluster) -> None:
+    """On another node they are refused. However many there are, the record is not written."""
+    before = cluster.store.all(VolumeCopy)
+    assert (await run_container(cluster, "anywhere")).node_id == "node2"
+    refused = await run_container(cluster, "pinned", on="node0")
+    assert refused.status.unschedulable
+    assert "orch run --node node2" in refused.status.message
+    await apply(cluster, database(), job())
+    assert places(cluster, "backup") == ["node2"]
+    assert cluster.store.all(VolumeCopy) == before
+
+
+@simulated
+async def test_a_stray_copy_never_wins(cluster: SimulatedCluster) -> None:
+    """Neither an unused copy, nor a container's, nor that of a global task displaces the copy of a replica."""
+    await create(cluster, "data", "node0", holds_data=False)
+    assert not (await run_container(cluster, "first", on="node0")).node_id
+    await create(cluster, "data", "node0", holds_data=True)
+    assert (await run_container(cluster, "second", on="node0")).node_id == "node0"
+    assert (await run_container(cluster, "third")).node_id == "node2"
+    everywhere = database("agent")
+    getattr(everywhere.mode, "global").SetInParent()
+    plan = await cluster.manager.control._stacks.plan(control.ApplyStackRequest(spec=stack(everywhere)))
+    assert any("is empty on other nodes" in warning for warning in plan.warnings)
+    await deploy(cluster, database(), everywhere)
+    await apply(cluster, database("renamed"), everywhere, job())
+    assert places(cluster, "renamed") == places(cluster, "backup") == ["node2"]
+
+
+@simulated
+async def test_a_container_must_choose_among_several_copies(cluster: SimulatedCluster) -> None:
+    """Each replica has other data, so no choice is right by default."""
+    await deploy(cluster, database(replicas=3))
+    assert "separate copies on node0, node1, node2" in (await run_container(cluster, "any")).status.message
+    assert (await run_container(cluster, "chosen", on="node1")).node_id == "node1"
+
+
+@simulated
+async def test_a_service_uses_the_volume_that_a_container_has_filled(cluster: SimulatedCluster) -> None:
+    """All replicas share it, unless they exclude each other."""
+    await run_container(cluster, "seed", volume="site", on="node2")
+    spec = database("web", 2, volume="site")
+    await deploy(cluster, spec)
+    assert places(cluster, "web") == ["node2", "node2"]
+    await run_container(cluster, "seed", volume="solo", on="node2")
+    spec = database("solo", 3, volume="solo")
+    spec.task.placement.max_replicas_per_node = 1
+    await deploy(cluster, spec)
+    assert places(cluster, "solo")[0] == "node2"
+
+
+@simulated
+async def test_a_created_volume_attracts_its_first_task_without_binding_it(cluster: SimulatedCluster) -> None:
+    """`docker volume create` on a manager does not block a service that must run on a worker."""
+    for name in ("near", "far"):
+        await create(cluster, name, "node2", holds_data=False)
+    await deploy(cluster, database(), database("near", volume="near"), database("far", volume="far", on="node1"))
+    assert places(cluster, "near") == ["node2"]
+    assert copies(cluster, "far") == {"node1": (CURRENT, ["shop_far.1"]), "node2": (UNUSED, [])}
+
+
+@simulated
+async def test_renamed_replicas_keep_their_copies(cluster: SimulatedCluster) -> None:
+    """Each slot finds the copy of the slot with its number, and removed services do not pile up in the record."""
+    await deploy(cluster, database(replicas=3))
+    before = places(cluster)
+    for name in ("a", "b", "c"):
+        await deploy(cluster, database(name, 3))
+        assert places(cluster, name) == before
+    assert all(len(copy.replicas) <= 2 for copy in cluster.store.all(VolumeCopy))
+
+
+@simulated
+async def test_volumes_on_different_nodes_are_reported(cluster: SimulatedCluster) -> None:
+    """The plan and the waiting task say the same, and an external volume that nothing knows gets a warning."""
+    specs = [database(), database("files", volume="files", on="node0")]
+    await deploy(cluster, *specs)
+    specs += [also_mounting(job(), "files"), database("typo", volume="filess")]
+    plan = await cluster.manager.control._stacks.plan(control.ApplyStackRequest(spec=stack(*specs)))
+    (explanation,) = (item.explanation for item in plan.placements if item.explanation)
+    assert "(data on node2, files on node0); bring them together: orch volume move files node2" in explanation
+    (warning,) = (warning for warning in plan.warnings if "external" in warning)
+    assert "filess does not exist" in warning
+    assert "did you mean" in warning
+    await apply(cluster, *specs)
+    assert tasks(cluster, "backup")[0].status.message == explanation
+
+
+@simulated
+async def test_new_volumes_go_where_their_later_users_can_follow(cluster: SimulatedCluster) -> None:
+    """A service that starts late does not find its volumes apart, or on a node that it must not use."""
+    early = [database("a", volume="a"), database("b", volume="b"), database("c", volume="c")]
+    for replicas in (0, 1):
+        both, pinned = (
+            also_mounting(database("ab", replicas, volume="a"), "b"),
+            database("cc", replicas, volume="c", on="node2"),
+        )
+        await deploy(cluster, database(), *early, both, pinned)
+
+
+@simulated
+async def test_a_copy_that_was_left_behind_is_not_used_silently(cluster: SimulatedCluster) -> None:
+    """After a forced drain, new replicas and jobs avoid the old copy until the user asks for it."""
+    await set_node2(cluster, "DRAIN", force=True)
+    await set_node2(cluster, "ACTIVE")
+    await apply(cluster, database(replicas=3), job())
+    assert "node2" not in places(cluster) + places(cluster, "backup")
+    await create(cluster, "data", "node2", holds_data=True)
+    assert (await run_container(cluster, "rescue", on="node2")).node_id == "node2"
+
+
+@simulated
+async def test_a_task_tells_its_node_which_data_to_expect(cluster: SimulatedCluster) -> None:
+    """A new volume is not expected, and a restore gives the copy a new generation."""
+    await cluster.store.update(lambda tx: record_restored(tx, "data", "node1", replaces=["node2"]), reason="import")
+    await deploy(cluster, also_mounting(database(), "new"))
+    assert (places(cluster), dict(tasks(cluster)[0].expected_volumes)) == (["node1"], {"data": 1})
+    assert copies(cluster)["node2"] == (SUPERSEDED, [])
+
+
+@simulated
+async def test_the_record_follows_the_disks(cluster: SimulatedCluster) -> None:
+    """Unknown data is recorded without displacing any. A copy is forgotten only if it was removed on purpose."""
+    for name in ("lost", "removed"):
+        await create(cluster, name, "node1", holds_data=True)
+    disk = cluster.agents[1].volumes
+    disk.removed.append("removed")
+    for name in ("data", "found", "anon-1"):
+        disk.volumes.add(name=name)
+    disk.volumes.add(name="empty", is_empty=True)
+    await reattach(cluster)
+    states = {copy.volume: copy.state for copy in cluster.store.find(VolumeCopy, node_id="node1")}
+    assert states == {"lost": CURRENT, "data": LEFT_BEHIND, "found": CURRENT}
+
+
+@simulated
+async def test_a_listing_shows_the_copies_of_an_unreachable_node(cluster: SimulatedCluster) -> None:
+    """They stay on record until the node is removed."""
+    cluster.agents[2].connected = False
+    await asyncio.sleep(DOWN_S + 10)
+    request = control.CallNodesRequest(call=NodeCall(volume_list=VolumeListCall()))
+    answers = (await cluster.manager.control.CallNodes(request, None)).answers
+    (volume,) = (volume for answer in answers for volume in answer.result.volume_list.volumes)
+    assert (volume.is_unseen, volume.state, volume.users) == (True, CURRENT, ["shop_db.1"])
+    await cluster.manager.control._objects.remove(
+        control.RemoveRequest(kind=OBJECT_KIND_NODE, reference="node2", force=True)
+    )
+    await asyncio.sleep(5)
+    assert list(copies(cluster)) == ["node0"]
+
+
+@simulated
+async def test_a_new_leader_waits_for_the_nodes_before_it_calls_them(cluster: SimulatedCluster) -> None:
+    """A call to all nodes just after an election leaves none out."""
+    await cluster.stop()
+    cluster.agents[1].connected = False
+    await cluster.start()
+    await asyncio.sleep(0.01)
+    asyncio.get_running_loop().call_later(1, lambda: setattr(cluster.agents[1], "connected", True))
+    request = control.CallNodesRequest(call=NodeCall(volume_prune={}))
+    assert len((await cluster.manager.control.CallNodes(request, None)).answers) == 3
+
+
+def test_clients_cannot_read_the_records() -> None:
+    """They would bypass the stack prefix of a limited user."""
+    with pytest.raises(InvalidArgument):
+        kind_of(OBJECT_KIND_VOLUME_COPY)
