@@ -102,11 +102,15 @@ async def test_a_stopped_service_waits_for_its_drained_node(cluster: SimulatedCl
 
 @simulated
 async def test_a_task_waits_for_its_node(cluster: SimulatedCluster) -> None:
-    """The task says why it waits, and is not assigned while its predecessor still runs on the returning node."""
+    """The task says why it waits, and a new version is not assigned while the old one runs on the returning node."""
     old = tasks(cluster)[0].id
     cluster.agents[2].connected = False
     await asyncio.sleep(DOWN_S + 10)
     assert "volume data on node2, which is down" in tasks(cluster)[0].status.message
+    spec = database()
+    spec.task.container.env.append("VERSION=2")
+    await cluster.apply(stack(spec))
+    await asyncio.sleep(5)
     cluster.agents[2].connected = True
     async with asyncio.timeout(60):
         while places(cluster) != ["node2"]:  # noqa: ASYNC110 - polls in virtual time

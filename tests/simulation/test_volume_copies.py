@@ -117,6 +117,7 @@ async def test_a_service_uses_the_volume_that_a_container_has_filled(cluster: Si
 async def test_a_created_volume_attracts_its_first_task_without_binding_it(cluster: SimulatedCluster) -> None:
     """`docker volume create` on a manager does not block a service that must run on a worker."""
     for name in ("near", "far"):
+        cluster.agents[2].volumes.volumes.add(name=name, is_empty=True)
         await create(cluster, name, "node2", holds_data=False)
     await deploy(cluster, database(), database("near", volume="near"), database("far", volume="far", on="node1"))
     assert places(cluster, "near") == ["node2"]

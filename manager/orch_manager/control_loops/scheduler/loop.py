@@ -61,15 +61,14 @@ class Scheduler:
             self._retry()  # tasks may have waited for its volumes
         elif kind is Service:
             self._nodes.volumes.put_service(object_id, new if isinstance(new, Service) else None)
+            for info in self._nodes.infos.values() if new is None else ():
+                info.forget_failures(object_id)
         elif isinstance(new, VolumeCopy):
             self._nodes.volumes.put_copy(new)
             self._retry()
         elif isinstance(old, VolumeCopy):
             self._nodes.volumes.drop_copy(old)
             self._retry()
-        elif kind is Service and new is None:
-            for info in self._nodes.infos.values():
-                info.forget_failures(object_id)
 
     def _observe_task(self, task_id: str, old: StoreObject | None, task: Task | None) -> None:
         if task is None:
