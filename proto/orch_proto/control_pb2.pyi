@@ -372,7 +372,7 @@ class PlacementPlan(_message.Message):
     BY_NODE_FIELD_NUMBER: _builtins.int
     REPLACED_FIELD_NUMBER: _builtins.int
     STOPPED_FIELD_NUMBER: _builtins.int
-    BLOCKED_BY_START_FIRST_FIELD_NUMBER: _builtins.int
+    STOP_FIRST_REASON_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     placed: _builtins.int
     unplaced: _builtins.int
@@ -382,8 +382,8 @@ class PlacementPlan(_message.Message):
     """Existing tasks that the update replaces."""
     stopped: _builtins.int
     """Existing tasks that stop without a replacement."""
-    blocked_by_start_first: _builtins.bool
-    """A new task would fit if its old task stopped first."""
+    stop_first_reason: _builtins.str
+    """Why some old tasks stop before their replacements start, although the service asks for start-first."""
     @_builtins.property
     def by_node(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
     def __init__(
@@ -396,11 +396,11 @@ class PlacementPlan(_message.Message):
         by_node: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         replaced: _builtins.int = ...,
         stopped: _builtins.int = ...,
-        blocked_by_start_first: _builtins.bool = ...,
+        stop_first_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_by_start_first", b"blocked_by_start_first", "by_node", b"by_node", "explanation", b"explanation", "placed", b"placed", "replaced", b"replaced", "service_name", b"service_name", "stopped", b"stopped", "unplaced", b"unplaced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_node", b"by_node", "explanation", b"explanation", "placed", b"placed", "replaced", b"replaced", "service_name", b"service_name", "stop_first_reason", b"stop_first_reason", "stopped", b"stopped", "unplaced", b"unplaced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -991,6 +991,9 @@ class Task(_message.Message):
     CONTAINER_REMOVED_FIELD_NUMBER: _builtins.int
     IS_ON_ONLY_NODE_FIELD_NUMBER: _builtins.int
     EXPECTED_VOLUMES_FIELD_NUMBER: _builtins.int
+    HANDOVER_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    AWAITS_PROXY_FIELD_NUMBER: _builtins.int
+    STOP_FIRST_REASON_FIELD_NUMBER: _builtins.int
     OWNER_NAME_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
@@ -1020,6 +1023,12 @@ class Task(_message.Message):
     """The Docker API no longer lists the container of this finished task (`docker rm`)."""
     is_on_only_node: _builtins.bool
     """No other node met the constraints when the task was assigned. Set only if a mount has create_on_only_node."""
+    handover_since_unix_ms: _builtins.int
+    """Since when the task has been due to stop, but keeps running until another one can take over. Otherwise 0."""
+    awaits_proxy: _builtins.bool
+    """The stopping task keeps serving until a proxy that polls the Docker API can have noticed."""
+    stop_first_reason: _builtins.str
+    """Why the slot's old task was stopped before this one ran, although the service asks for start-first."""
     owner_name: _builtins.str
     """The name that quotas are matched against: the stack's, or the service's if it has no stack. Set only in assignments."""
     @_builtins.property
@@ -1069,11 +1078,14 @@ class Task(_message.Message):
         container_removed: _builtins.bool = ...,
         is_on_only_node: _builtins.bool = ...,
         expected_volumes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        handover_since_unix_ms: _builtins.int = ...,
+        awaits_proxy: _builtins.bool = ...,
+        stop_first_reason: _builtins.str = ...,
         owner_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_resources", b"assigned_resources", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__job_iteration: _TypeAlias = _typing.Literal["job_iteration"]  # noqa: Y015
     _WhichOneofArgType__job_iteration: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration"]  # noqa: Y015

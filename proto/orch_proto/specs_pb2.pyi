@@ -496,7 +496,7 @@ class ContainerSpec(_message.Message):
     """A signal name or number. Defaults to the image's stop signal, or SIGTERM."""
     stop_grace_ms: _builtins.int
     stop_delay_ms: _builtins.int
-    """Time between leaving the load balancer and the stop signal."""
+    """Time between leaving the load balancer and the stop signal. If set, it is never cut short."""
     oom_score_adj: _builtins.int
     shm_size_bytes: _builtins.int
     """Size of /dev/shm; absent: the default."""

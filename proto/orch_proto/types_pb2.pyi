@@ -651,6 +651,7 @@ class TaskStatus(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     UNSCHEDULABLE_FIELD_NUMBER: _builtins.int
+    BLOCKED_BY_OLD_TASK_FIELD_NUMBER: _builtins.int
     NOTICE_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     OOM_KILLS_FIELD_NUMBER: _builtins.int
@@ -669,6 +670,8 @@ class TaskStatus(_message.Message):
     """Set for a PENDING task that fits no node. False while stopping tasks may still make room for it.
     Unset until the scheduler has tried.
     """
+    blocked_by_old_task: _builtins.bool
+    """Set for a NEW or PENDING task that lacks only what the slot's old task holds. `message` says what that is."""
     notice: _builtins.str
     """The part of `message` that task lists show: why the task is waiting, or a warning about its container."""
     paused: _builtins.bool
@@ -698,13 +701,14 @@ class TaskStatus(_message.Message):
         term: _builtins.int = ...,
         limits: Global___LimitsStatus | None = ...,
         unschedulable: _builtins.bool | None = ...,
+        blocked_by_old_task: _builtins.bool = ...,
         notice: _builtins.str = ...,
         paused: _builtins.bool = ...,
         oom_kills: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "container", b"container", "health", b"health", "limits", b"limits", "unschedulable", b"unschedulable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "applied_by", b"applied_by", "container", b"container", "error", b"error", "health", b"health", "limits", b"limits", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "term", b"term", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "applied_by", b"applied_by", "blocked_by_old_task", b"blocked_by_old_task", "container", b"container", "error", b"error", "health", b"health", "limits", b"limits", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "term", b"term", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unschedulable: _TypeAlias = _typing.Literal["unschedulable"]  # noqa: Y015
     _WhichOneofArgType__unschedulable: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable"]  # noqa: Y015

@@ -54,7 +54,8 @@ class Invariants:
         live = Counter((task.service_id, slot_of(task)) for task in reader.all(Task) if task_states.should_run(task))
         for (service_id, slot), count in live.items():
             service = reader.get(Service, service_id)
-            start_first = service is not None and service.spec.update.order == UpdateOrder.UPDATE_ORDER_START_FIRST
+            orders = (service.spec.update.order, service.spec.rollback.order) if service else ()
+            start_first = UpdateOrder.UPDATE_ORDER_START_FIRST in orders
             if count > (2 if start_first else 1):
                 self.broken.append(f"service {service_id}: {count} live tasks in slot {slot}")
 

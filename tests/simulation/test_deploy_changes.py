@@ -94,9 +94,9 @@ async def deployed(*specs: StackSpec) -> AsyncIterator[Cluster]:
         (NOWHERE, NOWHERE, "unplaced: 3"),
         (NOWHERE, "", "replaced: 3 placed: 3"),
         (ONE_PER_NODE, ONE_PER_NODE + V2, "replaced: 3 placed: 3"),
-        (ONE_PER_NODE, ONE_PER_NODE + V2 + START_FIRST, "replaced: 3 unplaced: 3 blocked_by_start_first: true"),
+        (ONE_PER_NODE, ONE_PER_NODE + V2 + START_FIRST, "replaced: 3 placed: 3"),
         (ONE_PER_NODE, ONE_PER_NODE + V2 + START_FIRST + TWO, "stopped: 1 replaced: 2 placed: 2"),
-        (LARGE, LARGE + V2 + START_FIRST, "replaced: 3 unplaced: 3 blocked_by_start_first: true"),
+        (LARGE, LARGE + V2 + START_FIRST, "replaced: 3 placed: 3"),
         (TWO, "", "placed: 1"),
         ("", GRACE, ""),
         ("", f"task {{resources {{limits {{memory_bytes: {64 * MIB}}}}}}}", ""),
@@ -123,6 +123,9 @@ def test_a_plan_predicts_the_deploy(before: str, after: str, expected: str) -> N
             restarts = any(field.restarts_tasks for field in change.fields)
             assert (change.change == CHANGE_KIND_REPLACE) == restarts == bool(plan.replaced or plan.stopped)
             rest = PlacementPlan(service_name=plan.service_name, by_node=plan.by_node, explanation=plan.explanation)
+            notes = {task.stop_first_reason for task in cluster.store.all(Task)} - {""}
+            assert plan.stop_first_reason in (notes or {""})
+            rest.stop_first_reason = plan.stop_first_reason
             assert plan == text_format.Merge(expected, rest)
 
     run(scenario())
@@ -163,21 +166,6 @@ def test_tasks_that_stay_drop_their_old_constraints() -> None:
     async def scenario() -> None:
         async with deployed(shop(FIRST), shop()) as cluster:
             assert [list(task.spec.placement.constraints) for task in cluster.store.all(Task)] == [[]] * 3
-
-    run(scenario())
-
-
-@pytest.mark.parametrize("deadline", ["", "update {progress_deadline_ms: 5000}"])
-def test_stop_first_frees_a_stalled_update(deadline: str) -> None:
-    """The plan's advice works, also after the update has paused, and the rollback target stays."""
-
-    async def scenario() -> None:
-        new = ONE_PER_NODE + V2 + deadline
-        async with deployed(shop(ONE_PER_NODE), shop(new + START_FIRST), shop(new)) as cluster:
-            assert cluster.web.update_status.state == types.UPDATE_STATE_COMPLETED
-            assert not cluster.web.previous_spec.task.container.env
-            # The stalled slot still has both tasks at the moment when the order changes.
-            cluster.invariants.broken.remove(f"service {cluster.web.id}: 2 live tasks in slot 1")
 
     run(scenario())
 

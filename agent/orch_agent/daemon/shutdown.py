@@ -1,7 +1,8 @@
 """Takes a node out of service before its host shuts down or it leaves the cluster.
 
 1. The node closes its published ports to new connections and announces that it is stopping. The leader removes the
-   node's tasks from load balancing and prepares their replacements.
+   node's tasks from load balancing and prepares their replacements. A task in a handover keeps serving until another
+   one can take over.
 2. All tasks stop in parallel, using their service's stop delay, ``pre_stop`` hooks, stop signal and grace period.
 3. The node reports their final statuses and closes its session. The leader immediately marks it as down.
 
@@ -23,6 +24,7 @@ from orch_agent.task.stopping import KILL_WAIT_S, LAST_GRACE_S
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
 from orch_model.enums import enum_word
+from orch_model.services.stop_delay import longest_stop_delay_ms
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -31,6 +33,7 @@ from orch_support import loggers
 log = loggers.get("node")
 _POLL_S = 0.02
 _LEADER_WAIT_S = defaults.SHUTDOWN_LEADER_WAIT_MS / 1000
+_HANDOVER_WAIT_S = defaults.SHUTDOWN_HANDOVER_MS / 1000 + _LEADER_WAIT_S
 
 
 def is_host_shutting_down() -> bool:
@@ -60,7 +63,7 @@ class NodeShutdown:
 
         Args:
             reason: the reason to report to the leader.
-            limit_s: the longest wait for the tasks, in seconds, even if their grace periods are longer.
+            limit_s: the longest wait for the tasks after their stop delays, in seconds, whatever their grace periods.
 
         Returns:
             A note for each task that did not stop in time.
@@ -71,9 +74,11 @@ class NodeShutdown:
         self._network.close_ports()
         self._session.announce_stop(reason)
         await _wait_until(lambda: self._is_drain_ordered() or self._worker.is_offline, _LEADER_WAIT_S)
-        limit_s = min(limit_s, self._longest_stop_s())
-        # A grace period may be longer than the unit's TimeoutStopSec.
-        notify(f"EXTEND_TIMEOUT_USEC={(limit_s + _LEADER_WAIT_S + CLOSE_TIMEOUT_S + STOP_WAIT_S) * 1e6:.0f}")
+        if self._has_handover():
+            _extend_timeout(_HANDOVER_WAIT_S)
+            await _wait_until(lambda: not self._has_handover() or self._worker.is_offline, _HANDOVER_WAIT_S)
+        limit_s = self._longest_stop_s(limit_s)
+        _extend_timeout(limit_s)
         await _wait_until(self._stop_remaining, limit_s)
         await _wait_until(lambda: self._is_reported() or self._worker.is_offline, _LEADER_WAIT_S)
         await asyncio.sleep(max(0, forward_until - time.monotonic()))
@@ -85,17 +90,26 @@ class NodeShutdown:
 
     def _is_drain_ordered(self) -> bool:
         return self._worker.has_adopted_tasks and all(
-            controller.is_finished or controller.task.desired_state > types.TASK_STATE_RUNNING
+            controller.is_finished
+            or controller.task.desired_state > types.TASK_STATE_RUNNING
+            or controller.task.handover_since_unix_ms
             for controller in self._worker.controllers.values()
         )
 
-    def _longest_stop_s(self) -> float:
-        plans = [
-            controller.prepared
+    def _has_handover(self) -> bool:
+        return any(
+            controller.task.handover_since_unix_ms and not controller.is_finished
+            for controller in self._worker.controllers.values()
+        )
+
+    def _longest_stop_s(self, limit_s: float) -> float:
+        stops_s = (
+            longest_stop_delay_ms(controller.task) / 1000
+            + min(limit_s, controller.prepared.stop_grace_s + LAST_GRACE_S + KILL_WAIT_S)
             for controller in self._worker.controllers.values()
             if controller.prepared and not controller.is_finished
-        ]
-        return max((plan.stop_delay_s + plan.stop_grace_s for plan in plans), default=0) + LAST_GRACE_S + KILL_WAIT_S
+        )
+        return max(stops_s, default=min(limit_s, LAST_GRACE_S + KILL_WAIT_S))
 
     def _stop_remaining(self) -> bool:
         """Stops all remaining tasks, including newly assigned ones. Returns whether all have been cleaned up."""
@@ -111,6 +125,11 @@ class NodeShutdown:
 
     def _is_reported(self) -> bool:
         return self._session.status.connected and all(map(self._reporter.is_acknowledged, self._worker.controllers))
+
+
+def _extend_timeout(wait_s: float) -> None:
+    """Tells systemd about a wait, which may be longer than the unit's TimeoutStopSec."""
+    notify(f"EXTEND_TIMEOUT_USEC={(wait_s + _LEADER_WAIT_S + CLOSE_TIMEOUT_S + STOP_WAIT_S) * 1e6:.0f}")
 
 
 async def _wait_until(condition: Callable[[], bool], limit_s: float) -> None:

@@ -1,7 +1,7 @@
 """Drains a task before it stops: waits until it gets no new connections and its existing ones have closed.
 
-The leader reports when all nodes have removed the task from load balancing. Without a leader, the task waits for its
-full stop delay.
+The leader reports when all nodes have removed the task from load balancing. Without a leader, the task waits for
+`defaults.STOP_DELAY_MS`. A task with a fixed stop delay waits for that instead.
 """
 
 from __future__ import annotations

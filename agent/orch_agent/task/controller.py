@@ -31,6 +31,7 @@ from orch_agent.task.start_gate import StartGate
 from orch_agent.task.status import OOM_NOTICE, StatusTracker, exit_failure
 from orch_agent.task.stopping import send_signal, terminate, thaw
 from orch_model.services.modes import is_standalone
+from orch_model.services.stop_delay import fixed_stop_delay_ms, longest_stop_delay_ms
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -433,7 +434,7 @@ class TaskController:
         if self._dependencies is not None and self._should_stop():
             # Lets a restarted agent recognise the exit as a requested stop.
             self._context.records.write_task(self.task, self._dependencies)
-        if await self._exited_while_draining(self.prepared.stop_delay_s):
+        if await self._exited_while_draining():
             return
         self.tracker.record_exit(await self.terminate(self.prepared))
 
@@ -443,9 +444,15 @@ class TaskController:
             await thaw(self._context.runtime, self.task.id)
         return await terminate(self._context.runtime, self.task, settings, self._exit, pid=self.status.container.pid)
 
-    async def _exited_while_draining(self, timeout_s: float) -> bool:
-        """Drains a task that receives traffic, and returns whether its container exited in the meantime."""
-        if self.status.state < types.TASK_STATE_RUNNING or self.tracker.paused or not self.task.networks:
+    async def _exited_while_draining(self) -> bool:
+        """Lets a running task serve for its stop delay, and returns whether its container exited in the meantime."""
+        if self.status.state < types.TASK_STATE_RUNNING or self.tracker.paused:
+            return False
+        timeout_s = longest_stop_delay_ms(self.task) / 1000
+        if fixed_stop_delay_ms(self.task) is not None:
+            await asyncio.wait({self._exit}, timeout=timeout_s)
+            return await self._has_exited()
+        if not self.task.networks:
             return False
         draining = asyncio.get_running_loop().create_task(self.drain.wait(self.status.container.pid))
         try:

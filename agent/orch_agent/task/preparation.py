@@ -67,7 +67,6 @@ class PreparedTask:
     health: HealthPlan | None
     stop_signal: int
     stop_grace_s: float
-    stop_delay_s: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -471,7 +470,6 @@ class TaskPreparer:
             health=plan_health(spec.healthcheck, image.healthcheck, image.shell),
             stop_signal=stop_signal(task, image),
             stop_grace_s=(spec.stop_grace_ms if spec.HasField("stop_grace_ms") else defaults.STOP_GRACE_MS) / 1000,
-            stop_delay_s=(spec.stop_delay_ms if spec.HasField("stop_delay_ms") else defaults.STOP_DELAY_MS) / 1000,
         )
 
 

@@ -69,6 +69,7 @@ def _replacement(old: objects.Task, decision: restart.RestartDecision, now_ms: i
     task = objects.Task()
     task.CopyFrom(old)
     task.id, task.replaces = task_id, old.id
+    task.ClearField("handover_since_unix_ms")
     task.meta.Clear()
     task.meta.created_at_unix_ms = now_ms
     task.status.Clear()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from orch_cli.output.tasks import stop_first_note
 from orch_model.enums import enum_word
 from orch_proto.control_pb2 import (
     CHANGE_KIND_CREATE,
@@ -80,10 +81,8 @@ def format_plan(name: str, response: PlanStackResponse) -> list[str]:
     lines = format_changes(response.changes) or [f"Nothing would change in stack {name}"]
     for placement in response.placements:
         lines.append(f"  {placement.service_name}: {_summary(placement)}")
-        if placement.blocked_by_start_first:
-            lines.append(
-                "    start-first needs room for an extra task: add room, or set update_config.order: stop-first"
-            )
+        if placement.stop_first_reason:
+            lines.append(f"    {stop_first_note(placement.stop_first_reason)}")
     for title, is_new in (("Would grant:", True), ("Already granted:", False)):
         if listed := grant_lines(grant for grant in response.grants if grant.is_new == is_new):
             lines += [title, *listed]

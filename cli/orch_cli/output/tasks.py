@@ -10,6 +10,7 @@ from orch_cli.output.listing import Listing, add_list_options, natural_key, prin
 from orch_cli.output.units import format_ago
 from orch_model.enums import enum_word
 from orch_model.services.modes import Slot, slot_of
+from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
 from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig, PortProtocol, TaskState
@@ -68,7 +69,22 @@ def task_reason(task: Task, node: Node | None = None, now_ms: int = 0) -> str:
         if task.desired_state > TaskState.TASK_STATE_RUNNING or left_ms <= 0:
             return seen
         return f"{seen}; waiting up to {format_duration(left_ms / 1000)}".lower()
-    return status.error or status.notice
+    return status.error or status.notice or _rollout_note(task)
+
+
+def stop_first_note(reason: str) -> str:
+    """Says why an update does not follow ``order: start-first``."""
+    return f"stop-first used: {reason}"
+
+
+def _rollout_note(task: Task) -> str:
+    if task.status.state == TaskState.TASK_STATE_RUNNING:
+        if task.handover_since_unix_ms:
+            return "serving until another task takes over"
+        if task.desired_state > TaskState.TASK_STATE_RUNNING and (delay_ms := fixed_stop_delay_ms(task)):
+            return f"serving for a stop delay of {delay_ms / 1000:g} s"
+    is_live = task.desired_state <= TaskState.TASK_STATE_RUNNING
+    return stop_first_note(task.stop_first_reason) if task.stop_first_reason and is_live else ""
 
 
 def _last_failures(tasks: Iterable[Task]) -> dict[tuple[str, Slot], Task]:

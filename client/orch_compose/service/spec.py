@@ -25,10 +25,7 @@ from orch_proto.types_pb2 import (
     DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY,
     DEPENDENCY_CONDITION_HEALTHY,
     DEPENDENCY_CONDITION_STARTED,
-    PUBLISH_MODE_HOST,
     RESTART_CONDITION_ON_FAILURE,
-    UPDATE_ORDER_START_FIRST,
-    UPDATE_ORDER_STOP_FIRST,
     Annotations,
     Dependency,
     LogDriver,
@@ -81,7 +78,6 @@ def read_service(
         endpoint=read_endpoint(view, deploy, project),
         depends_on=_dependencies(key, view, root, project, relations),
     )
-    _avoid_port_deadlock(deploy, spec)
     if len(view.report.problems) == earlier_problems:
         for violation in violations(spec):
             _report(view, violation)
@@ -97,19 +93,6 @@ def _report(view: MappingView, violation: Violation) -> None:
     while rest and view.view(first).has(rest[0]):
         view, first = view.view(first), rest.pop(0)
     view.error(first if view.has(first) else "", f"{key if rest or '[' in key else 'it'} {violation.reason}")
-
-
-def _avoid_port_deadlock(deploy: MappingView, spec: ServiceSpec) -> None:
-    """Falls back to stop-first for a global service with host ports.
-
-    Swarm accepts start-first here, although such an update can never finish.
-    """
-    if not spec.mode.HasField("global") or all(port.mode != PUBLISH_MODE_HOST for port in spec.endpoint.ports):
-        return
-    for key, config in (("update_config", spec.update), ("rollback_config", spec.rollback)):
-        if config.order == UPDATE_ORDER_START_FIRST:
-            config.order = UPDATE_ORDER_STOP_FIRST
-            deploy.view(key).warn("order", "stop-first is used instead", "the old task holds the node's host ports")
 
 
 def _check_key(key: str, view: MappingView, project: Project) -> None:

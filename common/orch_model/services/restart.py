@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from orch_model.enums import enum_word
+from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import (
@@ -78,7 +79,7 @@ def was_lost(task: Task) -> bool:
 
 def stop_wait_ms(old: Task) -> int:
     """Returns the longest time that a replacement waits for this task to stop."""
-    return defaults.OLD_TASK_WAIT_MS + old.spec.container.stop_delay_ms + old.spec.container.stop_grace_ms
+    return defaults.OLD_TASK_WAIT_MS + (fixed_stop_delay_ms(old) or 0) + old.spec.container.stop_grace_ms
 
 
 def _uptime_ms(task: Task) -> int:

@@ -52,7 +52,6 @@ from orch_proto.types_pb2 import (
     MountType,
     PortProtocol,
     PublishMode,
-    UpdateOrder,
 )
 from orch_rpc.callers import STACK_PREFIX
 
@@ -117,11 +116,6 @@ def service(spec: ServiceSpec) -> Problems:
         yield "a job cannot have an update_config, because every update starts a new run: remove it"
     elif mode in ("global", "global_job") and spec.task.placement.max_replicas_per_node:
         yield "max_replicas_per_node is for replicated services: a global one has one task per node"
-    elif mode == "global" and _would_block_itself(spec):
-        yield (
-            "a global service with host-mode ports cannot use order start-first, because the old task holds the "
-            "ports: use stop-first"
-        )
     if spec.task.HasField("standalone") and spec.mode.replicated.replicas != 1:
         yield "a standalone container has exactly one replica: create a service instead"
     yield from _task_totals([spec])
@@ -154,11 +148,6 @@ def _task_totals(services: Iterable[ServiceSpec]) -> Problems:
             f"the {total} tasks would hold {size_bytes // defaults.MIB} MiB of specifications and the limit is "
             f"{defaults.TASK_COPIES_BYTES // defaults.MIB} MiB: move large values into configs"
         )
-
-
-def _would_block_itself(spec: ServiceSpec) -> bool:
-    starts_first = UpdateOrder.UPDATE_ORDER_START_FIRST in (spec.update.order, spec.rollback.order)
-    return starts_first and any(port.mode == PublishMode.PUBLISH_MODE_HOST for port in spec.endpoint.ports)
 
 
 def _endpoint(endpoint: EndpointSpec) -> Problems:

@@ -55,6 +55,11 @@ def _needs(reader: StoreReader, task: Task) -> frozenset[Key]:
     return frozenset(keys)
 
 
+def _orders(task: Task) -> tuple[int, ...]:
+    """Returns the fields that the leader changes in an assigned task and that its node acts on."""
+    return task.desired_state, task.limits_version, bool(task.handover_since_unix_ms)
+
+
 class NodeAssignments:
     """The assignments sent during one session, and the changes that are still pending.
 
@@ -68,8 +73,8 @@ class NodeAssignments:
         self._node_id = node_id
         self._reader = reader
         self._endpoints = endpoints
-        #: The desired state and limits version last sent for each task.
-        self._tasks: dict[str, tuple[int, int]] = {}
+        #: The orders last sent for each task.
+        self._tasks: dict[str, tuple[int, ...]] = {}
         self._needs: dict[str, frozenset[Key]] = {}
         self._users: Counter[Key] = Counter()
         self._objects: dict[Key, int] = {}
@@ -123,15 +128,14 @@ class NodeAssignments:
         if not isinstance(old, Task) or not isinstance(new, Task):
             return True
         return (
-            old.desired_state != new.desired_state
-            or old.limits_version != new.limits_version
+            _orders(old) != _orders(new)
             or (old.status.state < task_states.ASSIGNED) != (new.status.state < task_states.ASSIGNED)
             or task_states.is_terminal(old) != task_states.is_terminal(new)
         )
 
     def refuse(self, task_id: str) -> None:
         """Queues the removal of a task that the agent should not have."""
-        self._tasks.setdefault(task_id, (0, 0))
+        self._tasks.setdefault(task_id, ())
         self._dirty_tasks[task_id] = None
 
     def service_changed(self, service_id: str) -> bool:
@@ -214,9 +218,9 @@ class NodeAssignments:
             if self._tasks.pop(task_id, None) is None:
                 return None
             return AssignmentChange(action=_REMOVE, assignment=Assignment(task=Task(id=task_id)))
-        if self._tasks.get(task_id) == (task.desired_state, task.limits_version):
+        if self._tasks.get(task_id) == _orders(task):
             return None
-        self._tasks[task_id] = (task.desired_state, task.limits_version)
+        self._tasks[task_id] = _orders(task)
         change = AssignmentChange(action=_UPDATE, assignment=Assignment(task=task))
         change.assignment.task.owner_name = owner_name(self._reader, task)
         return change

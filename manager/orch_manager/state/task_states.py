@@ -38,6 +38,11 @@ def should_run(task: Task) -> bool:
     return task.desired_state <= RUNNING
 
 
+def is_serving(task: Task) -> bool:
+    """Returns whether the task runs and is meant to. Proxies that poll the Docker API route to these tasks."""
+    return task.status.state == RUNNING == task.desired_state
+
+
 def is_terminal(task: Task) -> bool:
     """Returns whether the task's observed state is terminal."""
     return task.status.state > RUNNING
@@ -81,6 +86,7 @@ def set_status(task: Task, state: State.ValueType, message: str, *, now_ms: int,
     set_message(task, message)
     task.status.error = error
     task.status.ClearField("unschedulable")
+    task.status.blocked_by_old_task = False
     task.status.term = term
     task.status.applied_by = "manager"
 

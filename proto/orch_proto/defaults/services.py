@@ -76,11 +76,21 @@ UPDATE_PROGRESS_DEADLINE_MS: Final = _group.add(
 STOP_GRACE_MS: Final = _group.add("stop_grace_period", 10_000, "ms", "default", "as in Swarm; then SIGKILL")
 STOP_SIGNAL: Final = _group.add_text("stop_signal", "SIGTERM", "as in Swarm, unless the image names one")
 STOP_DELAY_MS: Final = _group.add(
-    "x-orch.stop_delay",
+    "connection draining without x-orch.stop_delay",
     2_000,
     "ms",
+    "limit",
+    "the longest wait for connections to close before the stop signal; usually much shorter",
+)
+PROXY_STOP_DELAY_MS: Final = _group.add(
+    "x-orch.stop_delay behind Traefik",
+    20_000,
+    "ms",
     "default",
-    "the longest wait for connections to drain before the stop signal; usually much shorter",
+    "Traefik polls every 15 s and may hold a change for 2 s",
+)
+SHUTDOWN_HANDOVER_MS: Final = _group.add(
+    "time that a stopping node waits for replacements", 60_000, "ms", "limit", "a reboot must not hang on a bad task"
 )
 DISCONNECT_GRACE_MS: Final = _group.add(
     "x-orch.disconnect_grace", 0, "ms", "default", "as in Swarm: replaced when the node is DOWN"

@@ -96,7 +96,7 @@ class ScriptedPreparer:
             await asyncio.get_running_loop().create_future()
         if self.failure is not None:
             raise self.failure
-        return PreparedTask("sha256:0", REQUEST, self.health, signal.SIGTERM, self.grace_s, 0.0)
+        return PreparedTask("sha256:0", REQUEST, self.health, signal.SIGTERM, self.grace_s)
 
     def release_network(self, _task: objects.Task) -> None:
         """Records the call."""

@@ -6,30 +6,21 @@ import asyncio
 import os
 import signal
 import socket
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from google.protobuf import text_format
 
 from orch_agent.task.connection_draining import ConnectionDrain, has_clients
-from orch_agent.task.preparation import PreparedTask
-from orch_proto import objects_pb2 as objects
+from orch_proto import defaults
 from orch_proto import types_pb2 as types
-from unit.agent.scripted import ScriptedPreparer, make_harness, play
+from unit.agent.scripted import make_harness, play
 
 
-@dataclass
-class LongStopDelay(ScriptedPreparer):
-    """A preparation whose stop delay is longer than any test."""
-
-    delay_s: float = 3600.0
-
-    async def adopt(self, task: objects.Task) -> PreparedTask:
-        """Returns the scripted settings with the long delay."""
-        created = await super().adopt(task)
-        return PreparedTask(
-            created.image_id, created.request, created.health, created.stop_signal, created.stop_grace_s, self.delay_s
-        )
+@pytest.fixture(autouse=True)
+def long_drain(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes the limit for draining longer than any test."""
+    monkeypatch.setattr(defaults, "STOP_DELAY_MS", 3_600_000)
 
 
 @pytest.mark.parametrize("at_once", [False, True])
@@ -37,7 +28,7 @@ def test_task_is_signalled_once_drained(tmp_path: Path, at_once: bool) -> None: 
     """The signal waits for the leader's confirmation, but not for the rest of the stop delay."""
 
     async def scenario() -> None:
-        harness = make_harness(tmp_path, preparer=LongStopDelay())
+        harness = make_harness(tmp_path)
         harness.controller.task.networks.add(network_id="n")
         running_task = asyncio.create_task(harness.controller.run())
         await harness.until(types.TASK_STATE_RUNNING)
@@ -52,17 +43,39 @@ def test_task_is_signalled_once_drained(tmp_path: Path, at_once: bool) -> None: 
     play(scenario)
 
 
-def test_task_is_signalled_after_its_delay_without_a_leader(tmp_path: Path) -> None:
+def test_task_is_signalled_after_its_delay_without_a_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A missing leader does not keep a task running."""
+    monkeypatch.setattr(defaults, "STOP_DELAY_MS", 10)
 
     async def scenario() -> None:
-        harness = make_harness(tmp_path, preparer=LongStopDelay(delay_s=0.01))
+        harness = make_harness(tmp_path)
         harness.controller.task.networks.add(network_id="n")
         running_task = asyncio.create_task(harness.controller.run())
         await harness.until(types.TASK_STATE_RUNNING)
         harness.set_desired_state(types.TASK_STATE_SHUTDOWN)
         await running_task
         assert harness.runtime.signals == [signal.SIGTERM]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("at_once", [False, True])
+@pytest.mark.parametrize("networks", [0, 1])
+@pytest.mark.parametrize("fields", ["awaits_proxy: true", "spec {container {stop_delay_ms: 3600000}}"])
+def test_a_fixed_delay_is_never_cut_short(tmp_path: Path, fields: str, networks: int, at_once: bool) -> None:  # noqa: FBT001
+    """A task that is drained and has no clients still gets no signal. Only its own exit ends the delay."""
+
+    async def scenario() -> None:
+        harness = make_harness(tmp_path)
+        text_format.Merge(fields + ' networks {network_id: "n"}' * networks, harness.controller.task)
+        running_task = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_RUNNING)
+        harness.set_desired_state(types.TASK_STATE_SHUTDOWN)
+        harness.controller.drain.mark_drained(at_once=at_once)
+        await asyncio.wait({running_task}, timeout=0.05)
+        harness.controller.container_vanished()
+        await running_task
+        assert harness.runtime.signals == []
 
     play(scenario)
 

@@ -39,7 +39,6 @@ WEB = "services:\n  web:\n    image: web\n"
         "network_mode: none\nports: [80]",
         "deploy: {rollback_config: {failure_action: rollback}}",
         "deploy: {placement: {preferences: [{spread: node.role}]}}",
-        "deploy: {mode: global, update_config: {order: start-first}}\nports: [{target: 80, published: 80, mode: host}]",
         "healthcheck: {test: [CMD-SHELL, check, -q]}",
         "healthcheck: {test: check, disable: true}",
         "build: {network: mine}",

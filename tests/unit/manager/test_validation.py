@@ -8,7 +8,6 @@ import pytest
 
 from orch_manager.admission import validation
 from orch_proto.specs_pb2 import StackSpec
-from orch_proto.types_pb2 import UpdateOrder
 
 
 def stack() -> StackSpec:
@@ -32,11 +31,6 @@ def _pad(web: Any) -> None:
     web.task.container.env.append("A=" + "a" * 1_000_000)
 
 
-def _global_start_first(web: Any) -> None:
-    getattr(web.mode, "global").SetInParent()
-    web.update.order = UpdateOrder.UPDATE_ORDER_START_FIRST
-
-
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
@@ -51,7 +45,6 @@ def _global_start_first(web: Any) -> None:
         (lambda web: setattr(web.endpoint, "mode", 2) or _port(web, published_port=80), "dnsrr cannot publish"),
         (lambda web: setattr(web.endpoint, "proxy_protocol", 2), "requires a published TCP port"),
         (lambda web: setattr(web.endpoint, "proxy_protocol", 1) or _port(web, mode=2), "port 80 in mode host keeps"),
-        (lambda web: _global_start_first(web) or _port(web, published_port=80, mode=2), "the old task holds the ports"),
         (lambda web: web.task.container.healthcheck.test.append("curl"), "healthcheck test starts with 'curl'"),
         (lambda web: web.task.networks.add(target="a") and web.task.networks.add(target="a"), "attached twice"),
         (lambda web: web.depends_on.add(service="shop_db"), "which is not in the stack"),

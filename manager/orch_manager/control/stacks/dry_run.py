@@ -62,8 +62,7 @@ class _Rollout:
             current = [task for task in left if task not in self._old[slot]]
             if current and current[0].status.state < task_states.ASSIGNED:
                 self._pending[slot] = self._new_task(slot)
-                if not rolling_update.starts_first(self._config, left):
-                    self._stop_old(slot)
+                self._make_way(slot)
             elif left and not current and slot not in self._pending and self._slots.accepts_new_task(slot):
                 outdated.append(slot)
         self._queue = deque(rolling_update.in_update_order(self._slots, outdated))
@@ -83,27 +82,39 @@ class _Rollout:
         for task in self._old.pop(slot, ()):
             self._nodes.drop_task(task.id)
 
+    def _make_way(self, slot: Slot) -> None:
+        """Stops a slot's old tasks, or starts their handover."""
+        if not rolling_update.starts_first(self._config, self._old[slot]):
+            self._stop_old(slot)
+        for task in map(copy_of, self._old.get(slot, ())):
+            task.handover_since_unix_ms = self._context.now_ms
+            self._nodes.put_task(task, self._context.now_ms)
+
     def start_batch(self) -> list[Task]:
         """Starts the next batch of the update. Returns all tasks that need a node."""
         batch = rolling_update.batch_size(self._config, outdated=len(self._queue), in_flight=len(self._pending))
         for _ in range(batch):
             slot = self._queue.popleft()
-            if not rolling_update.starts_first(self._config, self._old[slot]):
-                self._stop_old(slot)
+            self._make_way(slot)
             self._pending[slot] = self._new_task(slot)
         self._plan.explanation = ""
         return list(self._pending.values())
 
-    def record(self, placement: Placement) -> None:
-        """Records the scheduler's decision for a pending task."""
+    def record(self, placement: Placement) -> bool:
+        """Records the scheduler's decision for a pending task. Returns whether the rollout has advanced."""
+        if placement.blocked_by_old_task and self._old.get(slot_of(placement.task)):
+            self._plan.stop_first_reason = self._plan.stop_first_reason or placement.reason
+            self._stop_old(slot_of(placement.task))
+            return True
         if not placement.node_id:
             self._plan.explanation = self._plan.explanation or placement.reason
-            return
+            return False
         node = self._nodes.infos[placement.node_id].node
         self._plan.by_node[node.description.hostname or node.id] += 1
         self._plan.placed += 1
         del self._pending[slot_of(placement.task)]
         self._stop_old(slot_of(placement.task))
+        return True
 
     def result(self) -> PlacementPlan:
         """Returns the service's plan. Slots behind a stalled batch count as unplaced."""
@@ -113,18 +124,7 @@ class _Rollout:
             self._plan.explanation = explain(
                 Counter(first_rejection(requirements, info)[1] for info in self._nodes.infos.values())
             )
-        self._plan.blocked_by_start_first = any(map(self._fits_without_old, self._pending))
         return self._plan
-
-    def _fits_without_old(self, slot: Slot) -> bool:
-        for old in self._old.get(slot, ()):
-            if info := self._nodes.infos.get(old.node_id):
-                self._nodes.drop_task(old.id)
-                _, reason = first_rejection(Requirements.from_task(self._pending[slot]), info)
-                self._nodes.put_task(old, self._context.now_ms)
-                if not reason:
-                    return True
-        return False
 
 
 class _JobRollout(_Rollout):
@@ -192,9 +192,7 @@ class DryRun:
         while True:
             pending = [task for service_id in active for task in self._rollouts[service_id].start_batch()]
             placements = place(pending, self._nodes, self._now_ms).placements
-            for placement in placements:
-                self._rollouts[placement.task.service_id].record(placement)
-            moving = {placement.task.service_id for placement in placements if placement.node_id}
+            moving = {each.task.service_id for each in placements if self._rollouts[each.task.service_id].record(each)}
             if not moving and len(active) == len(self._rollouts):
                 return
             # Retry stalled services after the others finish, because resources may have been freed.

@@ -29,7 +29,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.network import features
 from orch_model.network.ingress import INGRESS_NAME, ingress_network, uses_ingress
 from orch_model.network.routes import Subnet
-from orch_model.services.modes import is_current_run, is_standalone
+from orch_model.services.modes import is_current_run, is_standalone, slot_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
 from orch_proto.types_pb2 import EndpointMode, IpamPool, NetworkAttachment, NetworkAttachmentConfig, VirtualIp
@@ -348,11 +348,13 @@ class Allocator:
             self._starved_tasks[task_id] = None
             for allocations in self._allocations.values():
                 allocations.release(f"task {task_id}")
-            if task.status.message != reason:
+            is_blocked = edited.status.blocked_by_old_task
+            if (task.status.message, task.status.blocked_by_old_task) != (reason, is_blocked):
                 waiting = copy_of(task)
                 task_states.set_status(
                     waiting, task_states.NEW, reason, now_ms=transaction.now_unix_ms, term=transaction.term
                 )
+                waiting.status.blocked_by_old_task = is_blocked
                 transaction.stage(waiting)
             return
         task_states.set_status(
@@ -362,6 +364,7 @@ class Allocator:
 
     def _attach(self, transaction: Transaction, task: Task, service: Service | None) -> str:
         """Gives a task its addresses and the service endpoint. Returns why that failed, or an empty string."""
+        task.status.blocked_by_old_task = False
         if service is not None:
             desired, allocated = service.spec.endpoint.ports, service.endpoint.ports
             if len(desired) != len(allocated):
@@ -389,6 +392,7 @@ class Allocator:
                 allocations.reserve(host_addresses(transaction))
             reason = _take_addresses(allocations, task.id, requested, attachment, self._static_on(network.id))
             if reason:
+                task.status.blocked_by_old_task = _only_old_task_frees_address(transaction, task, network.id)
                 return f"{reason} (network {network.spec.annotations.name})"
             task.networks.append(attachment)
         return ""
@@ -397,6 +401,18 @@ class Allocator:
 def _must_wait(transaction: Transaction, item: Service | Task, prepare: Callable[..., bool], argument: object) -> bool:
     """Prepares the networks of a service or task. Returns whether it must wait for the next step."""
     return attempt(item, prepare, transaction, argument) is False or not transaction.can_stage(type(item), item.id)
+
+
+def _only_old_task_frees_address(reader: StoreReader, task: Task, network_id: str) -> bool:
+    """Returns whether the slot's old task holds an address on a network, and no task of the service is freeing one."""
+
+    def holders(tasks: Iterable[Task]) -> list[Task]:
+        attached = (other for other in tasks if network_id in task_states.networks_of(other))
+        return [other for other in attached if task_states.node_is_up(reader.get(Node, other.node_id))]
+
+    if slot_of(task) not in map(slot_of, holders(reader.find(Task, slot=(task.service_id, task.slot)))):
+        return False
+    return all(map(task_states.should_run, holders(reader.find(Task, service_id=task.service_id))))
 
 
 def _no_subnet(network: Network) -> str:

@@ -20,6 +20,7 @@ class Create:
     desired_state: TaskState.ValueType = task_states.RUNNING
     not_before_ms: int = 0
     restart_count: int = 0
+    stop_first_reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +30,15 @@ class SetDesired:
     task: Task
     desired_state: TaskState.ValueType
     reason: str
+    awaits_proxy: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class SetHandover:
+    """An action that records whether a task runs only until another one can take over."""
+
+    task: Task
+    is_active: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +55,7 @@ class SetPlacement:
     task: Task
 
 
-Action = Create | SetDesired | SetLimits | SetPlacement
+Action = Create | SetDesired | SetHandover | SetLimits | SetPlacement
 
 
 @dataclass(slots=True)

@@ -5,12 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from orch_manager.clock import IdSource
-from orch_manager.control_loops.orchestrator import dependencies, jobs, outcomes, rolling_update, slots, standalone
+from orch_manager.control_loops.orchestrator import (
+    dependencies,
+    handover,
+    jobs,
+    outcomes,
+    rolling_update,
+    slots,
+    standalone,
+)
 from orch_manager.control_loops.orchestrator.decisions import (
     Create,
     Decisions,
     ServiceContext,
     SetDesired,
+    SetHandover,
     SetLimits,
     SetPlacement,
 )
@@ -182,6 +191,7 @@ class Orchestrator:
             self._apply_decisions(transaction, service, jobs.decide(context))
             return
         decisions = slots.decide(context)
+        handover.delay_for_proxy(context, decisions)
         if not self._apply_decisions(transaction, service, decisions):
             return
         context = self._context(transaction, service.id)
@@ -193,6 +203,7 @@ class Orchestrator:
             _write_update_state(transaction, service, change)
             self._dirty[service.id] = None
             return
+        handover.delay_for_proxy(context, decisions)
         self._apply_decisions(transaction, service, decisions)
 
     def _reconcile_standalone(self, transaction: Transaction, context: ServiceContext) -> None:
@@ -223,8 +234,10 @@ class Orchestrator:
                 _create(transaction, service, action, self._ids.new())
             elif isinstance(action, SetLimits):
                 _set_limits(transaction, service, action)
+            elif isinstance(action, SetHandover):
+                _set_handover(transaction, action)
             elif isinstance(action, SetPlacement):
-                task = copy_of(action.task)
+                task = copy_of(transaction.get(Task, action.task.id) or action.task)
                 task.spec.placement.CopyFrom(service.spec.task.placement)
                 transaction.stage(task)
             else:
@@ -255,8 +268,14 @@ def _affects_decisions(old: Task | None, new: Task | None) -> bool:
         return True
     if old.not_before_unix_ms != new.not_before_unix_ms:
         return True
+    if _obstacles(old) != _obstacles(new):
+        return True
     before, after = old.status.state, new.status.state
     return before != after and after >= task_states.RUNNING
+
+
+def _obstacles(task: Task) -> tuple[bool, bool]:
+    return task.status.unschedulable, task.status.blocked_by_old_task
 
 
 def _check_dependencies(transaction: Transaction, service: Service) -> None:
@@ -319,8 +338,17 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
     task.desired_state = action.desired_state
     task.not_before_unix_ms = action.not_before_ms
     task.restart_count = action.restart_count
+    task.stop_first_reason = action.stop_first_reason
     task.status.message = action.reason
     transaction.stage(task)
+
+
+def _set_handover(transaction: Transaction, action: SetHandover) -> None:
+    current = transaction.get(Task, action.task.id)
+    if current is not None and bool(current.handover_since_unix_ms) != action.is_active:
+        task = copy_of(current)
+        task.handover_since_unix_ms = transaction.now_unix_ms if action.is_active else 0
+        transaction.stage(task)
 
 
 def _set_limits(transaction: Transaction, service: Service, action: SetLimits) -> None:
@@ -339,6 +367,8 @@ def _set_desired(transaction: Transaction, action: SetDesired) -> None:
         return
     task = copy_of(current)
     task.desired_state = action.desired_state
+    task.awaits_proxy |= action.awaits_proxy
+    task.handover_since_unix_ms = 0
     if is_standalone(task) and (container := transaction.get(Service, task.service_id)):
         task.spec.standalone.CopyFrom(container.spec.task.standalone)  # says how to stop it
     # A finished task keeps the agent's last message. Otherwise, record why it is being stopped.

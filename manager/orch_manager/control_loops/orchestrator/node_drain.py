@@ -2,7 +2,7 @@
 
 A node is drained of its tasks when its availability is ``drain``, and when it shuts down or leaves the cluster. Tasks
 also leave a node that was removed, no longer meets their constraints, or stays down beyond their grace period.
-`slots` and `jobs` stop these tasks and create their replacements.
+`slots` and `jobs` stop these tasks and create their replacements. `handover` may defer the stop.
 """
 
 from __future__ import annotations

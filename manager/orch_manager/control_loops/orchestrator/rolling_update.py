@@ -10,18 +10,20 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
+from orch_manager.control_loops.orchestrator import handover
 from orch_manager.control_loops.orchestrator.decisions import (
     Create,
     Decisions,
     ServiceContext,
     SetDesired,
+    SetHandover,
     SetLimits,
     SetPlacement,
 )
 from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.state import task_states
 from orch_model.services import restart
-from orch_model.services.modes import Slot, monitor_ms
+from orch_model.services.modes import Slot, monitor_ms, slot_of
 from orch_model.services.releases import can_roll_back
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
@@ -71,12 +73,6 @@ def effective_config(context: ServiceContext) -> UpdateConfig:
     return service.spec.rollback if rolling_back else service.spec.update
 
 
-def _deadline_ms(config: UpdateConfig) -> int:
-    return (
-        config.progress_deadline_ms if config.HasField("progress_deadline_ms") else defaults.UPDATE_PROGRESS_DEADLINE_MS
-    )
-
-
 def _failed_in_update(task: Task, config: UpdateConfig, started_ms: int) -> bool:
     """Returns whether a new task failed during this update and within its monitoring period."""
     if not task_states.has_failed(task) or restart.was_lost(task) or task.status.timestamp_unix_ms < started_ms:
@@ -124,7 +120,7 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
             # After a rollback, the slot's history holds tasks of this version from before the update.
             created_ms = [task.meta.created_at_unix_ms or context.now_ms for task in new]
             first_ms = min((at_ms for at_ms in created_ms if at_ms >= started_ms), default=started_ms)
-            due_ms = max(first_ms, context.leader_since_ms) + _deadline_ms(config)
+            due_ms = max(first_ms, context.leader_since_ms) + handover.progress_deadline_ms(config)
             overdue = context.now_ms >= due_ms
             if not overdue:
                 decisions.wake_at(due_ms)
@@ -137,7 +133,7 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
             elif live or slots.is_exhausted(slot):
                 progress.settled.append(slot)
         elif running and any(task_states.awaits_limits(task) for task in running):
-            due_ms = max(started_ms, context.leader_since_ms) + _deadline_ms(config)
+            due_ms = max(started_ms, context.leader_since_ms) + handover.progress_deadline_ms(config)
             if context.now_ms < due_ms:
                 decisions.wake_at(due_ms)
                 progress.in_flight.append(slot)
@@ -184,8 +180,7 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
         for task in live
         if task.spec.placement != slots.spec.task.placement and not slots.is_outdated(task)
     ]
-    if not starts_first(config, context.tasks):
-        _stop_blocking_tasks(slots, decisions)
+    _stop_blocking_tasks(slots, config, decisions)
     batch = batch_size(config, outdated=len(progress.outdated), in_flight=len(progress.in_flight))
     for slot in in_update_order(slots, progress.outdated)[:batch]:
         _change_slot(slots, slot, config, decisions)
@@ -198,14 +193,39 @@ def _is_up_to_date(slots: Slots) -> bool:
     return all(task.spec.placement == placement and not slots.is_outdated(task) for task in live)
 
 
-def _stop_blocking_tasks(slots: Slots, decisions: Decisions) -> None:
-    """Unblocks a start-first update that ran out of capacity and was then changed to stop-first."""
-    for live in (tasks for slot, tasks in slots.live.items() if slots.accepts_new_task(slot)):
-        if any(task.status.state == task_states.PENDING and not slots.is_outdated(task) for task in live):
-            reason = "making room for its replacement"
-            decisions.actions += [
-                SetDesired(task, task_states.SHUTDOWN, reason) for task in live if slots.is_outdated(task)
-            ]
+def _stop_blocking_tasks(slots: Slots, config: UpdateConfig, decisions: Decisions) -> None:
+    """Falls back to stop-first where an old task holds what its replacement needs, or where the order has changed.
+
+    The service asked for start-first, so its last serving task stays while another slot is about to serve.
+    """
+    is_stop_first = config.order != UpdateOrder.UPDATE_ORDER_START_FIRST
+    blocked = [
+        (slot, task)
+        for slot, live in sorted(slots.live.items())
+        if len(live) > 1 and slots.accepts_new_task(slot) and any(map(slots.is_outdated, live))
+        for task in live
+        if not slots.is_outdated(task)
+        and (task.status.blocked_by_old_task or (is_stop_first and task.status.state == task_states.PENDING))
+        and task.status.state <= task_states.PENDING
+    ]
+    if not blocked:
+        return
+    serving = {slot_of(task) for task in handover.serving_tasks(slots.context)}
+    is_starting = any(_is_about_to_serve(task) for live in slots.live.values() for task in live)
+    for slot, task in blocked:
+        if is_stop_first and any(old.id in slots.deferred for old in slots.live[slot]):
+            continue  # the replacement belongs to a drain
+        if is_stop_first or serving != {slot} or not is_starting:
+            lack = "" if is_stop_first else task.status.message
+            _stop_first(slots, slot, decisions, "making room for its replacement", lack=lack)
+            serving.discard(slot)
+            is_starting = True
+
+
+def _is_about_to_serve(task: Task) -> bool:
+    status = task.status
+    is_stuck = task.restart_count or status.unschedulable or status.blocked_by_old_task
+    return status.state < task_states.RUNNING and not is_stuck
 
 
 def batch_size(config: UpdateConfig, *, outdated: int, in_flight: int) -> int:
@@ -255,11 +275,21 @@ def _change_slot(slots: Slots, slot: Slot, config: UpdateConfig, decisions: Deci
     refused = next((problem for task in old if (problem := task_states.limits_error(task))), "")
     reason = f"updated to the new version by a new task: {refused}" if refused else "updated to the new version"
     if starts_first(config, old):
+        decisions.actions += [
+            SetHandover(task) if task_states.is_serving(task) else SetDesired(task, task_states.SHUTDOWN, reason)
+            for task in old
+        ]
         decisions.actions.append(Create(slot, reason))
-        return
-    decisions.actions += [SetDesired(task, task_states.SHUTDOWN, reason) for task in old]
+    else:
+        _stop_first(slots, slot, decisions, reason)
+
+
+def _stop_first(slots: Slots, slot: Slot, decisions: Decisions, reason: str, *, lack: str = "") -> None:
+    """Stops a slot's tasks, and creates one that waits for them. `lack` says why start-first was not possible."""
+    decisions.actions += [SetDesired(task, task_states.SHUTDOWN, reason) for task in slots.live[slot]]
     stopped = all(task_states.is_stopped(task) for task in slots.all[slot])
-    decisions.actions.append(Create(slot, reason, task_states.RUNNING if stopped else task_states.READY))
+    state = task_states.RUNNING if stopped else task_states.READY
+    decisions.actions.append(Create(slot, reason, state, stop_first_reason=lack))
 
 
 def _final_status(

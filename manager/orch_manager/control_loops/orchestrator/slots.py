@@ -2,7 +2,7 @@
 
 The rules follow SwarmKit (manager/orchestrator/replicated, /global, /restart, /update):
 
-- A slot has one live task. In a start-first update, the old task stays until the new one is running.
+- A slot has one live task. In a start-first update or drain, the old task stays until the new one is running.
 - A task is shut down and replaced in one write if it exits, or if its node is removed, drained, or down for longer than
   the service's grace period.
 - A new task waits in READY until its delay has passed and the slot's old tasks have stopped (`restart.stop_wait_ms`).
@@ -19,11 +19,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 
+from orch_manager.control_loops.orchestrator import handover
 from orch_manager.control_loops.orchestrator.decisions import (
     Create,
     Decisions,
     ServiceContext,
     SetDesired,
+    SetHandover,
 )
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
 from orch_manager.control_loops.scheduler.constraints import first_violated
@@ -86,6 +88,15 @@ class Slots:
             else:
                 remaining[task.node_id] += 1
         return moving
+
+    @cached_property
+    def deferred(self) -> dict[str, int]:
+        """The tasks that must leave their node but keep serving for now: by ID, the time at which that ends."""
+        return handover.evictions_to_defer(self.context, self.all)
+
+    def is_replaceable(self, task: Task) -> bool:
+        """Returns whether a live task only holds its slot until a newer one runs."""
+        return task.id in self.deferred or self.is_outdated(task)
 
     def stopping(self, slot: Slot, shut_down: set[str]) -> list[Task]:
         """Returns the slot's stopping tasks on reachable nodes, including those shut down in this round."""
@@ -171,13 +182,16 @@ def decide(context: ServiceContext) -> Decisions:
     replaced = _replace_exited(slots, decisions)
     _stop_duplicates(slots, decisions, replaced)
     start_ready_tasks(slots, decisions, replaced)
+    _track_handovers(slots, decisions, replaced)
     if slots.nodes is None:
         _match_count(slots, decisions)
     else:
         _match_nodes(slots, slots.nodes, decisions)
     decisions.actions = [
         replace(action, desired_state=task_states.READY)
-        if isinstance(action, Create) and slots.stopping(action.slot, replaced)
+        if isinstance(action, Create)
+        and slots.stopping(action.slot, replaced)
+        and not any(task.id in slots.deferred and task.id not in replaced for task in slots.live.get(action.slot, ()))
         else action
         for action in decisions.actions
     ]
@@ -203,14 +217,16 @@ def _replace_exited(slots: Slots, decisions: Decisions) -> set[str]:
                     leaving.append((task, eviction_reason(task, context)[0] if was_stopped else ""))
                 continue
             problem, recheck_ms = eviction_reason(task, context)
-            if problem:
+            if task.id in slots.deferred:
+                decisions.wake_at(slots.deferred[task.id])
+            elif problem:
                 leaving.append((task, problem))
             elif recheck_ms:
                 decisions.wake_at(recheck_ms)
         if not leaving:
             continue
         shut_down |= {task.id for task, _ in leaving}
-        remaining = [task for task in live if task.id not in shut_down and not slots.is_outdated(task)]
+        remaining = [task for task in live if task.id not in shut_down and not slots.is_replaceable(task)]
         last = max(leaving, key=lambda pair: (not slots.is_outdated(pair[0]), pair[0].meta.created_at_unix_ms))
         # Global tasks do not move. `_match_nodes` creates a new one when the node is eligible again.
         surplus = len(slots.live) > slots.desired_count if slots.nodes is None else slot not in slots.nodes
@@ -248,21 +264,39 @@ def _replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create
 
 
 def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) -> None:
-    """Keeps one live task per slot. In a start-first update, the old task stays until the new one runs."""
+    """Keeps one live task per slot. With start-first, the old task stays until the new one runs."""
+
+    def rank(task: Task) -> tuple[bool, bool, int, int, str]:
+        stays = task.id not in slots.deferred
+        return stays, not slots.is_outdated(task), task.status.state, -task.meta.created_at_unix_ms, task.id
+
     for live in slots.live.values():
         left = [task for task in live if task.id not in shut_down]
         if len(left) < 2:
             continue
-        left.sort(
-            key=lambda task: (not slots.is_outdated(task), task.status.state, -task.meta.created_at_unix_ms, task.id),
-            reverse=True,
-        )
-        best = left[0]
-        for other in left[1:]:
-            if slots.is_outdated(other) and not slots.is_outdated(best) and best.status.state != task_states.RUNNING:
+        best, *others = sorted(left, key=rank, reverse=True)
+        for other in others:
+            is_older = other.id in slots.deferred or (slots.is_outdated(other) and not slots.is_outdated(best))
+            if is_older and best.status.state != task_states.RUNNING:
                 continue
             decisions.actions.append(SetDesired(other, task_states.SHUTDOWN, "another task has taken its slot"))
             shut_down.add(other.id)
+
+
+def _track_handovers(slots: Slots, decisions: Decisions, shut_down: set[str]) -> None:
+    """Marks the tasks that wait for another to take over, and creates the replacements of a start-first drain."""
+    context = slots.context
+    replaced = {action.slot for action in decisions.actions if isinstance(action, Create)}
+    for slot, live in slots.live.items():
+        left = [task for task in live if task.id not in shut_down]
+        has_successor = len(left) > 1 or slot in replaced
+        for task in left:
+            is_deferred = task.id in slots.deferred
+            is_active = is_deferred or (has_successor and task_states.is_serving(task))
+            if is_active != bool(task.handover_since_unix_ms):
+                decisions.actions.append(SetHandover(task, is_active))
+            if is_deferred and not has_successor and handover.drains_start_first(context):
+                decisions.actions.append(Create(slot, f"replaces a task: {eviction_reason(task, context)[0]}"))
 
 
 # ---- tasks that wait in READY ------------------------------------------------------------------------

@@ -159,4 +159,5 @@ class Scheduler:
                 edited, task_states.PENDING, placement.reason, now_ms=transaction.now_unix_ms, term=transaction.term
             )
             edited.status.unschedulable = unschedulable
+            edited.status.blocked_by_old_task = placement.blocked_by_old_task
             transaction.stage(edited)

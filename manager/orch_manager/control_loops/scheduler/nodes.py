@@ -30,6 +30,7 @@ class NodeInfo:
         "_held",
         "by_service",
         "cpu_free",
+        "handovers",
         "memory_free_bytes",
         "node",
         "policy",
@@ -42,8 +43,10 @@ class NodeInfo:
         #: Kept up to date by `NodeSet`.
         self.policy = Policy(())
         self._held: dict[str, tuple[Task, bool]] = {}
-        #: The number of live tasks per service, used for spreading.
+        #: The number of live tasks per service.
         self.by_service: Counter[str] = Counter()
+        #: The live tasks that run only until their replacement does, by ID. Spreading does not count them.
+        self.handovers: dict[str, Task] = {}
         self.total = 0
         self.ports = PortIndex()
         self.cpu_free = 0
@@ -72,6 +75,8 @@ class NodeInfo:
         if should_run:
             self.by_service[task.service_id] += 1
             self.total += 1
+            if task.handover_since_unix_ms:
+                self.handovers[task.id] = task
         for port in host_ports(task.endpoint.ports):
             self.ports.add(port, task.id)
 
@@ -88,8 +93,16 @@ class NodeInfo:
             if not self.by_service[task.service_id]:
                 del self.by_service[task.service_id]
             self.total -= 1
+            self.handovers.pop(task_id, None)
         for port in host_ports(task.endpoint.ports):
             self.ports.discard(port, task_id)
+
+    def load(self, service_id: str) -> tuple[int, int]:
+        """Returns how many tasks stay on this node: those of a service, and all."""
+        own = self.by_service.get(service_id, 0)
+        if own and self.handovers:
+            own -= sum(task.service_id == service_id for task in self.handovers.values())
+        return own, self.total - len(self.handovers)
 
     def free_generic(self, kind: str, count: int, names: frozenset[str] = frozenset()) -> list[GenericResource] | None:
         """Returns `count` generic resources of a kind, including `names`, or None if they are not free."""

@@ -2,7 +2,8 @@
 
 Tasks of one service version are placed as a group. The nodes are filtered once, and each task takes the best node from
 a heap. As in Swarm, faulty nodes rank last, and the rest are ordered by tasks of the service, then by total tasks.
-Spread preferences take precedence (SwarmKit: manager/scheduler/scheduler.go, decision_tree.go).
+Spread preferences take precedence (SwarmKit: manager/scheduler/scheduler.go, decision_tree.go). Unlike in Swarm, a
+task that is being replaced does not count against its node.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from orch_manager.control_loops.scheduler.filters import (
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state.faults import attempt
 from orch_manager.state.volume_copies import local_volumes, volume_sources
+from orch_model.services.modes import slot_of
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import GenericResource, TaskState
 
@@ -40,6 +42,8 @@ class Placement:
     resources: Sequence[GenericResource] = ()
     #: The task has no node, but tasks that are stopping may make room for it, or an unhealthy node may recover.
     awaits_stop: bool = False
+    #: The task has no node, but would have one without the task that it replaces.
+    blocked_by_old_task: bool = False
 
 
 @dataclass(slots=True)
@@ -55,7 +59,7 @@ _Rank = tuple[bool, int, int, str]
 
 def _rank(requirements: Requirements, info: NodeInfo, now_ms: int) -> _Rank:
     faulty = info.is_faulty(requirements.service_id, requirements.spec_version, now_ms)
-    return faulty, info.by_service.get(requirements.service_id, 0), info.total, info.node.id
+    return faulty, *info.load(requirements.service_id), info.node.id
 
 
 class _Branch:
@@ -71,16 +75,22 @@ class _Branch:
         return not self.heap and all(branch.empty() for branch in self.branches.values())
 
 
-def _build_tree(requirements: Requirements, infos: Iterable[NodeInfo], now_ms: int) -> _Branch:
+def _build_tree(requirements: Requirements, fitting: Iterable[NodeInfo], nodes: NodeSet, now_ms: int) -> _Branch:
     root = _Branch()
-    for info in infos:
-        rank = _rank(requirements, info, now_ms)
-        branch = root
-        branch.tasks += rank[1]
+
+    def path_to(info: NodeInfo) -> list[_Branch]:
+        path = [root]
         for descriptor in requirements.preferences:
-            branch = branch.branches.setdefault(preference_value(info.node, descriptor), _Branch())
-            branch.tasks += rank[1]
-        branch.heap.append(rank)
+            path.append(path[-1].branches.setdefault(preference_value(info.node, descriptor), _Branch()))
+        return path
+
+    for info in fitting:
+        path_to(info)[-1].heap.append(_rank(requirements, info, now_ms))
+    # The tasks on a full node count against its branch too.
+    for info in nodes.infos.values() if requirements.preferences else ():
+        if count := info.load(requirements.service_id)[0]:
+            for branch in path_to(info):
+                branch.tasks += count
     _heapify(root)
     return root
 
@@ -149,7 +159,7 @@ def _place_group(
             outcome.filtered[name] += 1
         else:
             fitting.append(info)
-    root = _build_tree(requirements, fitting, now_ms)
+    root = _build_tree(requirements, fitting, nodes, now_ms)
     for task in group:
         picked = _pick(root)
         if picked is None:
@@ -241,6 +251,19 @@ def _choice_of_nodes(task: Task) -> tuple[bool, bool, int]:
     return not task.slot, not task.spec.placement.constraints, -len(task.spec.container.mounts)
 
 
+def _conflict_with_old_task(task: Task, old: Task, nodes: NodeSet, now_ms: int) -> str:
+    """Returns what an old task holds, if only stopping it can give its unplaced replacement a node."""
+    requirements, info = Requirements.from_task(task), nodes.infos[old.node_id]
+    if any(may_fit_after_stops(requirements, other) for other in _candidates(task, nodes)):
+        return ""
+    _, reason = first_rejection(requirements, info)
+    info.drop(old.id)
+    fits = any(placement.node_id for placement in _place_all([task], nodes, now_ms).placements)
+    nodes.drop_task(task.id)
+    info.put(old)
+    return f"{reason} on {info.node.description.hostname or old.node_id}" if fits and reason else ""
+
+
 def place(tasks: Iterable[Task], nodes: NodeSet, now_ms: int) -> PlacementResult:
     """Chooses a node for each task.
 
@@ -249,6 +272,21 @@ def place(tasks: Iterable[Task], nodes: NodeSet, now_ms: int) -> PlacementResult
         nodes: updated with each placement to prevent overcommitting. A dry run passes its own copy.
         now_ms: the Unix time, used to expire recorded failures.
     """
+    outcome = _place_all(tasks, nodes, now_ms)
+    if all(placement.node_id for placement in outcome.placements):
+        return outcome
+    handovers = {
+        (old.service_id, slot_of(old)): old for info in nodes.infos.values() for old in info.handovers.values()
+    }
+    for position, placement in enumerate(outcome.placements):
+        task = placement.task
+        old = None if placement.node_id else handovers.get((task.service_id, slot_of(task)))
+        if old is not None and (conflict := attempt(task, _conflict_with_old_task, task, old, nodes, now_ms)):
+            outcome.placements[position] = Placement(task, "", conflict, awaits_stop=True, blocked_by_old_task=True)
+    return outcome
+
+
+def _place_all(tasks: Iterable[Task], nodes: NodeSet, now_ms: int) -> PlacementResult:
     groups: dict[tuple[str, int, bytes, str], list[Task]] = {}
     for task in tasks:
         # Two tasks of one version differ in placement when a constraint was tightened without a restart.
