@@ -267,8 +267,8 @@ def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
     """Keeps one live task per slot. With start-first, the old task stays until the new one runs."""
 
     def rank(task: Task) -> tuple[bool, bool, int, int, str]:
-        stays = task.id not in slots.deferred
-        return stays, not slots.is_outdated(task), task.status.state, -task.meta.created_at_unix_ms, task.id
+        stays, progress = task.id not in slots.deferred, 0 if task_states.is_terminal(task) else task.status.state
+        return stays, not slots.is_outdated(task), progress, -task.meta.created_at_unix_ms, task.id
 
     for live in slots.live.values():
         left = [task for task in live if task.id not in shut_down]
