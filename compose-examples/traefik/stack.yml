@@ -43,7 +43,7 @@ services:
         traefik.enable: "true"
         traefik.http.routers.web.rule: Host(`hello.test`)
         traefik.http.services.web.loadbalancer.server.port: "8080"
-        # The virtual IP follows a rolling update at once. Traefik's own list of tasks lags behind.
+        # The virtual IP follows a rolling update at once, so old tasks need not wait for Traefik's next poll.
         traefik.swarm.lbswarm: "true"
 
 configs:

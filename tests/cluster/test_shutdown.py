@@ -24,7 +24,7 @@ services:
     ports: ["{PORT}:7"]
     stop_signal: KILL
     healthcheck: {{test: [CMD-SHELL, "echo | nc 127.0.0.1 7 | grep 127.0.0.1"], interval: 500ms, timeout: 20s}}
-    x-orch: {{disconnect_grace: 10m, stop_delay: 20s}}
+    x-orch: {{disconnect_grace: 10m, stop_delay: 5s}}
     deploy: {{replicas: 3, restart_policy: {{delay: 10m}}}}
   remote:
     image: talker:1

@@ -29,10 +29,7 @@ from orch_playground.processes import ProcessId
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 EXAMPLES = Path(__file__).parents[2] / "compose-examples"
 SITE = "hello.test"
-TASK_ADDRESSES = {
-    "x-orch": {"stop_delay": "8s"},
-    "deploy": {"endpoint_mode": "dnsrr", "labels": {"traefik.swarm.lbswarm": "false"}},
-}
+TASK_ADDRESSES = {"x-orch": {"stop_delay": "7s"}, "deploy": {"labels": {"traefik.swarm.lbswarm": "false"}}}
 
 
 @pytest.fixture(scope="module")
