@@ -25,7 +25,7 @@ x-quick: &quick {image: "test:1", stop_signal: KILL, x-orch: {stop_delay: 0s}}
 services:
   probed:
     <<: *quick
-    healthcheck: {test: "echo >>/probes; printf %4000s x", interval: 100ms, timeout: 1m}
+    healthcheck: {test: "echo >>/probes; printf %4000s x", timeout: 1m}
     deploy: {mode: global}
   host:
     <<: *quick
@@ -119,7 +119,10 @@ async def stacks(clients: Clients, number: int) -> None:
     cluster, name = clients.cluster, f"passing{number}"
     for release in (1, 2):
         await cluster.stacks.wait_converged(await cluster.stacks.deploy(load(PASSING, name, release)))
-    await cluster.services.wait_converged((await cluster.services.rollback(f"{name}_web")).value, rolling_back=True)
+    if number % 2:
+        await cluster.stacks.wait_converged(await cluster.stacks.rollback(name))
+    else:
+        await cluster.services.wait_converged((await cluster.services.rollback(f"{name}_web")).value, rolling_back=True)
     await cluster.stacks.remove(name)
 
 
@@ -188,6 +191,18 @@ async def copies(clients: Clients, number: int) -> None:
     assert b"copied" in await clients.call("GET", f"/containers/{task_id}/archive?path=/copied")
 
 
+async def backups(clients: Clients, number: int) -> None:
+    """Imports an archive into a new volume, exports it and removes the volume."""
+    volumes, name, archive = clients.cluster.volumes, f"restored{number}", io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        tar.addfile(tarfile.TarInfo("saved"))
+    archive.seek(0)
+    nodes = clients.playground.nodes
+    await volumes.import_archive(name, archive, node=nodes[number % len(nodes)].hostname)
+    assert b"saved" in b"".join([chunk async for chunk in volumes.export(name)])
+    await volumes.remove(name)
+
+
 async def objects(clients: Clients, number: int) -> None:
     """Creates and removes a secret, a config, a network and a volume."""
     cluster, name = clients.cluster, f"object{number}"
@@ -248,6 +263,6 @@ OPERATIONS: dict[str, Callable[[Clients, int], Awaitable[None]]] = {
     operation.__name__: operation
     for operation in (
         *(stacks, jobs, scale, crashes, run, docker_run),
-        *(execs, logs, copies, objects, node_updates, watchers, polls),
+        *(execs, logs, copies, backups, objects, node_updates, watchers, polls),
     )
 }

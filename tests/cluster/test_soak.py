@@ -24,7 +24,7 @@ import leaks
 import orch
 from cluster.playground_driver import MODULES, Playground, unique_subnet
 from cluster.shared_playgrounds import build_test_image, running_playground
-from cluster.soak_operations import LASTING, OPERATIONS, Clients, load, polling
+from cluster.soak_operations import LASTING, OPERATIONS, Clients, load
 from orch_playground.layout import NodeLayout
 from orch_playground.power import processes_of_part
 from orch_proto import defaults
@@ -137,15 +137,15 @@ async def soak(playground: Playground) -> list[Sample]:
         clients, lasting = Clients(playground, cluster, docker, http), load(LASTING, "lasting")
         for service in lasting.spec.services:
             service.task.restart.max_delay_ms = 1
+            if service.task.container.healthcheck.test:  # a short run needs frequent probes
+                service.task.container.healthcheck.interval_ms = min(max(COUNT // 4, 10), 1000)
         await cluster.stacks.wait_converged(await cluster.stacks.deploy(lasting))
         samples = []
         for phase in range(PHASES):
             await run_phase(clients, range(COUNT * phase // PHASES, COUNT * (phase + 1) // PHASES))
             samples.append(await measure(clients))
-        with suppress(TimeoutError):
-            async for _ in polling():  # cleaning up takes a moment
-                if not growing(samples):
-                    break
+        for _ in range(6):  # cleaning up takes a moment
+            if growing(samples):
                 await asyncio.sleep(5)
                 samples[-1] = await measure(clients)
         return samples
