@@ -7,9 +7,11 @@ import asyncio
 import pytest
 
 from orch_manager.state import task_states
+from orch_manager.state.volume_copies import SUPERSEDED
+from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.control_pb2 import CreateRequest, Spec
-from orch_proto.objects_pb2 import Task
+from orch_proto.objects_pb2 import Task, VolumeCopy
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, RESTART_CONDITION_NONE
 from simulation.cluster import SimulatedCluster, service, stack
@@ -86,6 +88,32 @@ def test_changes_during_the_outage_apply(change: str) -> None:
         await asyncio.sleep(10)
         assert lost.isdisjoint(await bring_back(cluster))
         await cluster.converge()
+        await cluster.finish()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("change", ["held", "superseded"])
+def test_a_task_is_not_kept_on_a_copy_that_was_taken_from_it(change: str) -> None:
+    """A move or a restore during the outage stops the task, although its replacement has no node yet."""
+
+    async def scenario() -> None:
+        spec = pinned("volume", 1)
+        spec.task.placement.constraints.append("node.id==node0")
+        cluster = await running_cluster(4, stack(spec))
+        lost = await lose_first_node(cluster)
+
+        def write(transaction: Transaction) -> None:
+            copy = transaction.edit(VolumeCopy, "node0/data")
+            if change == "held":
+                copy.hold.operation_id = "import"
+            else:
+                copy.state = SUPERSEDED
+            transaction.update(copy)
+
+        await cluster.store.update(write, reason=change)
+        await cluster.manager.registry.register("node0", cluster.agents[0].description, "", 0, list(lost))
+        assert lost.isdisjoint(ids(filter(task_states.should_run, cluster.store.all(Task))))
         await cluster.finish()
 
     run(scenario())
