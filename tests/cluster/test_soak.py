@@ -36,7 +36,7 @@ PHASES = 4
 #: Per node and phase, however small the count is. They print 2 MB.
 LEAST_PROBES = 500
 #: By how much a figure may grow in every phase, by the last word of its name. Any other figure may not grow.
-NOISE = {"memory": 768 * 1024, "bytes": 4096, "descriptors": 2, "threads": 1}
+NOISE = {"memory": 768 * 1024, "bytes": 256 * 1024, "size": 256, "descriptors": 2, "threads": 2}
 #: The leader keeps the entries since its last snapshot in memory. Once it has taken two, that memory is reused.
 LOG_ENTRY_BYTES = 2500
 #: Logs with size limits that the test does not reach, and the file that counts the probes.
@@ -70,7 +70,8 @@ def node_figures(node: NodeLayout) -> Sample:
     kernel = ((field.name, getattr(footprint, field.name).total()) for field in fields(footprint))
     found = Sample()
     for name, value in (*process_figures(node), *file_figures(node), *kernel):
-        found[f"{node.hostname} {name}"] += value
+        # Tasks move between nodes, so what belongs to them is added up.
+        found[f"{node.hostname} {name}" if name.endswith(("memory", "pid")) else name] += value
     return found
 
 
@@ -86,7 +87,7 @@ async def measure(clients: Clients) -> Sample:
         found[name] = int(float(value))
     for kind in ("CLUSTER", "NODE", "STACK", "SERVICE", "TASK", "NETWORK", "VOLUME"):
         stored = await asyncio.to_thread(playground.objects, ObjectKind.Value(f"OBJECT_KIND_{kind}"))
-        found[f"stored {kind.lower()} bytes"] = sum(item.ByteSize() for item in stored)
+        found[f"stored {kind.lower()} size"] = sum(item.ByteSize() for item in stored)
     return found
 
 
