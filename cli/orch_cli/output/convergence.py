@@ -97,13 +97,18 @@ class PlainProgress(DeployProgress):
     def __init__(self, stack: str, stream: TextIO) -> None:
         super().__init__(stack, stream)
         self._shown: dict[str, _Line] = {}
+        self._is_first = True
 
     def update(
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
     ) -> None:
         """Prints the services whose state has changed in a way that matters."""
+        is_first, self._is_first = self._is_first, False
         for service in services:
             last, description = self._shown.get(service.name), _describe(service, transfers)
+            if is_first and self._stack and service.verdict is ServiceConvergence.CONVERGED:
+                self._shown[service.name] = _Line(service, description, elapsed_s, 0)  # unchanged; the summary lists it
+                continue
             is_pulling = service.name in transfers
             if elapsed_s < _due_s(service, description, last, is_pulling=is_pulling):
                 continue

@@ -61,7 +61,6 @@ def test_deploy_waits_for_all_tasks(tmp_path: Path) -> None:
     assert result.status == 0, result.err
     assert "Creating service shop_db\nCreating service shop_web\n" in result.out
     assert "web       2         2         2            0          converged" in result.out
-    assert "web 2/2 running" in result.err
 
 
 def test_a_crash_during_a_deploy_is_reported(tmp_path: Path) -> None:

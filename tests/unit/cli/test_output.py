@@ -153,6 +153,7 @@ def test_plain_progress_omits_states_that_do_not_last() -> None:
     """An ordinary start takes two lines, a long wait is repeated once a minute, and a failure appears at once."""
     stream, working = io.StringIO(), ServiceConvergence.WORKING
     plain = PlainProgress("shop", stream)
+    plain.update([ServiceProgress("shop_unchanged", 1, 1, 0, ServiceConvergence.CONVERGED)], 0)
     for tick, state in enumerate(("new", "pending", "assigned", "preparing", "starting", "checking")):
         plain.update([ServiceProgress("shop_web", 9, tick, 0, working, state)], tick / 2)
     plain.update([ServiceProgress("shop_web", 9, 9, 0, ServiceConvergence.CONVERGED)], 3)
