@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -30,6 +31,10 @@ from simulation.test_deploy_changes import (
 )
 from simulation.virtual_time import run
 
+pytestmark = pytest.mark.slow
+
+long = partial(pytest.param, marks=pytest.mark.long)
+
 ONE = "mode {replicated {replicas: 1}}"
 V3 = 'task {container {env: "V=3"}}'
 ALL_AT_ONCE = "update {parallelism: 0}"
@@ -38,13 +43,7 @@ ZONES = 'task {placement {preferences {spread_descriptor: "node.labels.zone"}}}'
 HOST_PORT = "endpoint {ports {target_port: 80 published_port: 80 mode: PUBLISH_MODE_HOST}}"
 VOLUME = 'task {container {mounts {type: MOUNT_TYPE_VOLUME source: "data" target: "/data"}}}'
 SHORT_DEADLINE = "update {progress_deadline_ms: 20000}"
-
-
-def label(key: str, value: str) -> str:
-    return f'annotations {{labels {{key: "{key}" value: "{value}"}}}}'
-
-
-TRAEFIK = label("traefik.http.services.web.loadbalancer.server.port", "80")
+TRAEFIK = 'annotations {labels {key: "traefik.http.services.web.loadbalancer.server.port" value: "80"}}'
 
 
 def web_tasks(cluster: Cluster) -> list[Task]:
@@ -105,7 +104,7 @@ def beside_a_crowd(fields: str) -> StackSpec:
     return spec
 
 
-@pytest.mark.parametrize("fields", ["", "update {parallelism: 2}", ALL_AT_ONCE])
+@pytest.mark.parametrize("fields", ["", long("update {parallelism: 2}"), long(ALL_AT_ONCE)])
 def test_start_first_keeps_the_spread(fields: str) -> None:
     """Each node has one replica after every update, after a rollback, and after an update that overtakes another."""
     fields += START_FIRST + BACK_FIRST
@@ -164,12 +163,12 @@ def test_a_failed_update_ends_the_handover() -> None:
     [
         (ONE_PER_NODE, "max replicas per node reached", 2),
         (ONE_PER_NODE + ALL_AT_ONCE, "max replicas per node reached", 1),
-        (HOST_PORT, "host port 80 in use", 2),
+        long(HOST_PORT, "host port 80 in use", 2),
         (LARGE, "insufficient memory", 2),
         (GLOBAL + HOST_PORT, "host port 80 in use", 2),
-        (GLOBAL + LARGE + ALL_AT_ONCE, "insufficient memory", 1),
+        long(GLOBAL + LARGE + ALL_AT_ONCE, "insufficient memory", 1),
         (ONE + VOLUME + ONE_PER_NODE, "max replicas per node reached", 0),
-        (ONE + VOLUME + HOST_PORT, "host port 80 in use", 0),
+        long(ONE + VOLUME + HOST_PORT, "host port 80 in use", 0),
     ],
 )
 def test_start_first_without_room_stops_first(fields: str, reason: str, fewest_serving: int) -> None:
@@ -185,6 +184,7 @@ def test_start_first_without_room_stops_first(fields: str, reason: str, fewest_s
             assert cluster.web.update_status.state == types.UPDATE_STATE_COMPLETED
             assert spread(cluster) == before == plan.by_node
             assert reason in plan.stop_first_reason
+            assert reason in cluster.web.update_status.message
             assert any(reason in task.stop_first_reason for task in web_tasks(cluster))
             assert history.fewest_serving == fewest_serving
             assert history.most_in_slot == 1 or ALL_AT_ONCE in fields
@@ -222,7 +222,7 @@ def test_start_first_waits_for_room_that_is_coming() -> None:
     run(scenario())
 
 
-@pytest.mark.parametrize("leave", [drain, shut_down])
+@pytest.mark.parametrize("leave", [drain, long(shut_down)])
 @pytest.mark.parametrize(
     ("fields", "fewest_serving"),
     [(START_FIRST, 3), ("", 2), (START_FIRST + ONE_PER_NODE, 2), (START_FIRST + GLOBAL, 2), (START_FIRST + VOLUME, 2)],
@@ -240,7 +240,7 @@ def test_a_drain_follows_the_update_order(leave: Callable[[Node], None], fields:
     run(scenario())
 
 
-@pytest.mark.parametrize(("leave", "fields", "deadline_s"), [(drain, SHORT_DEADLINE, 20), (shut_down, "", 60)])
+@pytest.mark.parametrize(("leave", "fields", "deadline_s"), [(drain, SHORT_DEADLINE, 20), long(shut_down, "", 60)])
 def test_a_handover_has_a_deadline(leave: Callable[[Node], None], fields: str, deadline_s: int) -> None:
     """Replacements that keep failing are retried with backoff, and the old task serves until the deadline."""
 
@@ -303,8 +303,6 @@ def test_a_stop_first_drain_leaves_a_proxy_one_task(labels: str, fewest_serving:
         ("", V2, False),
         (TRAEFIK + ONE, TRAEFIK + ONE + V2, False),
         (TRAEFIK, TRAEFIK + "mode {replicated {replicas: 0}}", False),
-        (label("traefik.enable", "false") + TRAEFIK, label("traefik.enable", "false") + TRAEFIK + V2, False),
-        (label("traefik.swarm.LBSwarm", "True"), label("traefik.swarm.LBSwarm", "True") + V2, False),
     ],
 )
 def test_the_proxy_delay_needs_labels_and_another_task(before: str, after: str, expected: bool) -> None:  # noqa: FBT001

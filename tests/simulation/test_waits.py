@@ -14,6 +14,7 @@ from google.protobuf import text_format
 import orch
 from orch._convergence.wait import last_progress
 from orch_cli.output.services import replicas_text
+from orch_cli.output.tasks import task_reason
 from orch_docker.service_to_docker import service_status_document
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.swarm import tasks as docker_tasks
@@ -227,5 +228,20 @@ def test_a_service_that_is_removed_meanwhile_ends_the_wait() -> None:
             removed = await api.services.remove("shop_web")
             last = await last_progress(api.services.wait(removed))
             assert (last.outcome, last.reasons) == (orch.Outcome.FAILED, "shop_web: it has been removed")
+
+    run(scenario())
+
+
+def test_a_wait_reports_a_fallback_to_stop_first_once() -> None:
+    """The deploy that falls back says why, and so does `orch ps`. The next deploy has nothing to report."""
+
+    async def scenario() -> None:
+        async with deployed(shop(ONE_PER_NODE)) as cluster:
+            api = client(cluster)
+            loaded = orch.LoadedStack(shop(ONE_PER_NODE + START_FIRST + V2), (), (), "", orch.NameSource.COMMAND_LINE)
+            progress = await api.stacks.wait_converged(await api.stacks.deploy(loaded))
+            assert "max replicas per node reached" in progress.stop_first_reasons["shop_web"]
+            assert sum("stop-first used: max replicas" in task_reason(task) for task in cluster.store.all(Task)) == 3
+            assert not (await api.stacks.wait_converged(await api.stacks.deploy(loaded))).stop_first_reasons
 
     run(scenario())

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from orch_cli.output.tasks import stop_first_note
 from orch_model.enums import enum_word
 from orch_proto.control_pb2 import (
     CHANGE_KIND_CREATE,
@@ -82,7 +81,7 @@ def format_plan(name: str, response: PlanStackResponse) -> list[str]:
     for placement in response.placements:
         lines.append(f"  {placement.service_name}: {_summary(placement)}")
         if placement.stop_first_reason:
-            lines.append(f"    {stop_first_note(placement.stop_first_reason)}")
+            lines.append(f"    no room for start-first, so old tasks stop first: {placement.stop_first_reason}")
     for title, is_new in (("Would grant:", True), ("Already granted:", False)):
         if listed := grant_lines(grant for grant in response.grants if grant.is_new == is_new):
             lines += [title, *listed]

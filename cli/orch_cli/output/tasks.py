@@ -72,11 +72,6 @@ def task_reason(task: Task, node: Node | None = None, now_ms: int = 0) -> str:
     return status.error or status.notice or _rollout_note(task)
 
 
-def stop_first_note(reason: str) -> str:
-    """Says why an update does not follow ``order: start-first``."""
-    return f"stop-first used: {reason}"
-
-
 def _rollout_note(task: Task) -> str:
     if task.status.state == TaskState.TASK_STATE_RUNNING:
         if task.handover_since_unix_ms:
@@ -84,7 +79,7 @@ def _rollout_note(task: Task) -> str:
         if task.desired_state > TaskState.TASK_STATE_RUNNING and (delay_ms := fixed_stop_delay_ms(task)):
             return f"serving for a stop delay of {delay_ms / 1000:g} s"
     is_live = task.desired_state <= TaskState.TASK_STATE_RUNNING
-    return stop_first_note(task.stop_first_reason) if task.stop_first_reason and is_live else ""
+    return f"stop-first used: {task.stop_first_reason}" if task.stop_first_reason and is_live else ""
 
 
 def _last_failures(tasks: Iterable[Task]) -> dict[tuple[str, Slot], Task]:

@@ -15,6 +15,7 @@ from orch_model.enums import enum_word
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, slot_of
+from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -176,7 +177,9 @@ def evaluate_removal(service: Service, tasks: Sequence[Task], down: Mapping[str,
 
 def waiting_to_stop(tasks: Sequence[Task]) -> str:
     """Returns the reason for a wait that lasts until these tasks have exited."""
-    return f"waiting for {one_or_count([*map(short_name, tasks)])} to stop"
+    delay_ms = max((fixed_stop_delay_ms(task) or 0 for task in tasks), default=0)
+    delay = f" after a stop delay of {delay_ms / 1000:g} s" if delay_ms else ""
+    return f"waiting for {one_or_count([*map(short_name, tasks)])} to stop{delay}"
 
 
 def one_or_count(names: Sequence[str]) -> str:

@@ -67,6 +67,15 @@ class Goal:
         """Returns whether the end of a task is the purpose of the change, rather than a step in replacing it."""
         return task.desired_state == TASK_STATE_REMOVE
 
+    def stop_first_reasons(self, state: StackState) -> dict[str, str]:
+        """Returns why the change could not follow ``order: start-first``, by service name."""
+        return {
+            task.service_name: task.stop_first_reason
+            for service_id in state.services
+            for task in state.tasks_of(service_id)
+            if task.stop_first_reason and task.service_name in self._names and _created(task) >= self.since_unix_ms
+        }
+
     def _without_old_rollback(self, service: Service) -> Service:
         status = service.update_status
         if status.state == UPDATE_STATE_ROLLBACK_COMPLETED and 0 < status.completed_at_unix_ms < self.since_unix_ms:
@@ -100,7 +109,10 @@ class DrainGoal(Goal):
             name = _name(service)
             left = [task for task in tasks[service.id] if task.node_id in self._node_ids and _has_to_leave(task)]
             if (left := [task for task in left if task.node_id not in state.down]) and not service.fault:
-                found[name] = replace(found[name], verdict=ServiceConvergence.WORKING, reason=waiting_to_stop(left))
+                # In a handover, the delay is that of the replacement.
+                reason = found[name].reason if all(task.handover_since_unix_ms for task in left) else ""
+                reason = reason or waiting_to_stop(left)
+                found[name] = replace(found[name], verdict=ServiceConvergence.WORKING, reason=reason)
             elif not found[name].desired and found[name].verdict is ServiceConvergence.CONVERGED:
                 found[name] = replace(found[name], reason="stopped")
         return list(found.values())

@@ -60,6 +60,8 @@ class Progress:
     outcome: Outcome | None = None
     #: The names of the tasks that were told to stop but may still be running, by the name of their unreachable node.
     unconfirmed: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    #: In the last value: why a ``start-first`` update had to stop an old task first, by service name.
+    stop_first_reasons: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def unconverged(self) -> list[ServiceProgress]:
@@ -185,7 +187,7 @@ async def follow_progress(
     finally:
         poller.cancel()
         await asyncio.gather(poller, return_exceptions=True)
-    yield Progress(services, pulls.slowest(services), outcome, stops.by_node)
+    yield Progress(services, pulls.slowest(services), outcome, stops.by_node, goal.stop_first_reasons(state))
 
 
 async def last_progress(updates: AsyncGenerator[Progress]) -> Progress:

@@ -12,6 +12,7 @@ import pytest
 from google.protobuf import text_format
 
 from orch_agent.task.connection_draining import ConnectionDrain, has_clients
+from orch_model.services.stop_delay import has_polling_proxy
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from unit.agent.scripted import make_harness, play
@@ -78,6 +79,23 @@ def test_a_fixed_delay_is_never_cut_short(tmp_path: Path, fields: str, networks:
         assert harness.runtime.signals == []
 
     play(scenario)
+
+
+@pytest.mark.parametrize(
+    ("labels", "expected"),
+    [
+        ({}, False),
+        ({"team": "traefik.fans"}, False),
+        ({"traefik.enable": "true"}, True),
+        ({"traefik.tcp.services.db.loadbalancer.server.port": "5432"}, True),
+        ({"traefik.enable": "false", "traefik.http.routers.web.rule": "Path(`/`)"}, False),
+        ({"traefik.enable": "true", "traefik.swarm.LBSwarm": "True"}, False),
+        ({"traefik.enable": "true", "traefik.docker.lbswarm": "false"}, True),
+    ],
+)
+def test_labels_say_whether_a_proxy_polls(labels: dict[str, str], expected: bool) -> None:  # noqa: FBT001
+    """Only a service whose task addresses Traefik uses has to wait for it."""
+    assert has_polling_proxy(labels) == expected
 
 
 def test_only_incoming_connections_count_as_clients() -> None:

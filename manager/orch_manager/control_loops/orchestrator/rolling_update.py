@@ -313,8 +313,17 @@ def _final_status(
         return None
     failed = f", but {len(progress.failed)} of {slots.desired_count} tasks failed" if progress.failed else ""
     if rolling_back:
-        return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED, f"rollback completed{failed}")
-    return SetUpdateState(UpdateState.UPDATE_STATE_COMPLETED, f"update completed{failed}")
+        return SetUpdateState(
+            UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED, f"rollback completed{failed}{_stop_first_note(slots)}"
+        )
+    return SetUpdateState(UpdateState.UPDATE_STATE_COMPLETED, f"update completed{failed}{_stop_first_note(slots)}")
+
+
+def _stop_first_note(slots: Slots) -> str:
+    """Returns the end of a status message, which is where users of the Docker API learn of a fallback."""
+    started_ms = slots.context.service.update_status.started_at_unix_ms
+    new = (task for task in slots.context.tasks if task.meta.created_at_unix_ms >= started_ms)
+    return next((f"; stop-first used: {task.stop_first_reason}" for task in new if task.stop_first_reason), "")
 
 
 def _on_failure(
