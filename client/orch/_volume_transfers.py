@@ -35,10 +35,10 @@ async def outputs(
                 elif not report_progress(output, on_progress):
                     yield output
         except Unavailable as error:
-            if not has_begun or "repeat" in error.advice:
+            if not has_begun:
                 raise
             advice = "no data was lost, and stopped tasks start again by themselves; repeat the command"
-            raise Unavailable(f"cannot {action}", f"it was interrupted: {error.why or error.what}", advice) from error
+            raise Unavailable(f"cannot {action}", error.why or error.what, advice) from error
 
 
 async def results(

@@ -15,9 +15,9 @@ from orch_manager.state.volume_copies import (
     SUPERSEDED,
     copies_of,
     hold,
+    record_restored,
     replica_names,
     stays_with_volumes,
-    switch,
 )
 from orch_manager.store.transaction import Transaction
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest
@@ -254,7 +254,7 @@ async def test_a_move_switches_in_one_write(cluster: SimulatedCluster) -> None:
     await asyncio.sleep(10)
     assert tasks(cluster)[0].status.message == "waiting: volume data is being moved from node2 to node1"
     assert not is_unplaced(tasks(cluster)[0])
-    await cluster.store.update(lambda tx: switch(tx, "data", "node2", "move"), reason="switch")
+    await cluster.store.update(lambda tx: record_restored(tx, "data", "node1", replaces=["node2"]), reason="switch")
     await cluster.converge()
     assert places(cluster) == ["node1"]
     assert copies(cluster) == {"node1": (CURRENT, ["shop_db.1"]), "node2": (SUPERSEDED, [])}

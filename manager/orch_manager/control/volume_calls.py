@@ -17,21 +17,19 @@ from orch_manager.control.volume_listing import complete_listing, describe
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state.objects import cluster_rules
-from orch_manager.state.quotas import all_quotas
 from orch_manager.state.volume_copies import (
     CURRENT,
     copy_on,
     forget,
     held_copies,
-    is_at_limit,
     node_name,
     record_created,
+    require_room,
 )
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.access import privileges
 from orch_model.access.node_policy import Policy, how_to_allow
-from orch_model.access.stack_prefix import prefix_covers
 from orch_model.services.releases import restorable_specs
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, FileSystem, options_problem
 from orch_proto.control_pb2 import NodeResponse
@@ -41,7 +39,7 @@ from orch_proto.specs_pb2 import VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Annotations
 from orch_rpc.access import is_admin
 from orch_rpc.authorization import current_call
-from orch_rpc.errors import AlreadyExists, Denial, FailedPrecondition, InvalidArgument, PolicyRefusal
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PolicyRefusal
 
 _REMOVALS_PER_WRITE: Final = 200
 
@@ -119,13 +117,8 @@ class VolumeCalls:
     async def _prepare_creation(self, call: VolumeCreateCall, nodes: Sequence[Node]) -> None:
         copies = [copy_on(self._store, call.name, node.id) for node in nodes]
         call.is_expected = any(copy is not None and copy.state == CURRENT for copy in copies)
-        for quota in all_quotas(self._store) if None in copies else ():
-            if prefix_covers(quota.prefix, call.name) and is_at_limit(self._store, quota.prefix):
-                what, why = (
-                    f"cannot create volume {call.name}",
-                    f"the quota for {quota.prefix}* allows no further volumes",
-                )
-                raise PolicyRefusal(what, why, "ask an admin to remove unused ones", denial=Denial.QUOTA)
+        if None in copies:
+            require_room(self._store, call.name, f"cannot create volume {call.name}")
         if call.options:
             await self._record_options(call, nodes)
             call.ClearField("options")

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_manager.state import task_states
+from orch_manager.state.quotas import all_quotas
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -23,7 +24,7 @@ from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHold, VolumeReplicas
 from orch_proto.specs_pb2 import TaskSpec
 from orch_proto.types_pb2 import VolumeCopyState
-from orch_rpc.errors import FailedPrecondition
+from orch_rpc.errors import Denial, FailedPrecondition, PolicyRefusal
 
 CURRENT: Final = VolumeCopyState.VOLUME_COPY_STATE_CURRENT
 UNUSED: Final = VolumeCopyState.VOLUME_COPY_STATE_UNUSED
@@ -107,6 +108,18 @@ def expected_volumes(reader: StoreReader, task: Task) -> dict[str, int]:
 def is_at_limit(reader: StoreReader, prefix: str) -> bool:
     """Returns whether a stack prefix with a quota may not create further volumes."""
     return sum(prefix_covers(prefix, copy.volume) for copy in reader.all(VolumeCopy)) >= defaults.QUOTA_VOLUME_COPIES
+
+
+def require_room(reader: StoreReader, volume: str, what: str) -> None:
+    """Checks that the quota for a volume's name allows another copy.
+
+    Raises:
+        PolicyRefusal: it does not.
+    """
+    for quota in all_quotas(reader):
+        if prefix_covers(quota.prefix, volume) and is_at_limit(reader, quota.prefix):
+            why = f"the quota for {quota.prefix}* allows no further volumes"
+            raise PolicyRefusal(what, why, "ask an admin to remove unused ones", denial=Denial.QUOTA)
 
 
 def node_name(reader: StoreReader, node_id: str) -> str:
@@ -230,21 +243,6 @@ def release(transaction: Transaction, volume: str, node_id: str, operation_id: s
     if copy.HasField("hold") and copy.hold.operation_id == operation_id:
         copy.ClearField("hold")
         _save(transaction, copy)
-
-
-def switch(transaction: Transaction, volume: str, node_id: str, operation_id: str) -> None:
-    """Completes a move: the target's copy becomes current and inherits the replicas, and the held one is superseded.
-
-    Raises:
-        FailedPrecondition: the operation no longer holds the copy on `node_id`, or its target has been removed.
-    """
-    source = copy_on(transaction, volume, node_id)
-    what, advice = f"cannot move the volume {volume}", "nothing has changed; repeat the command"
-    if source is None or not source.HasField("hold") or source.hold.operation_id != operation_id:
-        raise FailedPrecondition(what, "the move was interrupted for too long", advice)
-    if transaction.get(Node, source.hold.target_node_id) is None:
-        raise FailedPrecondition(what, "the target node has been removed", advice)
-    record_restored(transaction, volume, source.hold.target_node_id, replaces=[node_id])
 
 
 def record_restored(transaction: Transaction, volume: str, node_id: str, *, replaces: Iterable[str] = ()) -> None:

@@ -12,7 +12,7 @@ from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state import task_states
 from orch_manager.state.objects import cluster_rules
-from orch_manager.state.volume_copies import CURRENT, copy_on, local_volumes, node_name
+from orch_manager.state.volume_copies import CURRENT, copy_on, local_volumes, node_name, require_room
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import is_standalone
@@ -145,6 +145,17 @@ def check_users(reader: StoreReader, plan: Plan) -> None:
         if task.spec.standalone.auto_remove and task_states.node_is_up(reader.get(Node, task.node_id)):
             why = f"container {task.service_name} uses it, and was started with --rm, so it cannot be restarted"
             raise FailedPrecondition(plan.what, why, "wait until it has finished, or stop it")
+
+
+def check_quota(reader: StoreReader, plan: Plan) -> None:
+    """Checks that the quotas allow the new copies.
+
+    Raises:
+        PolicyRefusal: they do not.
+    """
+    for volume in plan.volumes:
+        if copy_on(reader, volume, plan.target) is None:
+            require_room(reader, volume, plan.what)
 
 
 def check_target(reader: StoreReader, plan: Plan) -> None:

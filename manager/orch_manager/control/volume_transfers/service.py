@@ -31,12 +31,13 @@ from orch_proto.node_pb2 import ImageTransfer, RelayCall, RelayOutput, Transferr
 from orch_proto.objects_pb2 import Node, Task
 from orch_rpc.actions import transfer_name
 from orch_rpc.authorization import current_call
-from orch_rpc.errors import Cancelled, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
+from orch_rpc.errors import Cancelled, FailedPrecondition, InvalidArgument, NotFound, OrchError, ResourceExhausted
 from orch_support import loggers
 
 _log = loggers.get("volumes")
 _Result = TypeVar("_Result")
 _POLL_S: Final = 0.05
+_HANG_UP_S: Final = 5.0
 _FORCE: Final = "to replace that data, add --force"
 
 
@@ -65,10 +66,20 @@ class VolumeTransferApi:
         if first is END_OF_STREAM or not first.HasField("start"):
             raise InvalidArgument("cannot transfer a volume", "the first message must be `start`")
         streams = TransferStreams(self.registry, self.broker)
-        async with aclosing(streams.run(_Transfer(self, streams, first.start).run(context))) as outputs:
-            async for output in outputs:
-                yield output
-        yield RelayOutput(result=calls.RelayResult())
+        is_uploading = False
+        try:
+            async with aclosing(streams.run(_Transfer(self, streams, first.start).run(context))) as outputs:
+                async for output in outputs:
+                    is_uploading |= output.ready
+                    yield output
+        except OrchError as error:
+            if not is_uploading:
+                raise
+            # If the call ended while the client is sending, gRPC would report an internal error instead.
+            yield RelayOutput(error=calls.CallError(code=error.code.name, message=error.to_details()))
+            await asyncio.sleep(_HANG_UP_S)
+        else:
+            yield RelayOutput(result=calls.RelayResult())
 
 
 @dataclass(frozen=True, slots=True)
@@ -300,6 +311,7 @@ class _Transfer:
     async def _check(self, plan: Plan) -> None:
         await self._check_access(plan.volumes, plan.source, plan.target)
         await self._read(planning.check_users, plan)
+        await self._read(planning.check_quota, plan)
         await self._read(planning.check_target, plan)
 
     async def _open_writer(self, stack: AsyncExitStack, plan: Plan, call: calls.VolumeWriteCall) -> NodeEnd:
