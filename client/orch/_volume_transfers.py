@@ -12,7 +12,7 @@ from orch._images.transfer import OnProgress, as_chunks, report_progress
 from orch._node_stream import NodeStream
 from orch_proto.control_pb2 import TransferVolumeRequest, VolumeTransfer
 from orch_proto.node_pb2 import RelayOutput, TransferredVolume
-from orch_rpc.errors import Unavailable
+from orch_rpc.errors import OutcomeUnknown, Unavailable
 
 
 async def outputs(
@@ -34,7 +34,7 @@ async def outputs(
                     connection.on_notice(Notice(f"warning: {output.warning}"))
                 elif not report_progress(output, on_progress):
                     yield output
-        except Unavailable as error:
+        except (Unavailable, OutcomeUnknown) as error:
             if not has_begun:
                 raise
             advice = "no data was lost, and stopped tasks start again by themselves; repeat the command"
