@@ -6,8 +6,25 @@ set -o pipefail
 sudo() { [ "$1" = -s ] || "$@"; }
 export -f sudo
 
-# on NODE COMMAND...: runs a command on a node of the playground.
-on() { orch playground exec "$1" -- "${@:2}"; }
+# on NODE COMMAND...: runs a command on a node of the playground, or as `ordinary-user`, whose home is ~/user/home.
+on() {
+  if [ "$1" = ordinary-user ]; then
+    python "$REPOSITORY/tests/cluster/ordinary_user.py" /run/user "${@:2}"
+  else
+    orch playground exec "$1" -- "${@:2}"
+  fi
+}
+
+add_ordinary_user() {
+  mkdir ~/user /run/user && mount --bind ~/user /run/user
+  PYTHONPATH=$REPOSITORY/tests python -c 'from cluster.ordinary_user import *; make_directory(Path("/run/user"))'
+}
+
+# The name server of the nodes. It knows no names, but it answers.
+start_name_server() {
+  echo 'nameserver 172.31.250.1' >~/.resolv.conf && mount --bind ~/.resolv.conf /etc/resolv.conf
+  python -c 'from dnslib.server import *; DNSServer(BaseResolver(), "172.31.250.1").start()' >/dev/null 2>&1 &
+}
 
 # The nodes share their images, so this serves all of them.
 load_stand_ins() { orch image load ~/.images.tar >/dev/null; }

@@ -127,8 +127,8 @@ def _block(language: str, body: str, line: int, rules: list[str], earlier: list[
         steps = [_write(name[1], body, line)]
     else:
         raise PageError(f"this {language} block is neither run nor marked with file, output or skip")
-    # Rules select by the command as the page shows it, and `on` wraps the result of all replacements.
-    shown = [(step.command, step) for step in steps]
+    # Rules select by the command as shown, without its comment. `on` wraps the result of all replacements.
+    shown = [(step.command.partition("  # ")[0], step) for step in steps]
     for commands, verb, argument in sorted(parsed, key=lambda rule: rule[1] == "on"):
         chosen = [step for command, step in shown if commands in command]
         if not chosen:

@@ -1,44 +1,88 @@
-"""Images under well-known names that consist of busybox and a script."""
+"""Images under well-known names, made of busybox and of programs on this machine."""
 
 from __future__ import annotations
 
 import json
 import re
+import shutil
 import subprocess
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from unit.images.archives import config_of, directory_entry, entry, symlink, tar
 
-#: Runs a server as a child, because PID 1 would ignore the stop signal.
-_SERVE = "trap 'exit 0' TERM INT QUIT; {} & wait $!"
-_SHELL = {"Cmd": ["sh"]}
-#: The configuration of each image.
-CONFIGS: dict[str, dict[str, Any]] = {
-    "busybox": _SHELL,
-    "alpine": _SHELL,
-    "nginx": {"Cmd": ["sh", "-c", _SERVE.format("httpd -f -vv -p 80 -h /usr/share/nginx/html")]},
-    "redis": {"Cmd": ["sh", "-c", _SERVE.format("nc -ll -p 6379 -e echo +PONG")]},
-    "postgres": {"Cmd": ["sh", "-c", _SERVE.format("nc -ll -p 5432 -e true")]},
+_REGISTRY = '{version: 0.1, http: {addr: ":5000"}, storage: {filesystem: {rootdirectory: /var/lib/registry}}}'
+
+
+@dataclass(frozen=True)
+class StandIn:
+    """What an image has besides busybox."""
+
+    command: list[str]
+    #: The programs of this machine, by their name in the image.
+    programs: dict[str, str] = field(default_factory=dict)
+
+
+def _serving(command: str) -> list[str]:
+    """Runs a server as a child, because as PID 1 it would ignore the stop signal."""
+    return ["sh", "-c", f"trap 'exit 0' TERM INT QUIT; {command} & wait $!"]
+
+
+STAND_INS = {
+    "busybox": StandIn(["sh"]),
+    "alpine": StandIn(["sh"]),
+    "nginx": StandIn(_serving("httpd -f -vv -p 80 -h /usr/share/nginx/html")),
+    "postgres": StandIn(_serving("nc -ll -p 5432 -e true")),
+    # Debian's redis-check-rdb is the server under another name.
+    "redis": StandIn(
+        ["redis-server", "--dir", "/data", "--protected-mode", "no"],
+        {"redis-server": "redis-check-rdb", "redis-cli": "redis-cli"},
+    ),
+    "registry": StandIn(
+        _serving(f"echo '{_REGISTRY}' >/etc/registry.yml; registry serve /etc/registry.yml"),
+        {"registry": "docker-registry"},
+    ),
 }
-_NAME = re.compile(rf"(?<![\w/-])({'|'.join(CONFIGS)})(?::(\d[\w.-]*\w|\d|alpine|stable))?")
+#: The word "registry" alone is rarely an image.
+_NAME = re.compile(rf"(?<![\w/-])(?!registry[^:])({'|'.join(STAND_INS)})(?::(\d[\w.-]*\w|\d|alpine|stable))?")
 
 
 def archive_for(text: str, busybox: Path) -> bytes:
     """Returns an archive for `orch image load` with the stand-ins that a text names, and busybox."""
+    images = {(name, tag or "latest") for name, tag in _NAME.findall(f"busybox {text}")}
+    files = {f"{name}.tar": _programs(STAND_INS[name].programs) for name in {name for name, _ in images}}
+    files["base.tar"] = _base(busybox)
+    manifest = []
+    for name, tag in images:
+        layers = ["base.tar", *([f"{name}.tar"] if STAND_INS[name].programs else [])]
+        files[f"{name}-{tag}.json"] = config_of(
+            [files[layer] for layer in layers],
+            Env=["PATH=/bin", f"{name.upper()}_VERSION={tag}"],
+            Cmd=STAND_INS[name].command,
+        )
+        manifest.append({"Config": f"{name}-{tag}.json", "RepoTags": [f"{name}:{tag}"], "Layers": layers})
+    files["manifest.json"] = json.dumps(manifest).encode()
+    return tar(*(entry(name, content) for name, content in files.items()))
+
+
+def _base(busybox: Path) -> bytes:
     applets = subprocess.run([busybox, "--list"], capture_output=True, text=True, check=True).stdout.split()
-    layer = tar(
-        *map(directory_entry, ("bin", "etc", "usr", "usr/share", "usr/share/nginx", "usr/share/nginx/html")),
+    return tar(
+        *map(directory_entry, ("bin", "data", "etc", "usr", "usr/share", "usr/share/nginx", "usr/share/nginx/html")),
         directory_entry("tmp", mode=0o1777),
         entry("bin/busybox", busybox.read_bytes(), mode=0o755),
         *(symlink(f"bin/{applet}", "busybox") for applet in applets if applet != "busybox"),
         entry("etc/passwd", b"root:x:0:0::/:/bin/sh\nnobody:x:65534:65534::/:/bin/false\n"),
         entry("usr/share/nginx/html/index.html", b"<h1>Welcome to nginx!</h1>\n"),
     )
-    files, manifest = {"layer.tar": layer}, []
-    for name, tag in {(name, tag or "latest") for name, tag in _NAME.findall(f"busybox {text}")}:
-        environment = ["PATH=/bin", f"{name.upper()}_VERSION={tag}"]
-        files[f"{name}-{tag}.json"] = config_of([layer], Env=environment, **CONFIGS[name])
-        manifest.append({"Config": f"{name}-{tag}.json", "RepoTags": [f"{name}:{tag}"], "Layers": ["layer.tar"]})
-    files["manifest.json"] = json.dumps(manifest).encode()
-    return tar(*(entry(name, content) for name, content in files.items()))
+
+
+def _programs(programs: dict[str, str]) -> bytes:
+    """Returns a layer with programs and their libraries."""
+    sources = {}
+    for name, program in programs.items():
+        path = shutil.which(program)
+        assert path, f"{program} is missing: run deploy/prepare-host.sh --tests"
+        libraries = subprocess.run(["ldd", path], capture_output=True, text=True, check=False).stdout
+        sources |= {f"bin/{name}": path} | {found[1:]: found for found in re.findall(r"/\S+", libraries)}
+    return tar(*(entry(name, Path(source).read_bytes(), mode=0o755) for name, source in sources.items()))
