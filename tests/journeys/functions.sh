@@ -20,12 +20,6 @@ add_ordinary_user() {
   PYTHONPATH=$REPOSITORY/tests python -c 'from cluster.ordinary_user import *; make_directory(Path("/run/user"))'
 }
 
-# The name server of the nodes. It knows no names, but it answers.
-start_name_server() {
-  echo 'nameserver 172.31.250.1' >~/.resolv.conf && mount --bind ~/.resolv.conf /etc/resolv.conf
-  python -c 'from dnslib.server import *; DNSServer(BaseResolver(), "172.31.250.1").start()' >/dev/null 2>&1 &
-}
-
 # The nodes share their images, so this serves all of them.
 load_stand_ins() { orch image load ~/.images.tar >/dev/null; }
 

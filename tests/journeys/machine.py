@@ -23,8 +23,9 @@ from gateway.clients import CACHE
 from journeys.pages import ROOT, Page, Step
 from journeys.stand_ins import archive_for
 
-COMMAND_TIMEOUT_S = 300
-EVENTUALLY_S = 90
+OFFICIAL_IMAGES = CACHE / "official-images"
+COMMAND_TIMEOUT_S = 150
+EVENTUALLY_S = 60
 _NUMBERS = itertools.count()
 
 
@@ -41,9 +42,10 @@ class Machine:
     def follow(self, page: Page, home: Path) -> None:
         """Runs the steps of a page in a new shell and a new home directory, and checks their outcomes."""
         with self.shell(home) as shell:
-            if page.playground != "none":
-                (home / ".images.tar").write_bytes(archive_for(page.path.read_text(), self.busybox))
-                shell.check(Step(0, "" if "--no-cluster" in page.playground else "load_stand_ins"), page.path)
+            text = "".join(path.read_text() for path in (page.path, *page.path.parent.glob("stack.yml")))
+            (home / ".images.tar").write_bytes(archive_for(text, self.busybox))
+            if page.playground != "none" and "--no-cluster" not in page.playground:
+                shell.check(Step(0, "load_stand_ins"), page.path)
             for step in page.steps:
                 shell.check(step, page.path)
 
@@ -63,6 +65,7 @@ class Machine:
             "LANG": "C.UTF-8",
             "USER": "root",
             "REPOSITORY": str(ROOT),
+            "OFFICIAL_IMAGES": str(OFFICIAL_IMAGES),
             "ORCH_PLAYGROUND": self.name,
             "ORCH_MONITOR": os.environ["ORCH_MONITOR"],
             "ORCH_REGISTRIES_FILE": "/run/registries.yml",
@@ -105,9 +108,7 @@ class Machine:
 def running_machine(playground: str, home: Path, busybox: Path) -> Iterator[Machine]:
     """Provides a machine with a playground that has the given options, and removes both after the block."""
     name = f"journey-{os.getpid()}-{next(_NUMBERS)}"
-    # As on a real manager, orch and docker find the first node without any settings.
-    hold = f"ln -s orch-{name}/node-1 /run/orch && echo ready && exec cat"
-    command = [ROOT / "tests" / "isolated.sh", "sh", "-c", hold]
+    command = [ROOT / "tests" / "isolated.sh", sys.executable, Path(__file__).with_name("holder.py"), name]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == "ready\n"

@@ -52,8 +52,13 @@ class Step:
     def missing_from(self, output: str) -> list[str]:
         """Returns the expected lines that the output lacks."""
         lines = "\n".join(" ".join(line.split()) for line in output.splitlines())
-        patterns = {text: ".*".join(map(re.escape, _VARYING.split(" ".join(text.split())))) for text in self.prints}
-        return [text for text, pattern in patterns.items() if not re.search(rf"(?<!\w){pattern}(?!\w)", lines)]
+        return [text for text in self.prints if not re.search(_pattern(text), lines)]
+
+
+def _pattern(text: str) -> str:
+    pattern = ".*".join(map(re.escape, _VARYING.split(" ".join(text.split()))))
+    pattern = pattern.replace(r"\ .*\ ", " (?:.* )?").removesuffix(r"\ .*")  # an omission may be empty
+    return rf"(?<!\w){pattern}(?!\w)"
 
 
 @dataclass
@@ -66,14 +71,15 @@ class Page:
     playground: str = DEFAULT_PLAYGROUND
 
 
-def documentation() -> list[Path]:
-    """Returns the pages whose blocks are all run."""
-    return [ROOT / "README.md", *sorted((ROOT / "docs" / "guides").glob("*.md"))]
-
-
 def all_pages() -> list[Path]:
-    """Returns the documentation, and the journeys that exist only as tests."""
-    return [*documentation(), *sorted(Path(__file__).with_name("stories").glob("*.md"))]
+    """Returns the pages that are run: the documentation for users, and the journeys that exist only as tests."""
+    patterns = ("README.md", "docs/guides/**/*.md", "compose-examples/*/README.md", "tests/journeys/stories/*.md")
+    return [path for pattern in patterns for path in sorted(ROOT.glob(pattern))]
+
+
+def page_name(path: Path) -> str:
+    """Returns the name of a page's journey."""
+    return f"example-{path.parent.name}" if path.parent.parent.name == "compose-examples" else path.stem
 
 
 def read_page(path: Path) -> Page:

@@ -9,6 +9,9 @@ import subprocess
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import pytest
+
+from gateway.clients import CACHE
 from unit.images.archives import config_of, directory_entry, entry, symlink, tar
 
 _REGISTRY = '{version: 0.1, http: {addr: ":5000"}, storage: {filesystem: {rootdirectory: /var/lib/registry}}}'
@@ -21,6 +24,7 @@ class StandIn:
     command: list[str]
     #: The programs of this machine, by their name in the image.
     programs: dict[str, str] = field(default_factory=dict)
+    entrypoint: list[str] | None = None
 
 
 def _serving(command: str) -> list[str]:
@@ -38,27 +42,33 @@ STAND_INS = {
         ["redis-server", "--dir", "/data", "--protected-mode", "no"],
         {"redis-server": "redis-check-rdb", "redis-cli": "redis-cli"},
     ),
-    "registry": StandIn(
-        _serving(f"echo '{_REGISTRY}' >/etc/registry.yml; registry serve /etc/registry.yml"),
-        {"registry": "docker-registry"},
+    "registry": StandIn(["serve", "/etc/default.yml"], {"registry": "docker-registry"}, entrypoint=["registry"]),
+    "traefik": StandIn([], {"traefik": f"{CACHE}/traefik-3/bin/traefik"}, entrypoint=["traefik"]),
+    "prom/prometheus": StandIn([], {"prometheus": "prometheus"}, entrypoint=["prometheus"]),
+    "prom/node-exporter": StandIn(
+        [], {"exporter": f"{CACHE}/node-exporter/usr/bin/prometheus-node-exporter"}, entrypoint=["exporter"]
     ),
 }
-#: The word "registry" alone is rarely an image.
-_NAME = re.compile(rf"(?<![\w/-])(?!registry[^:])({'|'.join(STAND_INS)})(?::(\d[\w.-]*\w|\d|alpine|stable))?")
+#: An image with an entry point is large, and its name is common in prose. It counts only with a tag.
+_NAME = re.compile(rf"(?<![\w/-])({'|'.join(STAND_INS)})(?::(v?\d[\w.-]*\w|\d|alpine|stable))?")
 
 
 def archive_for(text: str, busybox: Path) -> bytes:
     """Returns an archive for `orch image load` with the stand-ins that a text names, and busybox."""
-    images = {(name, tag or "latest") for name, tag in _NAME.findall(f"busybox {text}")}
+    found = _NAME.findall(f"busybox {text}")
+    images = {(name, tag or "latest") for name, tag in found if tag or not STAND_INS[name].entrypoint}
     files = {f"{name}.tar": _programs(STAND_INS[name].programs) for name in {name for name, _ in images}}
     files["base.tar"] = _base(busybox)
     manifest = []
     for name, tag in images:
-        layers = ["base.tar", *([f"{name}.tar"] if STAND_INS[name].programs else [])]
+        stand_in = STAND_INS[name]
+        layers = ["base.tar", *([f"{name}.tar"] if stand_in.programs else [])]
         files[f"{name}-{tag}.json"] = config_of(
             [files[layer] for layer in layers],
-            Env=["PATH=/bin", f"{name.upper()}_VERSION={tag}"],
-            Cmd=STAND_INS[name].command,
+            Env=["PATH=/bin"],
+            Labels={"name": name, "version": tag},
+            Entrypoint=stand_in.entrypoint,
+            Cmd=stand_in.command,
         )
         manifest.append({"Config": f"{name}-{tag}.json", "RepoTags": [f"{name}:{tag}"], "Layers": layers})
     files["manifest.json"] = json.dumps(manifest).encode()
@@ -73,6 +83,7 @@ def _base(busybox: Path) -> bytes:
         entry("bin/busybox", busybox.read_bytes(), mode=0o755),
         *(symlink(f"bin/{applet}", "busybox") for applet in applets if applet != "busybox"),
         entry("etc/passwd", b"root:x:0:0::/:/bin/sh\nnobody:x:65534:65534::/:/bin/false\n"),
+        entry("etc/default.yml", _REGISTRY.encode()),
         entry("usr/share/nginx/html/index.html", b"<h1>Welcome to nginx!</h1>\n"),
     )
 
@@ -82,7 +93,8 @@ def _programs(programs: dict[str, str]) -> bytes:
     sources = {}
     for name, program in programs.items():
         path = shutil.which(program)
-        assert path, f"{program} is missing: run deploy/prepare-host.sh --tests"
+        if path is None:
+            pytest.skip(f"{program} is missing: tests/run.sh --long installs it")
         libraries = subprocess.run(["ldd", path], capture_output=True, text=True, check=False).stdout
         sources |= {f"bin/{name}": path} | {found[1:]: found for found in re.findall(r"/\S+", libraries)}
     return tar(*(entry(name, Path(source).read_bytes(), mode=0o755) for name, source in sources.items()))

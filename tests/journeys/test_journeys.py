@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from gateway.clients import installed_client
-from journeys.machine import Machine, running_machine
-from journeys.pages import DEFAULT_PLAYGROUND, all_pages, read_page
+from journeys.machine import OFFICIAL_IMAGES, Machine, running_machine
+from journeys.pages import DEFAULT_PLAYGROUND, ROOT, all_pages, page_name, read_page
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="a playground needs root")]
 
+PAGES = {page_name(path): path for path in all_pages()}
 #: The pages of the default run. They share a playground, unless they ask for a particular one.
-SHORT = {"README", "first-stack", "volumes", "releases", "secrets"}
+SHORT = {"README", "first-stack", "swarm-tutorial-docker", "volumes", "releases", "secrets"}
 
 
 @pytest.fixture(scope="module")
@@ -26,17 +28,20 @@ def shared(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[M
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
-    "path",
-    [pytest.param(path, id=path.stem, marks=[] if path.stem in SHORT else pytest.mark.long) for path in all_pages()],
+    "name", [pytest.param(name, marks=[] if name in SHORT else pytest.mark.long) for name in PAGES]
 )
-def test_journey(path: Path, tmp_path: Path, busybox: str, request: pytest.FixtureRequest) -> None:
+def test_journey(name: str, tmp_path: Path, busybox: str, request: pytest.FixtureRequest) -> None:
     """Each command has the exit status and the output that the page shows or states."""
-    page = read_page(path)
+    page = read_page(PAGES[name])
     if not page.steps:
         pytest.skip("the page has nothing to run")
     if any("docker " in step.command for step in page.steps):
         installed_client("docker-29")
-    if path.stem in SHORT and page.playground == DEFAULT_PLAYGROUND:
+    if any("$OFFICIAL_IMAGES" in step.command for step in page.steps):
+        subprocess.run(
+            [ROOT / "tests/cluster/official_images/fetch-packages.sh", OFFICIAL_IMAGES, "debian"], check=True
+        )
+    if name in SHORT and page.playground == DEFAULT_PLAYGROUND:
         machine: Machine = request.getfixturevalue("shared")
         request.addfinalizer(machine.reset)
         machine.follow(page, tmp_path)

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from journeys.pages import PageError, Step, all_pages, read_page
+from journeys.pages import PageError, Step, all_pages, page_name, read_page
 
 
-@pytest.mark.parametrize("path", all_pages(), ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", all_pages(), ids=page_name)
 def test_every_block_is_run_or_marked(path: Path) -> None:
     """Reading fails for a block that a journey would pass over without a reason."""
     read_page(path)

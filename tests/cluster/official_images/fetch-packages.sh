@@ -1,6 +1,7 @@
 #!/bin/bash
 # Downloads the programs for test_official_images.py and packs them as archives in the directory given as argument.
 # Needs root, debootstrap, micromamba, a Debian mirror (DEBIAN_MIRROR, optional) and conda-forge.
+# With `debian` as the second argument, it fetches only Debian's packages.
 # Archives that exist are kept: delete the directory after changing a package list.
 set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin"
@@ -53,4 +54,4 @@ conda() {
 }
 
 [ -s "$cache/debian.tar" ] || debian
-[ -s "$cache/mysql.tar" ] || conda
+[ -s "$cache/mysql.tar" ] || [ "${2:-}" = debian ] || conda
