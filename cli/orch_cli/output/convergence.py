@@ -131,15 +131,16 @@ class PlainProgress(DeployProgress):
 def _due_s(service: ServiceProgress, description: str, last: _Line | None, *, is_pulling: bool) -> float:
     """Returns the elapsed time from which a service's state is worth a line in a log."""
     is_result = service.verdict not in (ServiceConvergence.WORKING, ServiceConvergence.WAITING)
+    is_complete = 0 < service.desired == service.achieved
     if last is None:
-        return 0 if is_result or service.failing_task or is_pulling else _FIRST_LINE_S
+        return 0 if is_result or is_complete or service.failing_task or is_pulling else _FIRST_LINE_S
     is_new_failure = service.failing_task not in ("", last.service.failing_task)
     if is_new_failure or (is_result and service.verdict is not last.service.verdict):
         return 0
     if is_pulling:
         return last.at_s + last.pull_interval_s
     if (service.achieved, service.desired) != (last.service.achieved, last.service.desired):
-        return last.at_s + _REASON_INTERVAL_S / 2
+        return 0 if is_complete else last.at_s + _REASON_INTERVAL_S / 2
     if description != last.description:
         return last.at_s + _REASON_INTERVAL_S
     return math.inf if service.verdict is ServiceConvergence.CONVERGED else last.at_s + _REPEAT_S

@@ -156,7 +156,7 @@ def test_plain_progress_omits_states_that_do_not_last() -> None:
     plain.update([ServiceProgress("shop_unchanged", 1, 1, 0, ServiceConvergence.CONVERGED)], 0)
     for tick, state in enumerate(("new", "pending", "assigned", "preparing", "starting", "checking")):
         plain.update([ServiceProgress("shop_web", 9, tick, 0, working, state)], tick / 2)
-    plain.update([ServiceProgress("shop_web", 9, 9, 0, ServiceConvergence.CONVERGED)], 3)
+    plain.update([ServiceProgress("shop_web", 9, 9, 0, working, "checking")], 3)
     assert len(stream.getvalue().splitlines()) == 2
     for now_s in range(3, 100):
         plain.update([ServiceProgress("shop_db", 2, 2, 0, ServiceConvergence.WAITING, "waits", outdated=2)], now_s)
