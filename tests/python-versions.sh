@@ -18,7 +18,7 @@ selection=(
   tests/unit/cli
   tests/unit/client
   tests/runtime/test_runtime_escapes.py
-  tests/cluster/test_hello.py
+  'tests/journeys/test_journeys.py::test_journey[first-stack]'
   tests/cluster/test_stack.py::test_a_killed_task_is_replaced_in_its_slot
 )
 

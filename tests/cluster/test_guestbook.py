@@ -42,6 +42,7 @@ def assert_shown(playground: Playground, *entries: str) -> None:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_entries_survive_scaling_kills_and_deploys(guestbook: Playground) -> None:
     """Entries survive scaling, a Redis crash and a second deploy."""
     sign(guestbook, "before the scale")

@@ -361,6 +361,7 @@ services:
 """
 
 
+@pytest.mark.long
 def test_up_creates_a_cluster(healthy_cluster: Playground) -> None:
     """`up --managers 3 --workers 2` yields five ready nodes, with three managers and one leader."""
     rows = [row.split() for row in healthy_cluster.playground("status").stdout.splitlines()[1:]]
@@ -370,6 +371,7 @@ def test_up_creates_a_cluster(healthy_cluster: Playground) -> None:
     assert f"unix://{healthy_cluster.node.manager_socket}" in healthy_cluster.playground("env").stdout
 
 
+@pytest.mark.long
 def test_every_node_can_run_what_one_node_built(healthy_cluster: Playground) -> None:
     """An image that was built once runs on all nodes of a playground."""
     healthy_cluster.deploy("wide", STACK)

@@ -49,6 +49,7 @@ def sleeper(replicas: int = 1, policy: str = "delay: 0s", script: str = QUICK_ST
     return SLEEPER.format(replicas=replicas, policy=policy, script=script)
 
 
+@pytest.mark.long
 def test_a_deployed_stack_answers_on_its_published_port(clean: Playground) -> None:
     """When `orch deploy` returns 0 every replica runs, and its published port answers at the node's address."""
     clean.deploy("shop", WEB.format(port=8090, replicas=3))
@@ -68,6 +69,7 @@ def test_deploy_is_idempotent(clean: Playground) -> None:
     assert task_processes(clean.wait_running("same_sleeper", 2)) == first
 
 
+@pytest.mark.long
 def test_scaling_starts_and_stops_only_what_it_must(clean: Playground) -> None:
     """Scaling from 2 to 5 to 1 restarts no task and removes the surplus containers."""
     clean.deploy("s", sleeper(replicas=2))
@@ -211,6 +213,7 @@ def test_a_task_that_finishes_is_not_restarted_on_failure_policy(clean: Playgrou
     assert len(clean.tasks("once_sleeper")) == 1
 
 
+@pytest.mark.long
 def test_a_changed_image_or_command_replaces_the_tasks(clean: Playground) -> None:
     """Changing the command replaces every task. Changing the replica count replaces none."""
     clean.deploy("change", sleeper(replicas=2))
@@ -247,6 +250,7 @@ services:
     assert task.status.container.oom_killed
 
 
+@pytest.mark.long
 def test_a_volume_outlives_its_tasks(clean: Playground) -> None:
     """A named volume keeps its data when tasks are replaced or the stack is removed.
 
@@ -472,6 +476,7 @@ services:
     assert clean.orch("service", "scale", "sick_web=2").status == 0, "the rollback is history"
 
 
+@pytest.mark.long
 def test_a_stack_is_named_after_its_file(clean: Playground) -> None:
     """The deploy reports the name and where it comes from."""
     path = clean.file("services: {web: {image: 'test:1', deploy: {replicas: 0}}}", "shop.yml")

@@ -65,6 +65,7 @@ def test_log_sizes_are_written_as_in_stack_files(api: ApiClient, playground: Pla
     wait_for(is_running, "a running task")
 
 
+@pytest.mark.long
 def test_commands_wait_for_convergence(each_docker: DockerCli, playground: Playground, web: str) -> None:
     """Create, update, rollback and scale return when the tasks run, and scaling replaces nothing."""
 

@@ -95,6 +95,7 @@ def _programs(programs: dict[str, str]) -> bytes:
         path = shutil.which(program)
         if path is None:
             pytest.skip(f"{program} is missing: tests/run.sh --long installs it")
-        libraries = subprocess.run(["ldd", path], capture_output=True, text=True, check=False).stdout
-        sources |= {f"bin/{name}": path} | {found[1:]: found for found in re.findall(r"/\S+", libraries)}
+        # ldd omits the loader of a program that needs no libraries, so /bin/true adds it.
+        listing = subprocess.run(["ldd", path, "/bin/true"], capture_output=True, text=True, check=False).stdout
+        sources |= {f"bin/{name}": path} | {found[1:]: found for found in re.findall(r"(/\S+) \(0x", listing)}
     return tar(*(entry(name, Path(source).read_bytes(), mode=0o755) for name, source in sources.items()))
