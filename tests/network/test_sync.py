@@ -259,3 +259,25 @@ def test_a_port_passes_from_one_service_to_another(lab: Lab, net: NetworkClient)
     asyncio.run(scenario())
     lab.serve(lab.task_path("asker"), "new", 80)
     assert call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] == "new"
+
+
+def test_no_request_overtakes_its_network(lab: Lab, net: NetworkClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A sender that is already awake when a network arrives sends the network's services after it."""
+
+    async def scenario() -> None:
+        agent = Agent(lab)
+        send, sent = agent.link.call_now, []
+
+        async def record(operation: str, fields: JsonObject) -> JsonObject:
+            sent.append(operation)
+            return await send(operation, fields)
+
+        async with agent.running():
+            await agent.link.call("status")
+            monkeypatch.setattr(agent.link, "call_now", record)
+            agent.sync.apply(AssignedObjects(), AssignmentDelta())
+            agent.assign()
+            await agent.expect_web(net)
+        assert sent[:2] == [protocol.OP_NETWORK_SET, protocol.OP_SERVICE_PATCH]
+
+    asyncio.run(scenario())

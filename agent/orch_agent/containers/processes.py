@@ -18,12 +18,13 @@ MAX_COMMAND_BYTES = 4096
 _PSEUDO_TERMINAL_MAJORS = range(136, 144)
 
 
-def read_processes(pids: Iterable[int], container_pid: int) -> list[calls.ContainerProcess]:
+def read_processes(pids: Iterable[int], container_pid: int, started_at_unix_ms: int) -> list[calls.ContainerProcess]:
     """Reads process details from /proc, skipping processes that have exited.
 
     Args:
         pids: the container's processes, as host PIDs.
         container_pid: the main process. User names come from its /etc/passwd.
+        started_at_unix_ms: when the container started. Its first process may have been forked long before.
     """
     names = user_names(container_pid)
     boot_ms = _boot_time_ms()
@@ -38,6 +39,7 @@ def read_processes(pids: Iterable[int], container_pid: int) -> list[calls.Contai
         found.append((process, parent))
     for process, parent in found:
         process.parent_pid = inner.get(parent, 0)
+        process.started_at_unix_ms = max(process.started_at_unix_ms, started_at_unix_ms)
     return [process for process, _ in found]
 
 

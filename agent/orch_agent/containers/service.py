@@ -105,8 +105,8 @@ class ContainerCalls:
                     await client.send(calls.RelayOutput(result=result))
                 case "processes":
                     response = await supervisor.call(names.OP_PROCESSES, {"id": task_id})
-                    pid = controller.status.container.pid
-                    found = await asyncio.to_thread(read_processes, response["pids"], pid)
+                    main = controller.status.container
+                    found = await asyncio.to_thread(read_processes, response["pids"], main.pid, main.started_at_unix_ms)
                     await client.send(calls.RelayOutput(result=calls.RelayResult(processes=found)))
                 case _:
                     operation = names.OP_PAUSE if call.pause.paused else names.OP_RESUME

@@ -77,6 +77,8 @@ class NetworkSync:
         #: For each service, the networks on which it was last configured. It may have left some since.
         self._sent_networks: dict[str, set[str]] = {}
         self._wake = asyncio.Event()
+        #: The number of requests that `apply` has scheduled and that have not been sent yet.
+        self._scheduled = 0
         #: Held while services are being sent. A service removed during that time may be sent once more.
         self._send_lock = asyncio.Lock()
         #: The latest assignment set that the leader wants confirmed, and the latest one that has been applied.
@@ -112,7 +114,7 @@ class NetworkSync:
         for network_id in list(assigned.networks):
             if (network := self._desired_network(network_id)) is not None:
                 desired.append(network_id)
-                await self._send(protocol.OP_NETWORK_SET, network=protocol.to_json(network))
+                await self._send_about(network_id, protocol.OP_NETWORK_SET, network=protocol.to_json(network))
         by_network: dict[str, list[JsonObject]] = {network_id: [] for network_id in desired}
         self._sent_networks = {service.service_id: _network_ids(service) for service in assigned.services.values()}
         for service in assigned.services.values():
@@ -158,9 +160,9 @@ class NetworkSync:
         if await self._try_bulk(protocol.OP_SERVICES_SET, network_id=network_id, services=services):
             return
         ids = [service["id"] for service in services]
-        await self._send(protocol.OP_SERVICES_KEEP, network_id=network_id, ids=ids)
+        await self._send_about(network_id, protocol.OP_SERVICES_KEEP, network_id=network_id, ids=ids)
         for service in services:
-            await self._send(protocol.OP_SERVICE_PATCH, network_id=network_id, service=service)
+            await self._send_about(network_id, protocol.OP_SERVICE_PATCH, network_id=network_id, service=service)
 
     async def _set_ports(self, ports: list[JsonObject]) -> None:
         """Replaces all published ports, in one request if possible. Unchanged ports stay open throughout."""
@@ -169,7 +171,7 @@ class NetworkSync:
         keys = [{name: port[name] for name in _PORT_KEY_FIELDS} for port in ports]
         await self._send(protocol.OP_PORTS_KEEP, ports=keys)
         for port in ports:
-            await self._send(protocol.OP_PORT_PATCH, port=port)
+            await self._send_about(port["network_id"], protocol.OP_PORT_PATCH, port=port)
 
     async def _try_bulk(self, operation: str, **fields: object) -> bool:
         """Sends a whole list. Returns False if it is too large for a packet, or if one of its items is refused."""
@@ -362,14 +364,20 @@ class NetworkSync:
             if service is None:
                 continue
             for network_id, known in self._on_networks(service).items():
-                if network_id in self._assigned_objects.networks:
-                    await self._send(protocol.OP_SERVICE_PATCH, network_id=network_id, service=protocol.to_json(known))
+                await self._send_about(
+                    network_id, protocol.OP_SERVICE_PATCH, network_id=network_id, service=protocol.to_json(known)
+                )
             for operation, fields in self._port_requests(service_id):
-                await self._send(operation, **fields)
+                if operation == protocol.OP_PORT_PATCH:
+                    await self._send_about(fields["port"]["network_id"], operation, **fields)
+                else:
+                    await self._send(operation, **fields)
             left = self._sent_networks.get(service_id, set()) - _network_ids(service)
             self._sent_networks[service_id] = _network_ids(service)
-            for network_id in left & self._assigned_objects.networks.keys():
-                await self._send(protocol.OP_SERVICE_REMOVE, network_id=network_id, service_id=service_id)
+            for network_id in left:
+                await self._send_about(
+                    network_id, protocol.OP_SERVICE_REMOVE, network_id=network_id, service_id=service_id
+                )
 
     def _port_requests(self, service_id: str) -> list[tuple[str, JsonObject]]:
         """Returns the requests that bring a service's ports up to date, and records the ports as sent."""
@@ -435,7 +443,20 @@ class NetworkSync:
         return [port for ports in self._sent_ports.values() for port in ports.values()]
 
     def _start(self, operation: str, fields: JsonObject) -> asyncio.Task[JsonObject]:
-        return asyncio.get_running_loop().create_task(self._send_if_connected(operation, fields))
+        request = asyncio.get_running_loop().create_task(self._send_if_connected(operation, fields))
+        self._scheduled += 1
+        asyncio.get_running_loop().call_soon(self._count_as_sent)
+        return request
+
+    def _count_as_sent(self) -> None:
+        self._scheduled -= 1
+
+    async def _send_about(self, concerned_id: str, operation: str, **fields: object) -> None:
+        """Sends a request that concerns a network after the one that creates it, and not if it has been withdrawn."""
+        while self._scheduled:  # noqa: ASYNC110 -- they are sent in the next turn of the loop
+            await asyncio.sleep(0)
+        if concerned_id in self._assigned_objects.networks:
+            await self._send(operation, **fields)
 
     async def _send_if_connected(self, operation: str, fields: JsonObject) -> JsonObject:
         """Sends a request only if connected. A queued request would undo the newer state sent on reconnecting."""

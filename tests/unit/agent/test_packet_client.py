@@ -12,9 +12,11 @@ from typing import Any
 
 import pytest
 
+from orch_agent.assignments import AssignedObjects, AssignmentDelta
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import PacketLink
+from orch_proto.objects_pb2 import Network
 from unit.agent.test_network_sync import LOCAL_NODE
 
 Answer = Callable[[dict[str, object]], dict[str, object] | None]
@@ -145,7 +147,7 @@ def test_ports_and_services_that_exceed_a_packet_all_arrive(tmp_path: Path) -> N
     """Items that do not fit in one request are sent as individual patches."""
     link = PacketLink("test", tmp_path / "s", max_request_bytes=1000)
     common = {"host_ip": "", "protocol": "tcp", "padding": "x" * 200}
-    items = [{"id": str(number), "published": number, **common} for number in range(20)]
+    items = [{"id": str(number), "published": number, "network_id": "n", **common} for number in range(20)]
     received: list[object] = []
 
     def answer(request: dict[str, Any]) -> dict[str, object]:
@@ -155,6 +157,7 @@ def test_ports_and_services_that_exceed_a_packet_all_arrive(tmp_path: Path) -> N
     async def scenario() -> None:
         await link.call("status")
         sync = NetworkSync(link, LOCAL_NODE, list)
+        sync.apply(AssignedObjects(networks={"n": Network(id="n")}), AssignmentDelta())
         await sync._set_ports(items)
         await sync._send_services("n", items)
         assert received == items * 2

@@ -13,6 +13,7 @@ import orch
 from orch_proto.specs_pb2 import ClusterSpec, ConfigSpec, NetworkSpec, NodeSpec, Quota
 from orch_proto.types_pb2 import Annotations
 from orch_rpc.backups import read_backup
+from orch_support.clock import now_unix_ms
 from unit.trust.real_manager import RealManager, with_manager
 
 
@@ -111,3 +112,18 @@ def test_the_calls_of_a_closed_client_fail_with_an_orch_error(tmp_path: Path) ->
 
     with_manager(tmp_path, scenario)
     assert not notices
+
+
+def test_following_events_and_the_audit_log_ends_at_the_time_limit(tmp_path: Path) -> None:
+    """Both streams end by themselves, and the audit log leaves out what happened later."""
+
+    async def scenario(client: orch.Client) -> None:
+        await client.configs.create("motd", b"good morning")
+        until_ms = now_unix_ms() + 300
+        assert not [event async for event in client.cluster.events(name="none", until_unix_ms=until_ms)]
+        await client.configs.remove("motd")
+        pages = [page async for page in client.cluster.audit_log(until_unix_ms=until_ms, follow=True)]
+        actions = [record.action for page in pages for record in page.records if "motd" in record.action]
+        assert actions == ["create config motd"]
+
+    with_client(tmp_path, scenario)
