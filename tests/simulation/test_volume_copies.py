@@ -184,6 +184,18 @@ async def test_a_task_tells_its_node_which_data_to_expect(cluster: SimulatedClus
 
 
 @simulated
+async def test_a_returning_node_does_not_keep_a_task_on_a_superseded_copy(cluster: SimulatedCluster) -> None:
+    """That holds even if the task that should use the restored copy cannot start yet."""
+    await deploy(cluster, database(on="node2"))
+    cluster.agents[2].connected = False
+    await asyncio.sleep(DOWN_S + 10)
+    await cluster.store.update(lambda tx: record_restored(tx, "data", "node1", replaces=["node2"]), reason="import")
+    cluster.agents[2].connected = True
+    await asyncio.sleep(30)
+    assert not cluster.agents[2].running()
+
+
+@simulated
 async def test_the_record_follows_the_disks(cluster: SimulatedCluster) -> None:
     """Unknown data is recorded without displacing any. A copy is forgotten only if it was removed on purpose."""
     for name in ("lost", "removed"):

@@ -12,7 +12,7 @@ from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
 from orch_manager.control_loops.orchestrator.slots import effective_version
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import LEFT_BEHIND, SUPERSEDED, copy_on, local_volumes
+from orch_manager.state.volume_copies import has_lost_its_copy
 from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_current_run, is_standalone, slot_of
@@ -58,10 +58,7 @@ def _is_wanted(transaction: Transaction, task: Task, node: Node) -> bool:
     if task.node_id != node.id or task.desired_state != task_states.SHUTDOWN or task_states.is_terminal(task):
         return False
     service = transaction.get(Service, task.service_id)
-    if service is None or service.pending_delete:
-        return False
-    copies = filter(None, (copy_on(transaction, volume, node.id) for volume in local_volumes(task)))
-    if any(copy.HasField("hold") or copy.state in (SUPERSEDED, LEFT_BEHIND) for copy in copies):
+    if service is None or service.pending_delete or has_lost_its_copy(transaction, task):
         return False
     if is_standalone(service):
         is_current = is_current_run(task, service) and service.spec.standalone_state == task_states.RUNNING

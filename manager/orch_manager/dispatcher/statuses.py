@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import has_started, record_starts
+from orch_manager.state.volume_copies import has_lost_its_copy, has_started, record_starts
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model import generic_resources
@@ -152,6 +152,8 @@ def _slot_problem(transaction: Transaction, old: Task) -> str:
     node = transaction.get(Node, old.node_id)
     if node is None or node.spec.availability == NODE_AVAILABILITY_DRAIN:
         return "its node is drained"
+    if has_lost_its_copy(transaction, old):
+        return "its volume is being moved or has been replaced"
     rivals = _competing_tasks(transaction, old)
     if any(first_violated(tuple(rival.spec.placement.constraints), node) for rival in rivals):
         return "its node no longer meets the constraints"

@@ -105,6 +105,14 @@ def expected_volumes(reader: StoreReader, task: Task) -> dict[str, int]:
     return {copy.volume: copy.generation for copy in copies if copy is not None and copy.state == CURRENT}
 
 
+def has_lost_its_copy(reader: StoreReader, task: Task) -> bool:
+    """Returns whether a copy that a task mounts on its node is held, superseded or left behind."""
+    copies = (copy_on(reader, volume, task.node_id) for volume in local_volumes(task))
+    return any(
+        copy is not None and (copy.state in (SUPERSEDED, LEFT_BEHIND) or copy.HasField("hold")) for copy in copies
+    )
+
+
 def is_at_limit(reader: StoreReader, prefix: str) -> bool:
     """Returns whether a stack prefix with a quota may not create further volumes."""
     return sum(prefix_covers(prefix, copy.volume) for copy in reader.all(VolumeCopy)) >= defaults.QUOTA_VOLUME_COPIES
