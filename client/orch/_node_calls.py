@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from orch._connection.connection import Connection
 from orch._connection.notices import Notice
 from orch._connection.reconnect import repeating
 from orch_model.nodes import REPEATABLE_CALLS, call_timeout_s
+from orch_proto import defaults
 from orch_proto.control_pb2 import CallNodesRequest, NodeResponse
 from orch_proto.node_pb2 import NodeCall
 from orch_rpc.errors import NotFound, Unavailable, from_call_error, rpc_errors
 
 T = TypeVar("T")
+#: Allows for an election, and for the nodes to attach to the new leader.
+_SPARE_S: Final = (defaults.LEADER_WAIT_MS + defaults.AGENT_ATTACH_WAIT_MS) / 1000 + 5
 
 
 @dataclass(frozen=True)
@@ -45,7 +48,7 @@ async def ask_nodes(
 
     async def attempt() -> list[NodeResponse]:
         with rpc_errors(action):
-            response = await connection.control.CallNodes(request, timeout=timeout_s or call_timeout_s(call) + 15)
+            response = await connection.control.CallNodes(request, timeout=timeout_s or call_timeout_s(call) + _SPARE_S)
         return list(response.answers)
 
     is_repeatable = call.WhichOneof("call") in REPEATABLE_CALLS and not timeout_s

@@ -40,6 +40,6 @@ def test_prunes_survive_the_loss_of_the_leader(healthy_cluster: Playground, faul
             for words in commands
         ]
         errors = [(process.args, process.communicate(timeout=120)[1], process.returncode) for process in processes]
-    assert not [error for error in errors if error[2]]
+    assert not (failed := [error for error in errors if error[2]]), "\n".join(map(str, failed))
     cluster.recover()
     assert "unused-" not in cluster.orch("volume", "ls", "-q").stdout

@@ -236,6 +236,8 @@ class ControlService(ControlServicer):
         del context
         only = resolve(self._store, Node, request.node) if request.node else None
         nodes = [] if request.call.volume_list.only_recorded else await self._calls.nodes_to_call(only)
+        if only is None and request.call.WhichOneof("call") in ("volume_prune", "disk_usage"):
+            nodes += self._calls.unattached_nodes()  # so that the user learns which ones were left out
         if request.call.HasField("image_resolve"):
             add_credentials(self._store, request.call.image_resolve)
         if request.call.WhichOneof("call") not in READ_ONLY_CALLS:

@@ -126,9 +126,9 @@ def adoption_problem(transaction: Transaction, node_id: str, replacement: Replac
         return "its service is gone"
     if not task_states.is_terminal(old):
         return "the replaced task has not finished"
-    return ("" if task_states.should_run(old) else _slot_problem(transaction, old)) or _resource_problem(
-        transaction, old
-    )
+    slot_problem = "" if task_states.should_run(old) else _slot_problem(transaction, old)
+    volume_problem = "its volume is being moved or has been replaced" if has_lost_its_copy(transaction, old) else ""
+    return slot_problem or volume_problem or _resource_problem(transaction, old)
 
 
 def _resource_problem(transaction: Transaction, old: Task) -> str:
@@ -152,8 +152,6 @@ def _slot_problem(transaction: Transaction, old: Task) -> str:
     node = transaction.get(Node, old.node_id)
     if node is None or node.spec.availability == NODE_AVAILABILITY_DRAIN:
         return "its node is drained"
-    if has_lost_its_copy(transaction, old):
-        return "its volume is being moved or has been replaced"
     rivals = _competing_tasks(transaction, old)
     if any(first_violated(tuple(rival.spec.placement.constraints), node) for rival in rivals):
         return "its node no longer meets the constraints"

@@ -98,7 +98,7 @@ NODE_TEXT_LENGTH: Final = _group.add(
 NODE_FREE_INODES: Final = _group.add("free inodes needed", 100, "count", "limit", "the files of a few tasks")
 RPC_TIMEOUT_MS: Final = _group.add("unary call", 10_000, "ms", "default", "allows for a sync on a slow disk")
 AGENT_ATTACH_WAIT_MS: Final = _group.add(
-    "wait for nodes after an election", 5_000, "ms", "default", "then calls to nodes go on without them"
+    "wait for nodes after an election", 15_000, "ms", "default", "an agent needs 12.5 s to leave a frozen leader"
 )
 LEADER_WAIT_MS: Final = _group.add(
     "wait for a leader", 5_000, "ms", "default", "longer than an election; then the call fails"
