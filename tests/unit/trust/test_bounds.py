@@ -99,7 +99,7 @@ def test_a_violation_names_the_service_the_key_and_the_limit(service: dict[str, 
 def test_other_requests_name_their_fields() -> None:
     """Networks and the calls of nodes have limits too."""
     network = control.Spec(network=NetworkSpec(annotations=Annotations(name="front"), mtu=500))
-    assert str(*violations(network)) == "network front: mtu is 500, but must be at least 576"
+    assert str(*violations(network)) == "network front: driver_opts.mtu is 500, but must be at least 576"
     query = WantedImagesRequest(images=[ImageNames()] * (defaults.WANTED_IMAGES_MAX + 1))
     assert str(*violations(query)) == "images has 1001 entries, but the limit is 1000"
 
