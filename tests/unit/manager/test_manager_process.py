@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from orch_manager.store.schema import API_KINDS, SCHEMA
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import LogsOptions, RelayInput
 from orch_proto.types_pb2 import ObjectKind
@@ -136,7 +137,7 @@ def test_a_secret_never_leaves_through_the_control_api(tmp_path: Path) -> None:
             create.spec.secret.annotations.name = "other"
             create.spec.secret.data = b"hunter2"
             responses.append(await agent.control.Create(create))
-            responses += [await agent.control.List(control.ListRequest(kind=kind)) for kind in ObjectKind.values()[1:]]
+            responses += [await agent.control.List(control.ListRequest(kind=SCHEMA[kind].number)) for kind in API_KINDS]
             watch = agent.control.Watch(control.WatchRequest())
             async for event in watch:
                 responses.append(event)
