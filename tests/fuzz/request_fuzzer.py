@@ -27,9 +27,9 @@ from fuzz.large_stacks import LARGE_STACKS
 from fuzz.request_world import ROLES, World
 from fuzz.stall_meter import MeteredLoop, not_counted
 from orch_manager.__main__ import GC_THRESHOLD
+from orch_manager.store.schema import API_KINDS, SCHEMA
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import NodeCall
-from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.access import RULES, Callers
 from orch_rpc.errors import InvalidArgument
 from orch_support import loggers
@@ -180,7 +180,7 @@ async def _exercise(world: World) -> None:
     world.fail_tasks()
     await asyncio.sleep(6)
     await world.call(Callers.READ, "Control/ClusterInfo", control.ClusterInfoRequest())
-    for kind in ObjectKind.values()[1:]:
+    for kind in (SCHEMA[each].number for each in API_KINDS):
         await world.call(Callers.LIMITED, "Control/List", control.ListRequest(kind=kind, paged=True))
     await world.stop()
 

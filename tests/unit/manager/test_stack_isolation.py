@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from orch_manager.state.queries import redacted
+from orch_manager.store.schema import API_KINDS, SCHEMA
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
@@ -104,7 +105,7 @@ def test_a_reader_cannot_guess_secrets_or_probe_ports(tmp_path: Path) -> None:
             assert plan == await stub.PlanStack(right, metadata=READER)
             assert {change.change for change in plan.changes} == {control.CHANGE_KIND_NONE}
             await stub.ApplyStack(wrong)
-            for kind in types.ObjectKind.values()[1:]:
+            for kind in (SCHEMA[each].number for each in API_KINDS):
                 view = str(await stub.List(control.ListRequest(kind=kind), metadata=READER))
                 assert "hunter" not in view
                 assert hashlib.sha256(b"hunter2").hexdigest()[:8] not in view
