@@ -135,7 +135,7 @@ def test_an_id_is_its_own_pin(name: str) -> None:
     """An ID also reads as a name, which a deployer can give to its own image or index, and a worker can claim."""
     index = f"{name.partition(':')[0]}@sha256:{'e' * 64}"
     assert found(image(IMAGE_ID, index), image("sha256:e", created=2), name=name).pins == {name: Pin(IMAGE_ID)}
-    with pytest.raises(FailedPrecondition, match="cannot resolve"):
+    with pytest.raises(FailedPrecondition, match="cannot find image"):
         found(image("sha256:e"), image(f"{IMAGE_ID}e"), name=name)
 
 
