@@ -24,6 +24,14 @@ from orch_runtime.supervisor.recovery import recover
 from orch_runtime.supervisor.server import SupervisorServer
 
 _SOCKET_NAME = "runtime.sock"
+_COLLECT_AFTER_OBJECTS = 1000
+
+
+def _collect_garbage() -> bool:
+    """Frees reference cycles once enough objects have accumulated. Returns False, because no work remains."""
+    if gc.get_count()[0] > _COLLECT_AFTER_OBJECTS:
+        gc.collect()
+    return False
 
 
 def _listen(root: str, store: fdstore.FdStore) -> socket.socket:
@@ -102,9 +110,9 @@ def main(arguments: list[str]) -> int:
     server = SupervisorServer(loop, listener, operations.handlers)
     operations.server = server
     supervisor.publish = server.publish
-    loop.on_quiet = pool.refill
+    loop.on_quiet = lambda: pool.refill() or _collect_garbage()
     loop.watch(store.channel.fileno(), lambda _events: _on_keeper(supervisor, store.channel), select.EPOLLIN)
-    # Children share this memory copy-on-write. A collection would touch every object and force copies.
+    # Children share this memory copy-on-write. Collections must not touch it, and must not delay a start.
     gc.collect()
     gc.disable()
     gc.freeze()
