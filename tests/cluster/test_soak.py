@@ -91,6 +91,12 @@ async def measure(clients: Clients) -> Sample:
     return found
 
 
+def changes(samples: list[Sample]) -> dict[str, list[int]]:
+    """Returns the values of each figure that has changed."""
+    history = {name: [sample[name] for sample in samples] for name in sorted(samples[-1])}
+    return {name: values for name, values in history.items() if len(set(values)) > 1}
+
+
 def growing(samples: list[Sample]) -> list[str]:
     """Returns the figures that grew in every phase."""
 
@@ -145,6 +151,7 @@ async def soak(playground: Playground) -> list[Sample]:
         for phase in range(PHASES):
             await run_phase(clients, range(COUNT * phase // PHASES, COUNT * (phase + 1) // PHASES))
             samples.append(await measure(clients))
+            print(*(f"{name}: {values}" for name, values in changes(samples).items()), sep="\n", flush=True)
         for _ in range(6):  # cleaning up takes a moment
             if growing(samples):
                 await asyncio.sleep(5)
@@ -161,8 +168,6 @@ def test_nothing_grows(tmp_path: Path, busybox: str) -> None:
         build_test_image(playground, Path(busybox))
         samples = asyncio.run(soak(playground))
         logs = "".join(node.log_file.read_text(errors="replace") for node in playground.nodes)
-    history = {name: [sample[name] for sample in samples] for name in sorted(samples[-1])}
-    print(*(f"{name}: {values}" for name, values in history.items() if len(set(values)) > 1), sep="\n")
-    assert not {name: history[name] for name in growing(samples)}
-    assert not [name for name, values in history.items() if name.endswith(" pid") and len(set(values)) > 1]
+    assert not {name: changes(samples)[name] for name in growing(samples)}
+    assert not [name for name in changes(samples) if name.endswith(" pid")]
     assert "Traceback" not in logs, logs[logs.find("Traceback") - 500 :][:4000]
