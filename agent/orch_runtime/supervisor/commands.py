@@ -22,6 +22,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from orch_kernel.loop import Timer
     from orch_runtime.supervisor.core import Supervisor
 
     Done = Callable[[dict[str, object]], None]
@@ -46,6 +47,7 @@ class RunningCommand:
         self._truncated = False
         self._timed_out = False
         self._exited = False
+        self._timeout: Timer | None = None
         if status >= 0:
             os.set_blocking(status, False)
 
@@ -60,8 +62,6 @@ class RunningCommand:
         """Kills the command after a timeout. If it has a reaper, the reaper first gets a chance to clean up."""
 
         def on_timeout() -> None:
-            if self._exited:
-                return
             self._timed_out = True
             if has_reaper:
                 os.kill(self.pid, ABORT_SIGNAL)
@@ -69,7 +69,7 @@ class RunningCommand:
             else:
                 self.signal(9)
 
-        self._loop.after(timeout_ms / 1000, on_timeout)
+        self._timeout = self._loop.after(timeout_ms / 1000, on_timeout)
 
     def _on_output(self, _events: int) -> None:
         while self._output >= 0:
@@ -127,6 +127,8 @@ class RunningCommand:
     def finish(self, code: int) -> None:
         """Closes the command's descriptors and reports its result."""
         self._exited = True
+        if self._timeout is not None:
+            self._timeout.cancel()  # It would keep the output in memory until it expires.
         output = self._collected.decode(errors="replace")
         if report := self.read_report():
             failure = json.loads(report)
