@@ -73,7 +73,7 @@ class LocalSockets:
 
     def daemon(self, principal: Principal | None = None) -> Daemon:
         """Returns the node's daemon. `principal` is as in `client`."""
-        return Daemon(Connection(self._daemon, _metadata(principal)))
+        return Daemon(Connection(WriteReportingChannel(self._daemon, lambda: None), _metadata(principal)))
 
 
 def _metadata(user: Principal | None) -> Metadata:
