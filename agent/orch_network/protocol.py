@@ -18,6 +18,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, is_dataclass
 from typing import Any, Generic, TypeVar
+from weakref import WeakValueDictionary
 
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, parse_address, parse_subnet
@@ -201,7 +202,7 @@ def read_task(value: object, where: str = "task") -> Task:
     return Task(task_id, networks, default_network, resolvers, stack_id)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, weakref_slot=True)
 class Endpoint:
     """A task of a service on any node. ``aliases`` are the task's own names, such as its hostname."""
 
@@ -212,7 +213,7 @@ class Endpoint:
     address6: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, weakref_slot=True)
 class Remote:
     """The IPv4 or IPv6 address of a remote task, and the underlay address of its node."""
 
@@ -267,7 +268,7 @@ class Service:
 
 
 class _CachingParser(Generic[T]):
-    """A parser that validates each distinct value once and then returns the same object.
+    """A parser that validates each distinct value once and then returns the same object while that is in use.
 
     Every service update lists all tasks, and most of them are unchanged.
     """
@@ -275,7 +276,7 @@ class _CachingParser(Generic[T]):
     def __init__(self, parse: Callable[[object, str], T]) -> None:
         self._parse = parse
         #: Keyed by the marshalled input, which distinguishes types such as 1 and True.
-        self._values: dict[bytes, T] = {}
+        self._values: WeakValueDictionary[bytes, T] = WeakValueDictionary()
 
     def read(self, value: object, where: str) -> T:
         """Returns the parsed value. ``where`` is the prefix for error messages."""
@@ -286,8 +287,6 @@ class _CachingParser(Generic[T]):
         known = self._values.get(key)
         if known is None:
             known = self._parse(value, where)
-            if len(self._values) >= 2 * limits.MAX_ENDPOINTS:
-                self._values.clear()
             self._values[key] = known
         return known
 
