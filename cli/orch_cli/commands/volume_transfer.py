@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import contextlib
 from typing import Final
 
@@ -35,7 +34,7 @@ async def _run_export(arguments: argparse.Namespace) -> int:
             chunks = cluster.volumes.export(arguments.name, source=arguments.source, on_progress=show)
             async with contextlib.aclosing(chunks):
                 async for chunk in chunks:
-                    await asyncio.to_thread(file.write, chunk)
+                    file.write(chunk)  # nothing else runs meanwhile, and a thread would only add its delay
     return EXIT_OK
 
 
