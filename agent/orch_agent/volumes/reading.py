@@ -29,6 +29,7 @@ _ZEROS: Final = bytes(_CHUNK_BYTES)
 _MAX_EXTENTS: Final = 100_000
 _OPEN: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _PORTABLE_XATTRS: Final = ("user.", "security.capability", "system.posix_acl_")
+_PRIVILEGED_XATTRS: Final = ("trusted.", "security.NTACL")
 _KINDS: Final = {
     stat.S_IFREG: TarEntryKind.FILE,
     stat.S_IFDIR: TarEntryKind.DIRECTORY,
@@ -41,7 +42,7 @@ _KINDS: Final = {
 
 def keeps_xattr(name: str, *, exact: bool) -> bool:
     """Returns whether an attribute is copied. Only a move copies those that an unprivileged task cannot set."""
-    return name.startswith(_PORTABLE_XATTRS) or (exact and name.startswith("trusted."))
+    return name.startswith(_PORTABLE_XATTRS) or (exact and name.startswith(_PRIVILEGED_XATTRS))
 
 
 def is_device(entry: TarEntry) -> bool:
@@ -186,7 +187,7 @@ def pack(directory: str, write: Callable[[bytes], object], *, exact: bool, on_da
                 continue
         kept = {name: value for name, value in entry.xattrs.items() if keeps_xattr(name, exact=exact)}
         if len(kept) < len(entry.xattrs):
-            problems["files whose trusted.* attributes were left out"] += 1
+            problems["files whose trusted.* or security.NTACL attributes were left out"] += 1
             entry = replace(entry, xattrs=kept)
         write(encode_header(entry))
         for extent in entry.extents:

@@ -85,7 +85,7 @@ class TarStream:
         """Reads from `source`, which is already decompressed.
 
         The archive may end after any entry without an end marker, as Docker and containerd allow. With
-        `strict`, it must have the marker, and only zeros may follow.
+        `strict`, it must have the marker, only zeros may follow, and times after the year 2262 are kept.
         `rest` receives, in order, every byte that `read` does not return to the caller.
         """
         self._source = source
@@ -299,7 +299,7 @@ class TarStream:
             uid=_pax_int(pax, "uid", _number(header[108:116], "uid"), _ID_MAX),
             gid=_pax_int(pax, "gid", _number(header[116:124], "gid"), _ID_MAX),
             size=size if kind is TarEntryKind.FILE else 0,
-            mtime_ns=_mtime_ns(header, pax),
+            mtime_ns=_mtime_ns(header, pax, exact=self._strict),
             target=_decode(raw_target),
             device=device,
             extents=(sparse.Extent(0, size),) if kind is TarEntryKind.FILE else (),
@@ -397,7 +397,7 @@ def _pax_int(pax: Mapping[str, bytes], key: str, otherwise: int, maximum: int) -
     return value
 
 
-def _mtime_ns(header: bytes, pax: Mapping[str, bytes]) -> int:
+def _mtime_ns(header: bytes, pax: Mapping[str, bytes], *, exact: bool) -> int:
     raw = pax.get("mtime")
     try:
         seconds = Decimal(raw.decode("ascii")) if raw else Decimal(_number(header[136:148], "mtime"))
@@ -405,4 +405,4 @@ def _mtime_ns(header: bytes, pax: Mapping[str, bytes]) -> int:
         raise _malformed("a pax record's mtime is not a number") from None
     if not seconds.is_finite() or seconds.copy_abs() >= 2**63:
         raise _malformed("an entry's time is out of range")
-    return int(seconds * 1_000_000_000) if abs(seconds) <= _TIME_MAX_S else 0  # containerd resets such times too
+    return int(seconds * 1_000_000_000) if exact or abs(seconds) <= _TIME_MAX_S else 0  # as in containerd

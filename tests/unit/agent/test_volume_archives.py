@@ -76,6 +76,7 @@ def tree(tmp_path: Path) -> Path:
     (top / "data").chmod(0o4750)
     top.chmod(0o2700)
     os.utime(top / "empty", ns=(0, -2_000_000_000))
+    os.utime(top / "shared/older", (0, 10**10))  # more nanoseconds than 64 bits hold
     return top
 
 
@@ -90,6 +91,17 @@ def test_a_round_trip_keeps_everything(tree: Path, tmp_path: Path) -> None:
     assert stat.S_IMODE((copy / "data").stat().st_mode) == 0o4750
     assert os.getxattr(copy / "data", "user.a=b%") == b"\0\xff\n"
     assert not os.listxattr(copy / "shared/older")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can set the attribute")
+def test_the_acls_of_samba_are_never_dropped_silently(tree: Path, tmp_path: Path) -> None:
+    """A move keeps them, and an export warns."""
+    os.setxattr(tree / "data", "security.NTACL", b"acl")
+    assert reading.pack(str(tree), len, exact=False, on_data=ignore)
+    reading.pack(str(tree), (archive := io.BytesIO()).write, exact=True, on_data=ignore)
+    (copy := tmp_path / "copy").mkdir()
+    unpack(io.BytesIO(archive.getvalue()), str(copy), exact=True, on_data=ignore)
+    assert os.getxattr(copy / "data", "security.NTACL") == b"acl"
 
 
 def test_gnu_tar_extracts_an_export(tree: Path, tmp_path: Path) -> None:
