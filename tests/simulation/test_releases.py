@@ -129,3 +129,33 @@ def test_an_update_can_be_paused_and_resumed() -> None:
             assert cluster.web.update_status.state == types.UPDATE_STATE_COMPLETED
 
     run(scenario())
+
+
+def test_a_version_without_replicas_has_not_run() -> None:
+    """It was deployed while the service was scaled to 0 for maintenance, and fails once it has tasks."""
+
+    async def scenario() -> None:
+        async with deployed(shop(), shop(V2)) as cluster:
+            cluster.behaviour.broken_env = "BROKEN=1"
+            await edit(cluster, lambda spec: setattr(spec.mode.replicated, "replicas", 0))
+            await edit(cluster, lambda spec: spec.task.container.env.append("BROKEN=1"))
+            await edit(cluster, lambda spec: setattr(spec.mode.replicated, "replicas", 3))
+            await edit(cluster, lambda spec: spec.task.container.env.append("FIX=1"))
+            await cluster.roll_back()
+            assert (environment(cluster), len(cluster.running())) == (["V=2"], 3)
+
+    run(scenario())
+
+
+def test_a_crash_during_the_delay_fails_the_update() -> None:
+    """Otherwise each restart would begin the delay again, and the update would never end."""
+
+    async def scenario() -> None:
+        async with deployed(shop()) as cluster:
+            await cluster.deploy(shop(V2 + "update {failure_action: FAILURE_ACTION_ROLLBACK delay_ms: 120000}"))
+            for agent in cluster.agents:
+                agent.end_programs(types.TASK_STATE_FAILED)
+            await asyncio.sleep(15)
+            assert (environment(cluster), len(cluster.running())) == ([], 3)
+
+    run(scenario())

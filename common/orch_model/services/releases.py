@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from orch_model.services.modes import desired_tasks
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_MONITORED, RELEASE_OUTCOME_SUCCEEDED, Service, Stack, StackVersion
 from orch_proto.specs_pb2 import ServiceSpec
 
@@ -13,7 +14,7 @@ _RAN: Final = (RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED)
 
 def spec_has_run(service: Service) -> bool:
     """Returns whether the current spec of a service has worked in all its slots."""
-    return service.has_run or service.outcome in _RAN
+    return service.has_run or (service.outcome == RELEASE_OUTCOME_MONITORED and desired_tasks(service) != 0)
 
 
 def can_roll_back(service: Service) -> bool:

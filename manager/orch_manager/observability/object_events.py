@@ -72,7 +72,8 @@ def _event_of(change: Event) -> ObjectEvent | None:
 
 
 def _only_outcome_differs(old: Service, new: Service) -> bool:
-    return old.outcome != new.outcome and (old.spec, _tracked_values(old)) == (new.spec, _tracked_values(new))
+    is_judged = (old.outcome, old.has_run) != (new.outcome, new.has_run)
+    return is_judged and (old.spec, _tracked_values(old)) == (new.spec, _tracked_values(new))
 
 
 def _is_visible(item: StoreObject) -> bool:

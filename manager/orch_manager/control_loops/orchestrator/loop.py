@@ -30,7 +30,7 @@ from orch_manager.state.quotas import has_memory_quota
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.services.modes import is_global, is_job, is_standalone, slot_of
+from orch_model.services.modes import desired_tasks, is_global, is_job, is_standalone, slot_of
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, RELEASE_OUTCOME_SUCCEEDED, Node, Service, Stack, Task
 from orch_proto.types_pb2 import UpdateState
 
@@ -157,17 +157,21 @@ class Orchestrator:
         self._reconcile(transaction, service)
         # A crash still counts while the other services of the same deploy are on their way.
         is_over = service.outcome == RELEASE_OUTCOME_SUCCEEDED and not is_open(transaction, service.stack_id)
-        if is_over or service.pending_delete or is_standalone(service):
+        if (is_over and service.has_run) or service.pending_delete or is_standalone(service):
             return
         context, timers = self._context(transaction, service.id), Decisions()
         assert context is not None
         outcome = outcomes.decide(context, timers)
-        if outcome != context.service.outcome and not transaction.can_stage(Service, service.id):
+        # A service without tasks succeeds, but that says nothing about its programs.
+        has_run = context.service.has_run or (
+            outcome == RELEASE_OUTCOME_SUCCEEDED and desired_tasks(context.service) != 0
+        )
+        is_news = (outcome, has_run) != (context.service.outcome, context.service.has_run)
+        if is_news and not transaction.can_stage(Service, service.id):
             self._dirty[service.id] = None
-        elif outcome != context.service.outcome:
+        elif is_news:
             edited = copy_of(context.service)
-            edited.outcome = outcome
-            edited.has_run |= outcome == RELEASE_OUTCOME_SUCCEEDED
+            edited.outcome, edited.has_run = outcome, has_run
             transaction.stage(edited)
         if outcome != RELEASE_OUTCOME_SUCCEEDED:
             self._apply_decisions(transaction, service, timers)

@@ -29,7 +29,7 @@ def decide(context: ServiceContext, decisions: Decisions) -> ReleaseOutcome.Valu
         return objects.RELEASE_OUTCOME_SUCCEEDED
     if has_failed or service.outcome == objects.RELEASE_OUTCOME_FAILED:
         return objects.RELEASE_OUTCOME_FAILED
-    was_good = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED
+    was_good = service.has_run and service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED
     return service.outcome if was_good else objects.RELEASE_OUTCOME_IN_PROGRESS
 
 

@@ -74,13 +74,13 @@ def effective_config(context: ServiceContext) -> UpdateConfig:
 
 
 def _failed_in_update(task: Task, config: UpdateConfig, started_ms: int) -> bool:
-    """Returns whether a new task failed during this update and within its monitoring period."""
+    """Returns whether a new task failed during this update and within its monitoring period or the delay."""
     if not task_states.has_failed(task) or restart.was_lost(task) or task.status.timestamp_unix_ms < started_ms:
         return False
     # Without a health check, a task can exit before its RUNNING status is ever reported.
     has_check = task.status.health.state != HealthState.HEALTH_STATE_NONE
     up_ms = task.running_since_unix_ms or (0 if has_check else task.status.container.started_at_unix_ms)
-    return not up_ms or task.status.timestamp_unix_ms - up_ms <= monitor_ms(config)
+    return not up_ms or task.status.timestamp_unix_ms - up_ms <= max(monitor_ms(config), config.delay_ms)
 
 
 def _up_since_ms(task: Task) -> int:
