@@ -1,10 +1,21 @@
-"""Charges the memory that a helper process fills to the task or the quota that it works for."""
+"""Charges the memory that a helper process fills to the task or the quota that it works for, or limits it."""
 
 from __future__ import annotations
 
 import errno
+import resource
 from collections.abc import Sequence
 from pathlib import Path
+
+MEMORY_BYTES_MAX = 2 << 30
+
+
+def limit_memory() -> None:
+    """Limits this process, which no quota's cgroup holds, and each program that it starts."""
+    Path("/proc/self/oom_score_adj").write_text("1000", encoding="ascii")  # killed before any task or daemon
+    _, hard = resource.getrlimit(resource.RLIMIT_DATA)
+    if not 0 <= hard <= MEMORY_BYTES_MAX:
+        resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, hard))
 
 
 def charge_to(cgroups: Sequence[str]) -> None:

@@ -17,7 +17,6 @@ import contextlib
 import gc
 import json
 import os
-import resource
 import signal
 import socket
 import sys
@@ -30,6 +29,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, BinaryIO, NoReturn
 
+from orch_agent.charging import MEMORY_BYTES_MAX, limit_memory
 from orch_agent.image_jobs import sandbox
 from orch_builder import build_session
 from orch_builder.callbacks.client import report_refusal
@@ -60,8 +60,6 @@ CLEANUP_TIMEOUT_S = 5.0
 #: How long a client may stay silent while a build waits for its files.
 UPLOAD_TIMEOUT_S = 300.0
 SETTINGS_BYTES_MAX = 65536
-#: The limit for a job's own process, which no quota's cgroup holds, and for each program that it starts.
-MEMORY_BYTES_MAX = 2 << 30
 #: An error can quote a user's input. Encoded as JSON, it must fit into what the agent reads at once.
 _MESSAGE_CHARACTERS_MAX = 65536
 
@@ -92,13 +90,6 @@ def _message(error: Exception) -> str:
     if isinstance(error, MemoryError):
         return f"the image job needs more than {MEMORY_BYTES_MAX >> 30} GiB of memory; give it less input"
     return str(error)[:_MESSAGE_CHARACTERS_MAX]
-
-
-def _limit_memory() -> None:
-    Path("/proc/self/oom_score_adj").write_text("1000", encoding="ascii")  # killed before any task or daemon
-    _, hard = resource.getrlimit(resource.RLIMIT_DATA)
-    if not 0 <= hard <= MEMORY_BYTES_MAX:
-        resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, hard))
 
 
 def _status_code(error: Exception) -> str:
@@ -280,7 +271,7 @@ def _child(settings: dict[str, str], connection: socket.socket, *, is_overloaded
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.signal(signal.SIGTERM, _on_sigterm)
-        _limit_memory()
+        limit_memory()
         if settings:
             environment = build_session.BuildEnvironment(
                 Path(settings["images"]).resolve(),

@@ -9,13 +9,13 @@ from datetime import datetime
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from orch_agent.client_threads import run_for_client
 from orch_agent.doctor.network_check import NetworkDoctor
 from orch_agent.errors import AgentError
 from orch_agent.network.port_conflicts import try_ports
 from orch_agent.observability.disk_usage import container_usage, disk_usage
 from orch_agent.observability.stats import StatsReader
 from orch_agent.packet_client import PacketLink
-from orch_agent.session.client_threads import run_for_client
 from orch_agent.volumes.store import InvalidVolumeName, Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
 from orch_images import reference
 from orch_images.errors import ImageError, ImageInUse, ImageNotFound, InvalidReference

@@ -15,6 +15,7 @@ from pathlib import Path
 import grpc
 
 from orch_agent.client_stream import FLUSH_TIMEOUT_S, ClientStream, Stream
+from orch_agent.client_threads import run_for_client
 from orch_agent.containers.service import KINDS, ContainerCalls
 from orch_agent.errors import RelayFailed
 from orch_agent.image_jobs.build_server import BuildServer
@@ -25,7 +26,6 @@ from orch_agent.observability import log_reader as container_logs
 from orch_agent.observability.log_order import merge_by_time
 from orch_agent.runtime import EventSink
 from orch_agent.session.calls import call_error, image_summary, unix_ms
-from orch_agent.session.client_threads import run_for_client
 from orch_agent.task.controller import TaskController
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.volumes.transfers import VolumeTransfers

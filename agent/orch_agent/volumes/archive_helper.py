@@ -18,6 +18,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from orch_agent.charging import MEMORY_BYTES_MAX, limit_memory
 from orch_agent.volumes import reading, unpacking
 from orch_agent.volumes.store import VolumeError
 from orch_images import files
@@ -73,6 +74,7 @@ def main() -> None:
     request = json.loads(sys.argv[1])
     try:
         process.prctl(process.PR_SET_PDEATHSIG, signal.SIGKILL)
+        limit_memory()
         for pipe in (0, 1):
             with suppress(OSError):
                 fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, defaults.MIB)
@@ -82,6 +84,10 @@ def main() -> None:
     except (ImageError, VolumeError, KernelError, OSError) as error:
         code = "INVALID_ARGUMENT" if isinstance(error, ImageError) else "FAILED_PRECONDITION"
         _emit(error=str(error), code="RESOURCE_EXHAUSTED" if isinstance(error, unpacking.NoSpace) else code)
+        sys.exit(1)
+    except MemoryError:
+        why = f"its hard links or attributes need more than {MEMORY_BYTES_MAX >> 30} GiB of memory"
+        _emit(error=f"{why}; copy its files with a task instead", code="FAILED_PRECONDITION")
         sys.exit(1)
 
 

@@ -13,6 +13,7 @@ from typing import Final
 import grpc
 
 from orch_agent.client_stream import ClientStream
+from orch_agent.client_threads import run_for_client
 from orch_agent.errors import RelayFailed
 from orch_agent.volumes.store import Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
 from orch_agent.volumes.unpacking import NoSpace, require_space
@@ -123,6 +124,7 @@ class VolumeTransfers:
         self._slots = FairSlots(defaults.VOLUME_TRANSFERS)
         #: The volume of each staging directory that may still be committed.
         self._writes: dict[Path, str] = {}
+        self._discards: set[asyncio.Task[None]] = set()
 
     async def serve(self, call: calls.RelayCall, client: ClientStream) -> None:
         """Serves a call, and sends its result or error. After an error, no volume has changed."""
@@ -134,7 +136,7 @@ class VolumeTransfers:
                     if call.HasField("volume_read"):
                         await self._read(call.volume_read, client, inputs)
                     else:
-                        await self._write(call.volume_write, client, inputs)
+                        await self._write(call.volume_write, client, inputs, call.client)
             except (RelayFailed, VolumeError, OSError) as error:
                 last = calls.RelayOutput(error=calls.CallError(code=_code(error), message=str(error)))
             inputs.discard()
@@ -178,7 +180,7 @@ class VolumeTransfers:
                 await require_intact()
                 await client.send(calls.RelayOutput(volume=report))
 
-    async def _write(self, call: calls.VolumeWriteCall, client: ClientStream, inputs: _Inputs) -> None:
+    async def _write(self, call: calls.VolumeWriteCall, client: ClientStream, inputs: _Inputs, share: str) -> None:
         is_empty = await asyncio.to_thread(self._volumes.is_empty, call.name)
         staged = await asyncio.to_thread(self._volumes.stage, call.name)
         self._writes[staged] = call.name
@@ -202,8 +204,10 @@ class VolumeTransfers:
             )
         finally:
             self._writes.pop(staged, None)
-            # After a commit, this removes the previous data. Nobody needs to wait for that.
-            asyncio.get_running_loop().run_in_executor(None, self._volumes.discard, staged)
+            # After a commit, this removes the previous data. Nobody waits for that, and tasks need other threads.
+            discard = asyncio.create_task(run_for_client(share, lambda: self._volumes.discard(staged)))
+            self._discards.add(discard)
+            discard.add_done_callback(self._discards.discard)
 
 
 async def _feed(inputs: _Inputs, pipe: asyncio.StreamWriter) -> None:

@@ -146,6 +146,7 @@ class _Unpacker:
         while self._open and self._open[-1][0] != parts[: len(self._open) - 1]:
             self._leave()
         for depth in range(len(self._open), len(parts) + 1):
+            self._count(_ENTRY_BYTES)
             descriptor = self._root.directory(parts[:depth], create=True)
             # The archive may have been here before, or may not list this directory.
             status, xattrs = os.fstat(descriptor), {}

@@ -366,19 +366,20 @@ def _pax_records(body: bytes) -> dict[str, bytes]:
     """Parses the records of an extended header. Each is a length, a space, key=value and a newline."""
     records: dict[str, bytes] = {}
     sparse_map: list[bytes] = []
-    while body:
-        digits, space, _ = body.partition(b" ")
-        if not space or not digits.isdigit() or len(digits) > 9:
+    start = 0
+    while start < len(body):
+        digits, space, _ = body[start : start + 10].partition(b" ")
+        if not space or not digits.isdigit():
             raise _malformed("a pax record has no length")
-        length = int(digits)
-        record = body[len(digits) + 1 : length]
+        end = start + int(digits)
+        record = body[start + len(digits) + 1 : end]
         key, equals, value = record.partition(b"=")
-        if length > len(body) or not record.endswith(b"\n") or not equals or not key:
+        if end > len(body) or not record.endswith(b"\n") or not equals or not key:
             raise _malformed("a pax record is truncated")
         records[_decode(key)] = value[:-1]
         if key in (b"GNU.sparse.offset", b"GNU.sparse.numbytes"):  # format 0.0 repeats these keys
             sparse_map.append(value[:-1])
-        body = body[length:]
+        start = end
     if sparse_map:
         records[_SPARSE_MAP] = b",".join(sparse_map)
     return records

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import gzip
 import io
+import json
 import os
+import resource
 import stat
 import struct
 import subprocess
@@ -15,10 +17,11 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.volumes import reading
+from orch_agent.volumes import reading, unpacking
 from orch_agent.volumes.store import VolumeError, VolumeInUse, VolumeStore
 from orch_agent.volumes.unpacking import NoSpace, unpack
 from orch_images.errors import ImageError
+from orch_kernel.interpreter import python_module
 
 NO_ID = 2**32 - 1
 RULES = ((1, 7, NO_ID), (2, 5, 4242), (4, 5, NO_ID), (16, 5, NO_ID), (32, 0, NO_ID))
@@ -205,6 +208,28 @@ def test_a_file_that_cannot_fit_is_refused_before_it_is_written(tmp_path: Path) 
     info.size = 1 << 55
     with pytest.raises(NoSpace):
         unpacked(info.tobuf() + bytes(2048), tmp_path / "copy")
+
+
+def test_unlisted_directories_count_towards_the_space_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One entry can create hundreds of them, so a small archive could otherwise use up the disk's reserve."""
+    checks: list[int] = []
+    monkeypatch.setattr(unpacking, "_STEP_BYTES", 100 * 4096)
+    monkeypatch.setattr(unpacking, "require_space", lambda _directory, size_bytes: checks.append(size_bytes))
+    info = tarfile.TarInfo("d/" * 250 + "file")
+    info.uid, info.gid = os.getuid(), os.getgid()
+    unpacked(info.tobuf() + bytes(1024), tmp_path / "copy")
+    assert len(checks) == 2
+
+
+def test_the_helper_cannot_take_the_memory_of_tasks(tmp_path: Path) -> None:
+    """Large attributes of nested directories, or hard links with long paths, make it grow."""
+    request = json.dumps({"work": "pack", "directory": str(tmp_path), "exact": False})
+    command = python_module("orch_agent.volumes.archive_helper", request)
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as helper:
+        assert helper.stderr is not None
+        assert b"report" in helper.stderr.readline()
+        assert resource.prlimit(helper.pid, resource.RLIMIT_DATA)[0] == 2 << 30
+        assert Path(f"/proc/{helper.pid}/oom_score_adj").read_text() == "1000\n"
 
 
 def test_memory_does_not_grow_with_the_number_of_files(tmp_path: Path) -> None:

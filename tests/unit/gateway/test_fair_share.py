@@ -6,7 +6,7 @@ import asyncio
 import threading
 from contextlib import ExitStack, suppress
 
-from orch_agent.session.client_threads import run_for_client
+from orch_agent.client_threads import run_for_client
 from orch_proto import defaults
 from orch_support.fair_share import FairSlots
 
