@@ -91,6 +91,11 @@ def _probe_period(name: str) -> Within:
     return _unless(lambda health: not 0 < getattr(health, name) < least_ms, what)
 
 
+def _stop_period(name: str, key: str) -> dict[str, FieldClass]:
+    most_ms = defaults.LIMITED_USER_STOP_MS
+    return {name: _unless(lambda spec: getattr(spec, name) <= most_ms, f"a {key} above {most_ms // 60_000} minutes")}
+
+
 def _is_confined(mount: Mount) -> bool:
     return mount.type in _CONFINED_MOUNTS or is_api_socket(mount)
 
@@ -121,7 +126,9 @@ _CONTAINERS: Final[_Table] = {
     "ContainerSpec": {
         **_allowed("image image_digest pull_policy labels oci_annotations entrypoint entrypoint_set args args_set env"),
         **_allowed("working_dir user groups hostname domainname tty open_stdin read_only_root init dns hosts"),
-        **_allowed("stop_signal stop_grace_ms stop_delay_ms healthcheck post_start pre_stop shm_size_bytes"),
+        **_allowed("stop_signal healthcheck post_start pre_stop shm_size_bytes"),
+        **_stop_period("stop_grace_ms", "stop_grace_period"),
+        **_stop_period("stop_delay_ms", "stop_delay"),
         **_allowed("secrets configs cap_drop ulimits privileges namespaces"),
         **_allowed("docker_api docker_api_prefix"),  # see `require_socket_access`
         **_forbidden("cap_add", "additional capabilities"),
@@ -179,7 +186,8 @@ _SERVICES: Final[_Table] = {
     "ReplicatedJobMode": _allowed("max_concurrent total_completions"),
     "UpdateConfig": {
         **_allowed("parallelism delay_ms delay_remainder_ns order"),
-        **_allowed("failure_action monitor_ms max_failure_ratio progress_deadline_ms"),
+        **_allowed("failure_action monitor_ms max_failure_ratio"),
+        **_stop_period("progress_deadline_ms", "progress_deadline"),  # a drain waits this long for a replacement
     },
     "EndpointSpec": _allowed("mode ports proxy_protocol"),
     "PortConfig": _allowed("name protocol target_port published_port mode host_ip app_protocol"),  # see `port_ranges`

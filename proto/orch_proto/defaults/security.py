@@ -103,6 +103,13 @@ LIMITED_USER_PROBE_MS: Final = _group.add(
 LIMITED_USER_BACKOFF_MS: Final = _group.add(
     "lowest maximum restart backoff of a user with a stack prefix", 1000, "ms", "limit", "each restart is a write"
 )
+LIMITED_USER_STOP_MS: Final = _group.add(
+    "longest stop_delay, stop_grace_period and progress_deadline of a user with a stack prefix",
+    3_600_000,
+    "ms",
+    "limit",
+    "a drain or a removal waits for them",
+)
 QUOTA_VOLUME_COPIES: Final = _group.add("copies of volumes under a quota", 2_000, "count", "limit", "bounds the store")
 AUDIT_FILE_BYTES: Final = _group.add("size of an audit file", 2 * MIB, "bytes", "limit", "about 6,000 records")
 AUDIT_FILES: Final = _group.add("audit files per category", 8, "count", "limit", "160 MiB for all ten categories")
