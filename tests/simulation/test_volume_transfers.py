@@ -9,9 +9,12 @@ import pytest
 from orch_manager.control.volume_transfers import planning
 from orch_manager.control.volume_transfers.holds import Holds
 from orch_manager.control.volume_transfers.planning import Plan
+from orch_manager.control.volume_transfers.service import _Transfer
+from orch_manager.control.volume_transfers.streams import TransferStreams
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, copies_of
-from orch_proto.control_pb2 import CreateRequest, Spec
+from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, copies_of, record_found
+from orch_proto.control_pb2 import CreateRequest, Spec, VolumeTransfer
+from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, RESTART_CONDITION_NONE
 from orch_rpc.authorization import calling_as
@@ -137,3 +140,15 @@ async def test_a_deployer_cannot_reach_other_or_protected_volumes(cluster: Simul
     for verb in ("export", "import", "move"):
         with pytest.raises(PermissionDenied, match="only an admin"):
             planning.check_access(cluster.store, deployer, verb, ["data"])
+
+
+@simulated
+async def test_a_node_cannot_attract_the_backup_of_a_service_that_excludes_it(cluster: SimulatedCluster) -> None:
+    """It only has to report a copy. An import goes there only if the user names the node."""
+    await cluster.store.update(lambda write: record_found(write, "node1", LocalVolume(name="vault")), reason="test")
+    await deploy(cluster, database(replicas=0), database("vault", volume="vault", replicas=0, on="node0"))
+    api = cluster.manager.control._transfers
+    transfer = _Transfer(api, TransferStreams(api.registry, api.broker), VolumeTransfer(name="vault"))
+    with pytest.raises(FailedPrecondition, match="where shop_vault may not run"):
+        await transfer._plan_import("", "")
+    assert (await transfer._plan_import("", "node1")).target == "node1"

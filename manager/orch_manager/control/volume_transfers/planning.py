@@ -196,6 +196,18 @@ def suitable_targets(reader: StoreReader, what: str, volumes: Collection[str], s
     return [node_id for *_, node_id in sorted(found)]
 
 
+def check_default_target(reader: StoreReader, plan: Plan) -> None:
+    """Checks the node of an import whose user named none. A compromised worker can claim to have a copy.
+
+    Raises:
+        FailedPrecondition: the constraints of all services that mount the volume exclude it.
+    """
+    node, tasks = reader.get(Node, plan.target) or Node(), list(_future_users(reader, plan.volumes))
+    if tasks and all(first_violated(tuple(task.spec.placement.constraints), node) for task in tasks):
+        why = f"its copy is on {node_name(reader, plan.target)}, where {tasks[0].service_name} may not run"
+        raise FailedPrecondition(plan.what, why, "choose the node with --node NODE")
+
+
 def _future_users(reader: StoreReader, volumes: Collection[str]) -> Iterator[Task]:
     for service in reader.all(Service):
         example = task_states.new_task(service, 1, task_id="", now_ms=0, term=0)

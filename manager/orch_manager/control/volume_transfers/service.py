@@ -189,6 +189,8 @@ class _Transfer:
             suitable, own = await self._read(planning.suitable_targets, self._what, [name], ""), self._own_node()
             target = own if own in suitable else suitable[0]
         plan = Plan(self._what, (name,), source or target, target or source, self._request.force)
+        if not target:
+            await self._read(planning.check_default_target, plan)
         copy = copy_on(self._store, name, plan.source)
         if plan.source != plan.target and not plan.force and not (copy and copy.state == UNUSED):
             why = f"its data is on {self._name(plan.source)}, and the import would supersede that copy"
