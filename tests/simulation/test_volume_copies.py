@@ -15,7 +15,7 @@ from orch_proto.objects_pb2 import Task, VolumeCopy
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE, OBJECT_KIND_SERVICE, OBJECT_KIND_VOLUME_COPY
 from orch_rpc.errors import InvalidArgument
-from simulation.cluster import SimulatedCluster, stack
+from simulation.cluster import SimulatedCluster, service, stack
 from simulation.test_node_failure import DOWN_S
 from simulation.test_volume_affinity import copies, database, deploy, places, set_node2, simulated, tasks
 
@@ -242,3 +242,38 @@ def test_clients_cannot_read_the_records() -> None:
     """They would bypass the stack prefix of a limited user."""
     with pytest.raises(InvalidArgument):
         kind_of(OBJECT_KIND_VOLUME_COPY)
+
+
+@simulated
+async def test_a_renamed_service_waits_until_the_old_one_has_stopped(cluster: SimulatedCluster) -> None:
+    """Two databases must not write to one directory. A deploy that leaves the old one running says so."""
+    renamed = stack(database("renamed"))
+    plan = await cluster.manager.control._stacks.plan(control.ApplyStackRequest(spec=renamed))
+    assert any("shop_db and shop_renamed will both write to volume data" in warning for warning in plan.warnings)
+    plan = await cluster.manager.control._stacks.plan(control.ApplyStackRequest(spec=renamed, prune=True))
+    assert not any("both write" in warning for warning in plan.warnings)
+    assert [item.placed for item in plan.placements] == [1]
+    cluster.agents[2].behaviour.stop_s = 8
+    await apply(cluster, database("renamed"))
+    (task,) = tasks(cluster, "renamed")
+    assert (task.node_id, task.status.unschedulable) == ("", False)
+    assert task.status.message.endswith("the previous task is still stopping")
+    await cluster.converge()
+    assert places(cluster, "renamed") == ["node2"]
+
+
+@simulated
+async def test_a_renamed_stack_is_told_about_its_old_volumes(cluster: SimulatedCluster) -> None:
+    """A second stack from the same file is not, while the first one exists."""
+
+    async def warnings() -> list[str]:
+        spec = stack(service("db", 1, stack="store"), name="store")
+        also_mounting(spec.services[0], "store_rows")
+        spec.volumes.add().annotations.name = "store_rows"
+        return [*(await cluster.manager.control._stacks.plan(control.ApplyStackRequest(spec=spec))).warnings]
+
+    await deploy(cluster, database(volume="shop_rows"))
+    assert not any("shop_rows" in warning for warning in await warnings())
+    await cluster.remove("shop")
+    await asyncio.sleep(30)
+    assert any("store_rows starts empty" in warning and "name: shop_rows" in warning for warning in await warnings())

@@ -109,9 +109,17 @@ def test_rolled_back_dependency_blocks() -> None:
     db, web = service("db"), service("web", 1, on(HEALTHY))
     start_waiting(web, 10)
     db.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED
-    for rolled_back_ms, reason in ((20, "waits for db, whose update failed"), (5, "")):
+    for rolled_back_ms, reason in ((20, "waits for db, whose update was rolled back"), (5, "")):
         db.update_status.started_at_unix_ms = rolled_back_ms
         assert waiting_reason(web, lambda _name: (db, [task(1, task_states.RUNNING)])) == reason
+
+
+def test_paused_dependency_is_not_called_failed() -> None:
+    """A user may have paused it."""
+    db, web = service("db"), service("web", 1, on(HEALTHY))
+    start_waiting(web, 10)
+    db.update_status.state, db.update_status.started_at_unix_ms = UpdateState.UPDATE_STATE_PAUSED, 10
+    assert waiting_reason(web, lambda _name: (db, [])) == "waits for db, whose update is paused"
 
 
 def test_paused_node_does_not_block_dependents() -> None:

@@ -26,6 +26,7 @@ from orch_manager.control.stacks.specs import (
     in_dependency_order,
 )
 from orch_manager.control.stacks.versions import with_new_spec, with_update_resumed
+from orch_manager.control.stacks.volume_warnings import two_writers
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.control_loops.orchestrator import jobs
@@ -482,6 +483,7 @@ class DeploymentPlanner:
                 continue
             if not self._request.prune:
                 self._result.warnings.append(f"service {name} is not in the file and keeps running: --prune removes it")
+                self._result.warnings += two_writers(service, self._result.creates)
                 continue
             edited = copy_of(service)
             edited.pending_delete = True

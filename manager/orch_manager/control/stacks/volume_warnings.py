@@ -1,13 +1,15 @@
-"""Warns about the services of a deploy that will start with an empty volume although the file suggests otherwise."""
+"""Warns about a deploy that will not use its volumes as the file suggests: they start empty, or get two writers."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from orch_manager.authorization.ownership import owns_name
 from orch_manager.state.volume_copies import CURRENT, copies_of, node_name, volume_sources
+from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
-from orch_proto.objects_pb2 import Service, Volume, VolumeCopy
+from orch_model.services.modes import desired_tasks, is_job
+from orch_proto.objects_pb2 import Service, Stack, Volume, VolumeCopy
 from orch_proto.specs_pb2 import StackSpec
 from orch_support.text import did_you_mean
 
@@ -33,6 +35,7 @@ def volume_warnings(reader: StoreReader, spec: StackSpec, stack_prefix: str) -> 
     for name in unknown:
         advice = did_you_mean(name, visible) or f"check its name, or create it first: orch volume create {name}"
         yield f"the external volume {name} does not exist and will be created empty; {advice}"
+    yield from _renamed_stack(reader, spec, stack_prefix)
     for service in spec.services:
         name = service.annotations.name
         is_global = service.mode.WhichOneof("mode") in ("global", "global_job")
@@ -44,3 +47,37 @@ def volume_warnings(reader: StoreReader, spec: StackSpec, stack_prefix: str) -> 
             if copies and not any(entry.service_name == name for copy in copies for entry in copy.replicas):
                 nodes = ", ".join(node_name(reader, copy.node_id) for copy in copies)
                 yield f"service {name} is global: volume {volume} has its data on {nodes}, and is empty on other nodes"
+
+
+def _renamed_stack(reader: StoreReader, spec: StackSpec, stack_prefix: str) -> Iterator[str]:
+    """Warns about each new volume whose data a removed stack has left under the same keys of volume and service."""
+    defined = (volume.annotations.name for volume in spec.volumes)
+    new = [name for name in defined if not reader.find(Volume, name=name) and not copies_of(reader, name)]
+    copies = [copy for copy in reader.all(VolumeCopy) if copy.state == CURRENT] if new else []
+    services = {service.annotations.name.removeprefix(spec.name) for service in spec.services}
+    for name in (name for name in new if name.startswith(f"{spec.name}_")):
+        key = name.removeprefix(spec.name)
+        for copy in (copy for copy in copies if copy.volume.endswith(key)):
+            old = copy.volume.removesuffix(key)
+            if (
+                any(entry.service_name.removeprefix(old) in services for entry in copy.replicas)
+                and not reader.find(Stack, name=old)
+                and (not stack_prefix or owns_name(reader, stack_prefix, Volume, copy.volume))
+            ):
+                yield f"volume {name} starts empty; to use the data of the removed stack {old}, set name: {copy.volume}"
+                break
+
+
+def two_writers(old: Service, created: Iterable[StoreObject]) -> Iterator[str]:
+    """Warns if a service that has left the file shares a volume with a new one, as it does after a renaming."""
+    for new in (item for item in created if isinstance(item, Service)):
+        for volume in sorted(_written(old) & _written(new)):
+            names = f"{old.spec.annotations.name} and {new.spec.annotations.name}"
+            yield f"{names} will both write to volume {volume}, which corrupts a database: use --prune to rename"
+
+
+def _written(service: Service) -> set[str]:
+    if is_job(service) or desired_tasks(service) == 0:
+        return set()
+    task = service.spec.task
+    return {mount.source for mount in task.container.mounts if not mount.read_only}.intersection(volume_sources(task))

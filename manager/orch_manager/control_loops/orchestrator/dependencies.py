@@ -33,7 +33,8 @@ def waiting_reason(service: Service, find: ServiceLookup) -> str:
         if other.update_status.state in (*PAUSED, *ROLLBACK_STATES) and _updated_since_deploy(other, service):
             if not dependency.required:
                 continue
-            return f"waits for {dependency.service}, whose update failed"
+            fate = "is paused" if other.update_status.state == UpdateState.UPDATE_STATE_PAUSED else "was rolled back"
+            return f"waits for {dependency.service}, whose update {fate}"
         tasks = [task for task in _current_run(*found) if _is_current(task, other)]
         desired = desired_tasks(other)
         ready = {slot_of(task) for task in tasks if _has_met_condition(task, condition)}

@@ -184,10 +184,13 @@ class Affinities:
         reasons = [self._obstacle(task, self._nodes.infos[node_id], affinity) for node_id in affinity.node_ids]
         return reasons[0] if all(reasons) else ""
 
-    def is_temporary(self, affinity: Affinity) -> bool:
+    def is_temporary(self, task: Task, affinity: Affinity) -> bool:
         """Returns whether the wait may end by itself, because a move, an import or a stopping task finishes."""
         infos = (self._nodes.infos[node_id] for node_id in affinity.node_ids)
-        return bool(self.held) or any(may_fit_after_stops(self._requirements, info) for info in infos)
+        return bool(self.held) or any(
+            may_fit_after_stops(self._requirements, info) or info.has_predecessor_of(task, self._nodes.volumes.leaving)
+            for info in infos
+        )
 
     def _choice(self, volume: str) -> _Choice:
         if volume not in self._choices:
@@ -219,6 +222,8 @@ class Affinities:
             may_fit_after_stops(self._requirements, info) if reason else task.desired_state != task_states.READY
         )
         is_stopping = is_blocked and affinity.is_own and info.is_stopping_slot_of(task)
+        # A renamed service must not open the data while the old one still writes it.
+        is_stopping = is_stopping or (not reason and info.has_predecessor_of(task, self._nodes.volumes.leaving))
         if info.node.id in self.blocked:
             return f"waiting: {self.blocked[info.node.id]}"
         if not reason and not is_stopping:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from orch_manager.control_loops.scheduler.volumes import VolumeIndex
 from orch_manager.state import task_states
+from orch_manager.state.volume_copies import is_replica, local_volumes
 from orch_model import generic_resources
 from orch_model.access.node_policy import Policy
 from orch_model.network.published_ports import HostPort, PortIndex, host_port_of
@@ -137,6 +138,16 @@ class NodeInfo:
         return self.has_stopping_tasks and any(
             not should_run and other.slot == task.slot and other.service_name == task.service_name
             for other, should_run in self._held.values()
+        )
+
+    def has_predecessor_of(self, task: Task, leaving: Collection[str]) -> bool:
+        """Returns whether the same replica of a `leaving` service still uses one of a replica's volumes here."""
+        return any(
+            other.service_id in leaving
+            and other.slot == task.slot
+            and is_replica(other)
+            and not set(local_volumes(task)).isdisjoint(local_volumes(other))
+            for other, _ in (self._held.values() if leaving and is_replica(task) else ())
         )
 
     @property

@@ -205,13 +205,14 @@ def _place_near_data(tasks: list[Task], nodes: NodeSet, now_ms: int, outcome: Pl
         batches: dict[tuple[Affinity, int], list[Task]] = {}
         for task in tasks:
             affinity = affinities.for_task(task)
-            batches.setdefault((affinity, task.slot if affinity.is_own else 0), []).append(task)
+            may_wait_alone = affinity.is_own or (affinity.needs and nodes.volumes.leaving)
+            batches.setdefault((affinity, task.slot if may_wait_alone else 0), []).append(task)
         placed: list[Placement] = []
         waiting: list[Placement] = []
         free: list[Task] = []
         for (affinity, _), batch in sorted(batches.items(), key=lambda item: not item[0][0].is_own):
             if reason := affinities.waiting_reason(batch[0], affinity):
-                awaits_stop = affinities.is_temporary(affinity)
+                awaits_stop = affinities.is_temporary(batch[0], affinity)
                 waiting += [Placement(task, "", reason, awaits_stop=awaits_stop) for task in batch]
             elif affinity.needs:
                 placed += _try_nodes(batch, affinity.node_ids, affinities, nodes, now_ms)  # at least one

@@ -60,12 +60,17 @@ class VolumeIndex:
         self._by_task: dict[str, _Arrival] = {}
         self._users: dict[str, dict[str, User]] = {}
         self._by_service: dict[str, User] = {}
+        #: The IDs of the services with volumes that are being removed.
+        self.leaving: set[str] = set()
 
     def put_service(self, service_id: str, service: Service | None) -> None:
         """Indexes the volumes that a service mounts, whether or not it has tasks yet. None removes it."""
         if known := self._by_service.pop(service_id, None):
             for volume in known.volumes:
                 _discard(self._users, volume, service_id)
+        self.leaving.discard(service_id)
+        if service is not None and service.pending_delete and volume_sources(service.spec.task):
+            self.leaving.add(service_id)
         if service is None or service.pending_delete or is_global(service) or not stays_with_volumes(service.spec.task):
             return
         spec = service.spec.task
