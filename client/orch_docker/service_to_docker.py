@@ -48,7 +48,7 @@ def service_document(service: Service, networks: Mapping[str, Network], *, inser
                 "State": enum_word(UpdateState, status.state),
                 "StartedAt": timestamp_ms(status.started_at_unix_ms),
                 "CompletedAt": status.completed_at_unix_ms and timestamp_ms(status.completed_at_unix_ms),
-                "Message": f"waiting for {service.waits_for}" if service.waits_for else status.message,
+                "Message": service.waits_for or status.message,
             }
         )
     if service.fault:

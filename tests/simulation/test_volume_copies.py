@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from orch_cli.output.plan import change_lines
 from orch_manager.state import task_states
 from orch_manager.state.queries import kind_of
 from orch_manager.state.volume_copies import CURRENT, LEFT_BEHIND, SUPERSEDED, UNUSED, record_created, record_restored
@@ -143,7 +144,7 @@ async def test_volumes_on_different_nodes_are_reported(cluster: SimulatedCluster
     specs += [also_mounting(job(), "files"), database("typo", volume="filess")]
     plan = await cluster.manager.control._stacks.plan(control.ApplyStackRequest(spec=stack(*specs)))
     (explanation,) = (item.explanation for item in plan.placements if item.explanation)
-    assert "(data on node2, files on node0); bring them together: orch volume move files node2" in explanation
+    assert "(data on node2, files on node0); bring them together: orch volume move data node0" in explanation
     (warning,) = (warning for warning in plan.warnings if "external" in warning)
     assert "filess does not exist" in warning
     assert "did you mean" in warning
@@ -277,3 +278,15 @@ async def test_a_renamed_stack_is_told_about_its_old_volumes(cluster: SimulatedC
     await cluster.remove("shop")
     await asyncio.sleep(30)
     assert any("store_rows starts empty" in warning and "name: shop_rows" in warning for warning in await warnings())
+
+
+@simulated
+async def test_a_volume_with_data_is_reused_not_created(cluster: SimulatedCluster) -> None:
+    """That holds after an import, and after the stack was removed."""
+    spec = stack(database())
+    spec.volumes.add().annotations.name = "data"
+    for _ in range(2):
+        response = await cluster.manager.control._stacks.apply(control.ApplyStackRequest(spec=spec))
+        assert "Reusing volume data" in change_lines(response.changes)
+        await cluster.remove("shop")
+        await asyncio.sleep(30)

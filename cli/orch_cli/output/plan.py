@@ -44,8 +44,14 @@ def change_lines(changes: Iterable[ObjectChange]) -> list[str]:
             note = replaced if change.change == CHANGE_KIND_REPLACE else ""
             if any(field.path == "update" for field in change.fields):
                 note = " (resuming its paused update)"
-            lines.append(f"{_VERBS[change.change]} {enum_word(ObjectKind, change.kind)} {change.name}{note}")
+            verb = "Reusing" if _is_reused(change) else _VERBS[change.change]
+            lines.append(f"{verb} {enum_word(ObjectKind, change.kind)} {change.name}{note}")
     return lines
+
+
+def _is_reused(change: ObjectChange) -> bool:
+    """Returns whether a stack takes over a volume as it is."""
+    return change.kind == ObjectKind.OBJECT_KIND_VOLUME and change.change == CHANGE_KIND_UPDATE and not change.fields
 
 
 def grant_lines(grants: Iterable[Grant]) -> list[str]:
@@ -68,7 +74,7 @@ def format_changes(changes: Iterable[ObjectChange]) -> list[str]:
         mark, word = _MARKS.get(change.change, ("?", "change"))
         kind = enum_word(ObjectKind, change.kind)
         word = "new content" if change.change == CHANGE_KIND_REPLACE and kind != "service" else word
-        lines.append(f"{mark} {kind} {change.name}: {word}")
+        lines.append(f"{mark} {kind} {change.name}: {'reuse' if _is_reused(change) else word}")
         for field in change.fields:
             suffix = "  (restarts tasks)" if field.restarts_tasks else ""
             lines.append(f"    {field.path}: {field.old_value or '(none)'} -> {field.new_value or '(none)'}{suffix}")

@@ -11,6 +11,7 @@ from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import desired_tasks, is_job
 from orch_model.services.task_counts import count_tasks, down_nodes
 from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.types_pb2 import UPDATE_STATE_PAUSED, UPDATE_STATE_ROLLBACK_PAUSED
 
 SERVICES: Final = Listing(
     columns=(
@@ -24,6 +25,7 @@ SERVICES: Final = Listing(
     quiet="ID",
 )
 SERVICE_FILTERS: Final = ("id", "name", "label", "mode", "stack")
+_PAUSES: Final = {UPDATE_STATE_PAUSED: "update paused", UPDATE_STATE_ROLLBACK_PAUSED: "rollback paused"}
 
 
 def mode_name(service: Service) -> str:
@@ -38,6 +40,7 @@ def replicas_text(service: Service, tasks: Sequence[Task], down: Container[str] 
     notes = [f"{counted.up_to_date} up to date"] if counted.up_to_date + counted.stopping < running else []
     notes += [f"{counted.stopping} stopping"] if counted.stopping else []
     notes += [f"{counted.unreachable} unreachable"] if counted.unreachable else []
+    notes += [_PAUSES[service.update_status.state]] if service.update_status.state in _PAUSES else []
     limit = service.spec.task.placement.max_replicas_per_node
     suffix = f" ({', '.join(notes)})" if notes else ""
     suffix += f" (max {limit} per node)" if limit else ""

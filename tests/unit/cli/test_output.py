@@ -11,10 +11,12 @@ from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
 from orch_cli.errors import UsageError
 from orch_cli.output.convergence import JsonProgress, PlainProgress, TerminalProgress
 from orch_cli.output.listing import Listing, natural_key, print_listing
+from orch_cli.output.services import replicas_text
 from orch_cli.output.tasks import format_ports, task_rows
 from orch_cli.output.units import format_ago, format_size
-from orch_proto.objects_pb2 import Node, NodeState, Task
-from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_INGRESS, PortConfig, TaskState
+from orch_docker.service_to_docker import service_document
+from orch_proto.objects_pb2 import Node, NodeState, Service, Task
+from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_INGRESS, PortConfig, TaskState, UpdateState
 from orch_support.text import format_duration
 
 LISTING = Listing(columns=(("Name", "NAME"), ("Size", "SIZE")), quiet="ID", extra=(("ID", "ID"),))
@@ -186,3 +188,13 @@ def test_terminal_progress_redraws_its_lines(monkeypatch: pytest.MonkeyPatch) ->
     assert all(
         len(line.replace("\x1b[2K", "")) <= 40 for line in stream.getvalue().split("\n") if "\x1b[1A" not in line
     )
+
+
+def test_a_service_says_why_its_update_stands_still() -> None:
+    """`service ls` shows a pause, and Docker's client gets the reason for a wait."""
+    service = Service()
+    service.spec.mode.replicated.replicas = 2
+    service.update_status.state = UpdateState.UPDATE_STATE_PAUSED
+    assert replicas_text(service, []) == "0/2 (update paused)"
+    service.waits_for = "waits for db to start"
+    assert service_document(service, {})["UpdateStatus"]["Message"] == "waits for db to start"

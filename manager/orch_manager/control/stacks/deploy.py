@@ -37,6 +37,7 @@ from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.registry_credentials import check_mountable
 from orch_manager.state.stack_versions import has_same_programs, last_that_ran
+from orch_manager.state.volume_copies import current_copies
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
@@ -346,7 +347,8 @@ class DeploymentPlanner:
         if found is None:
             new = Volume(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id)
             self._result.creates.append(new)
-            self._result.note(ChangeKind.CHANGE_KIND_CREATE, new)
+            exists = current_copies(self._reader, spec.annotations.name)
+            self._result.note(ChangeKind.CHANGE_KIND_UPDATE if exists else ChangeKind.CHANGE_KIND_CREATE, new)
         elif found.spec != spec or found.stack_id != self._result.stack_id:
             edited = copy_of(found)
             edited.spec.CopyFrom(spec)

@@ -25,7 +25,7 @@ _STEPS: Final[dict[type[_Member], DeployStep]] = {
     Config: DeployStep.CONFIGS,
     Service: DeployStep.SERVICES,
 }
-_MESSAGE: Final = "changed object by object"
+_MESSAGE: Final = "changed outside orch deploy"
 
 
 def current_author() -> str:

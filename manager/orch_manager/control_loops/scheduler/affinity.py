@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Final
 
 from orch_manager.control_loops.scheduler.constraints import first_violated
@@ -209,7 +209,9 @@ class Affinities:
 
     def _conflict(self, affinity: Affinity) -> str:
         places = ", ".join(f"{volume} on {self._name(min(nodes))}" for volume, nodes in affinity.needs)
-        target = min(affinity.needs[0][1])
+        # Prefer to leave a volume where it is if a constraint ties one of its users there.
+        users = partial(self._nodes.volumes.other_users, service_id="")
+        target = min(max(affinity.needs, key=lambda need: any(user.constraints for user in users(need[0])))[1])
         stray = next(volume for volume, nodes in affinity.needs if target not in nodes)
         advice = f"bring them together: orch volume move {stray} {self._name(target)}"
         return f"its volumes are on different nodes ({places}); {advice}"
