@@ -111,7 +111,8 @@ def tree_bytes(directory: Path) -> int:
             if entry.is_dir(follow_symlinks=False):
                 waiting.append(entry.path)
             elif (status.st_dev, status.st_ino) not in seen:
-                seen.add((status.st_dev, status.st_ino))
+                if status.st_nlink > 1:
+                    seen.add((status.st_dev, status.st_ino))
                 total_bytes += status.st_blocks * _BLOCK_BYTES
     return total_bytes
 

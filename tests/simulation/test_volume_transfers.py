@@ -152,3 +152,14 @@ async def test_a_node_cannot_attract_the_backup_of_a_service_that_excludes_it(cl
     with pytest.raises(FailedPrecondition, match="where shop_vault may not run"):
         await transfer._plan_import("", "")
     assert (await transfer._plan_import("", "node1")).target == "node1"
+
+
+@simulated
+async def test_the_search_for_companions_ends_at_what_a_node_can_move(cluster: SimulatedCluster) -> None:
+    """Its cost would otherwise grow with the square of the mounts, in a thread that nobody can cancel."""
+    many = database()
+    for number in range(20):
+        many.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=f"part{number}", target=f"/part{number}")
+    await deploy(cluster, many)
+    with pytest.raises(FailedPrecondition, match="more than 16 volumes"):
+        planning.with_companions(cluster.store, "data", "node2")

@@ -128,7 +128,8 @@ class VolumeTransfers:
 
     async def serve(self, call: calls.RelayCall, client: ClientStream) -> None:
         """Serves a call, and sends its result or error. After an error, no volume has changed."""
-        refusal = RelayFailed("RESOURCE_EXHAUSTED", "it has too many volume transfers; try again when one has ended")
+        advice = "try again when one has ended, or ask an admin, who can move more volumes together"
+        refusal = RelayFailed("RESOURCE_EXHAUSTED", f"it has too many volume transfers; {advice}")
         inputs, last = _Inputs(client), calls.RelayOutput(result=calls.RelayResult())
         try:
             try:

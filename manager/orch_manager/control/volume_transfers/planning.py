@@ -18,6 +18,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import NodeFacts, expand, slot_name
 from orch_model.volumes.drivers import file_system_of
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Task, Volume, VolumeCopy
 from orch_rpc.callers import Caller
 from orch_rpc.errors import FailedPrecondition
@@ -109,12 +110,21 @@ def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> l
 
 
 def with_companions(reader: StoreReader, volume: str, node_id: str) -> tuple[str, ...]:
-    """Returns a volume and those that must move with it, because a task needs them on the same node."""
+    """Returns a volume and those that must move with it, because a task needs them on the same node.
+
+    Raises:
+        FailedPrecondition: they are more than a node copies at once.
+    """
     group = [volume]
     for member in group:
         needed = {name for task in dependents(reader, [member], node_id) if task.slot for name in local_volumes(task)}
         copies = (copy_on(reader, name, node_id) for name in sorted(needed.difference(group)))
         group.extend(copy.volume for copy in copies if copy and copy.state == CURRENT)
+        if len(group) > defaults.VOLUME_TRANSFERS:
+            why = f"its users need more than {defaults.VOLUME_TRANSFERS} volumes on one node"
+            raise FailedPrecondition(
+                f"cannot move volume {volume}", why, "remove those services, then move each volume"
+            )
     return tuple(group)
 
 

@@ -200,8 +200,8 @@ class _Transfer:
             raise FailedPrecondition(self._what, f"node {self._name(plan.target)} is down", advice)
         await self._check(plan)
         if plan.source != plan.target and task_states.node_is_up(self._store.get(Node, plan.source)):
-            _, *others = await self._read(planning.with_companions, name, plan.source)
-            if others and (using := await self._read(planning.users, [name], plan.source)):
+            using = await self._read(planning.users, [name], plan.source)
+            if using and (others := (await self._read(planning.with_companions, name, plan.source))[1:]):
                 why = f"{planning.names(using)} also needs {', '.join(others)} on {self._name(plan.source)}"
                 raise FailedPrecondition(self._what, why, f"first run: orch volume move {name} {self._name(target)}")
         return plan
