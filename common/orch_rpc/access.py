@@ -115,7 +115,7 @@ _NODE_CALLS: Final = {
     "image_resolve": Callers.DEPLOYERS,
     "volume_create": Callers.DEPLOYERS,
     "volume_prune": Callers.UNLIMITED_DEPLOYERS,
-    "volume_supersede": Callers.ADMIN,
+    "volume_supersede": Callers.NOBODY,  # only the leader sends it
     "volume_remove": Callers.UNLIMITED_DEPLOYERS,
     "network_examine": Callers.UNLIMITED_DEPLOYERS,
     "ports_try": Callers.UNLIMITED_DEPLOYERS,

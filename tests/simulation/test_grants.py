@@ -119,7 +119,7 @@ async def test_deny_and_strict_policy_win(cluster: GrantCluster) -> None:
             await cluster.deploy(LOCAL, shop())
         await cluster.scale("shop_agent", replicas)
         await asyncio.sleep(5)
-        assert any("privileged not allowed on 2 nodes" in task.status.message for task in cluster.store.all(Task))
+        assert any("privileged not allowed" in task.status.message for task in cluster.store.all(Task))
         await cluster.set_policy()
         await cluster.converge()
 

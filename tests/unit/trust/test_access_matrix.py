@@ -36,7 +36,7 @@ EXPECTED = {
     **dict.fromkeys(READ_ONLY_CALLS, Callers.READERS),
     **dict.fromkeys(FOR_LIMITED, Callers.DEPLOYERS),
     **dict.fromkeys(FOR_UNLIMITED, Callers.UNLIMITED_DEPLOYERS),
-    **dict.fromkeys(("logs", "volume_read", "volume_write"), Callers.NOBODY),
+    **dict.fromkeys(("logs", "volume_read", "volume_write", "volume_supersede"), Callers.NOBODY),
 }
 
 
@@ -90,7 +90,7 @@ def test_a_later_message_is_checked_too(tmp_path: Path) -> None:
         first.start.call.image_load.SetInParent()
         second.start.call.exec.task_id = "any"
         stream = ControlStub(harness.channel(Callers.DEPLOY)).SendToNode(iter((first, second)))
-        with pytest.raises(PermissionDenied, match="exec"), rpc_errors():
+        with pytest.raises(PermissionDenied, match="allowed callers: nobody"), rpc_errors():
             _ = [output async for output in stream]
 
     with_harness(tmp_path, scenario)
