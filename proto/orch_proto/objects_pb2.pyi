@@ -1049,6 +1049,7 @@ class Task(_message.Message):
     def expected_volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The volumes whose data was on the node when the task was assigned, each with the generation of that copy.
         The node rejects the task if one of them is missing or superseded.
+        Until it is assigned, the volumes of the move or import that has restarted it.
         """
 
     def __init__(

@@ -159,6 +159,9 @@ class SimulatedAgent:
                     response = NodeCallResult(call_id=message.call.call_id)
                     if message.call.HasField("volume_list"):
                         response.volume_list.CopyFrom(self.volumes)
+                    elif message.call.HasField("volume_supersede"):
+                        note = message.call.volume_supersede
+                        next(v for v in self.volumes.volumes if v.name == note.name).superseded_below = note.below
                     else:
                         response.image_inspect.image.id = "sha256:1"
                     session.set_result(response)

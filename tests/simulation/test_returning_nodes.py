@@ -135,3 +135,26 @@ def test_a_standalone_container_is_kept() -> None:
         await cluster.finish()
 
     run(scenario())
+
+
+def test_a_paused_update_does_not_reach_a_returning_node() -> None:
+    """A short outage does not replace a working task with the version that has failed in another slot."""
+
+    async def scenario() -> None:
+        spec = pinned("volume", 2)
+        spec.update.parallelism, spec.update.max_failure_ratio = 1, 0
+        cluster = await running_cluster(5, stack(spec))
+        cluster.behaviour.broken_env = "BROKEN=1"
+        spec.task.container.env.append("BROKEN=1")
+        await cluster.apply(stack(spec))
+        await asyncio.sleep(10)
+        (agent,) = (agent for agent in cluster.agents if agent.running())
+        before, agent.connected = agent.running(), False
+        await asyncio.sleep(DOWN_S + 10)
+        agent.connected = True
+        await asyncio.sleep(30)
+        assert agent.running() == before
+        assert not cluster.invariants.broken
+        await cluster.finish()
+
+    run(scenario())

@@ -141,12 +141,12 @@ async def test_volumes_on_different_nodes_are_reported(cluster: SimulatedCluster
     """The plan and the waiting task say the same, and an external volume that nothing knows gets a warning."""
     specs = [database(), database("files", volume="files", on="node0")]
     await deploy(cluster, *specs)
-    specs += [also_mounting(job(), "files"), database("typo", volume="filess")]
+    specs += [also_mounting(job(), "files"), database("typo", volume="fil3s")]
     plan = await cluster.manager.control._stacks.plan(control.ApplyStackRequest(spec=stack(*specs)))
     (explanation,) = (item.explanation for item in plan.placements if item.explanation)
     assert "(data on node2, files on node0); bring them together: orch volume move data node0" in explanation
     (warning,) = (warning for warning in plan.warnings if "external" in warning)
-    assert "filess does not exist" in warning
+    assert "fil3s does not exist" in warning
     assert "did you mean" in warning
     await apply(cluster, *specs)
     assert tasks(cluster, "backup")[0].status.message == explanation

@@ -12,7 +12,7 @@ from orch_manager.control.volume_transfers.planning import Plan
 from orch_manager.control.volume_transfers.service import _Transfer
 from orch_manager.control.volume_transfers.streams import TransferStreams
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, copies_of, record_found
+from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, copies_of, forget, record_created, record_found
 from orch_proto.control_pb2 import CreateRequest, Spec, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Service, Task
@@ -37,6 +37,13 @@ def states(cluster: SimulatedCluster, volume: str = "data") -> dict[str, int]:
 def running(cluster: SimulatedCluster) -> list[tuple[str, str]]:
     found = (task for task in cluster.store.all(Task) if task.status.state == task_states.RUNNING)
     return sorted((task.service_name, task.node_id) for task in found)
+
+
+async def move(cluster: SimulatedCluster) -> None:
+    with holds(cluster).operation() as operation:
+        for step in (holds(cluster).take, holds(cluster).prepare_switch, holds(cluster).switch):
+            await step(MOVE, operation)
+            await asyncio.sleep(5)
 
 
 @simulated
@@ -95,6 +102,42 @@ async def test_a_new_leader_releases_the_holds_of_the_old_one(cluster: Simulated
             await holds(cluster).switch(MOVE, operation)
     assert places(cluster) == ["node2"]
     assert not states(cluster, "new")
+
+
+@simulated
+async def test_an_import_is_refused_if_the_data_has_left_during_the_upload(cluster: SimulatedCluster) -> None:
+    """It would otherwise succeed with a copy that nothing uses. The same holds if the volume was new."""
+    await move(cluster)
+    for node in ("node2", "node0"):
+        with holds(cluster).operation() as operation, pytest.raises(FailedPrecondition, match="repeat the command"):
+            await holds(cluster).take(Plan("cannot import", ("data",), node, node, force=True), operation)
+
+
+@simulated
+async def test_the_disk_of_a_current_copy_does_not_call_it_superseded(cluster: SimulatedCluster) -> None:
+    """Such a note would cost the users their data when the host joins again as a new node."""
+    old, new = (cluster.agents[number].volumes.volumes.add(name="data") for number in (2, 1))
+    await move(cluster)
+    assert (old.superseded_below, new.superseded_below) == (1, 0)
+    await cluster.store.update(lambda tx: forget(tx, "node1", ["data"]), reason="remove")
+    await cluster.store.update(lambda tx: record_created(tx, "data", "node2", holds_data=True), reason="create")
+    await asyncio.sleep(5)
+    assert not old.superseded_below
+
+
+@simulated
+async def test_a_task_that_may_run_anywhere_follows_a_move(cluster: SimulatedCluster) -> None:
+    """`x-orch.volume: any` does not undo what the user has asked for, whether the move succeeds or fails."""
+    spec = database()
+    spec.task.placement.ignore_volume_location = True
+    await deploy(cluster, spec)
+    with holds(cluster).operation() as operation:
+        await holds(cluster).take(MOVE, operation)
+        await asyncio.sleep(5)
+    await asyncio.sleep(5)
+    assert running(cluster) == [("shop_db", "node2")]
+    await move(cluster)
+    assert running(cluster) == [("shop_db", "node1")]
 
 
 @simulated

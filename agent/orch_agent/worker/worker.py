@@ -23,6 +23,7 @@ from orch_builder.containers import step_containers
 from orch_model.ids import new_id
 from orch_model.services.modes import is_standalone
 from orch_model.services.restart import stop_wait_ms
+from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
@@ -62,7 +63,7 @@ class Worker:
         self.controllers: dict[str, TaskController] = {}
         #: Called for each task that is removed from the node.
         self.on_removed: Callable[[objects.Task], None] = lambda _task: None
-        #: Tasks that are no longer assigned and have not stopped yet.
+        #: Tasks that are orphaned or no longer assigned, and may not have stopped yet.
         self._abandoned: dict[str, objects.Task] = {}
         self._assignments = Assignments()
         self._context = context
@@ -156,6 +157,8 @@ class Worker:
             controller = self.controllers.get(task_id)
             if controller is not None:
                 controller.update(task)
+                if task.status.state == types.TASK_STATE_ORPHANED:
+                    self._abandoned[task_id] = task
             elif task.status.state < types.TASK_STATE_COMPLETE:
                 self._start(TaskController(task, self._context))
 
@@ -194,7 +197,7 @@ class Worker:
             self._run_finished.set()
 
     async def _wait_for_abandoned(self, controller: TaskController) -> None:
-        """Delays a new task until any abandoned task in its slot has stopped.
+        """Delays a new task until any abandoned task that has its slot or one of its volumes has stopped.
 
         The leader no longer tracks such tasks.
         """
@@ -202,7 +205,7 @@ class Worker:
         if controller.status.state >= types.TASK_STATE_STARTING or new.id in self._abandoned:
             return
         for old in list(self._abandoned.values()):
-            if (old.service_name, old.slot) == (new.service_name, new.slot) and old.id in self._runs:
+            if old.id in self._runs and _succeeds(new, old):
                 await asyncio.wait({self._runs[old.id]}, timeout=stop_wait_ms(old) / 1000)
 
     def _abandon(self, task_id: str) -> None:
@@ -423,6 +426,14 @@ class Worker:
                 strays = unowned
             except (LinkLost, LinkRefused) as error:
                 log.warning("sweep.failed", why=str(error))
+
+
+def _succeeds(new: objects.Task, old: objects.Task) -> bool:
+    """Returns whether a task takes the slot of another, or a volume of another service's task."""
+    if old.service_name == new.service_name:
+        return old.slot == new.slot
+    volumes = {mount.source for mount in new.spec.container.mounts if stores_data_on_node(mount)}
+    return any(mount.source in volumes for mount in old.spec.container.mounts)
 
 
 async def _log_failure(request: asyncio.Task[JsonObject]) -> None:

@@ -16,7 +16,7 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.errors import translate_errors
 from orch_manager.state import task_states, volume_copies
-from orch_manager.state.volume_copies import SUPERSEDED, UNUSED
+from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, UNUSED
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync
@@ -39,7 +39,7 @@ class VolumeInventory:
         self._store: Store = registry.store
 
     async def run(self) -> None:
-        """Checks each node that attaches, or whose copy is superseded, until cancelled. Runs only on the leader."""
+        """Checks each node that attaches, or whose copy is or was superseded. Runs while this manager leads."""
         async with asyncio.TaskGroup() as group:
             due: set[str] = set()
 
@@ -57,9 +57,9 @@ class VolumeInventory:
             try:
                 with self._store.watch(VolumeCopy) as watch:
                     async for event in watch:
-                        copy = None if isinstance(event, Resync) else event.new
-                        if isinstance(copy, VolumeCopy) and copy.state == SUPERSEDED:
-                            start(copy.node_id)
+                        for copy in () if isinstance(event, Resync) else (event.old, event.new):
+                            if isinstance(copy, VolumeCopy) and copy.state == SUPERSEDED:
+                                start(copy.node_id)
             finally:
                 self._registry.on_attach = lambda _node_id: None
 
@@ -93,13 +93,26 @@ class VolumeInventory:
             _log.debug("volume.inventory_failed", node=node_id, error=error)
 
     async def _tell_superseded(self, node_id: str, listed: VolumeListResult) -> None:
-        """Has a node note its superseded copies, so that it refuses them even to managers with an older state."""
+        """Has a node note its superseded copies, so that it refuses them even to managers with an older state.
+
+        The note of a copy that has become current again is cleared.
+        """
         for volume in listed.volumes:
-            copy = volume_copies.copy_on(self._store, volume.name, node_id)
-            if copy is not None and copy.state == SUPERSEDED and volume.superseded_below <= copy.generation:
-                call = VolumeSupersedeCall(name=volume.name, below=copy.generation + 1)
-                with suppress(OrchError):
-                    await self._calls.ask(node_id, NodeCall(volume_supersede=call))
+            if (copy := volume_copies.copy_on(self._store, volume.name, node_id)) is None:
+                continue
+            is_noted = copy.generation < volume.superseded_below
+            if copy.state == SUPERSEDED and not is_noted:
+                below = copy.generation + 1
+            elif copy.state == CURRENT and volume.superseded_below and not is_noted:
+                below = 0
+            else:
+                continue
+            # The note for the target of a move could arrive after the new data.
+            if any(other.hold.target_node_id == node_id for other in volume_copies.copies_of(self._store, copy.volume)):
+                continue
+            call = VolumeSupersedeCall(name=volume.name, below=below)
+            with suppress(OrchError):
+                await self._calls.ask(node_id, NodeCall(volume_supersede=call))
 
 
 def _differences(

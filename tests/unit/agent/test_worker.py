@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
 
+import pytest
+
 from orch_agent.errors import LinkLost
 from orch_agent.network.sync import NetworkSync
 from orch_agent.runtime import ContainerRequest, ContainerView, Runtime
@@ -244,21 +246,33 @@ def test_dependencies_survive_in_the_record() -> None:
     assert from_bytes(to_bytes(dependencies)) == dependencies
 
 
-def test_a_new_task_waits_for_an_abandoned_task_of_its_slot(tmp_path: Path) -> None:
-    """A node that returns to a redeployed service stops the old task before it starts the new one."""
+@pytest.mark.parametrize("change", ["redeployed", "orphaned", "renamed"])
+def test_a_new_task_waits_for_an_abandoned_task(tmp_path: Path, change: str) -> None:
+    """A node that returns stops an old task before a new one takes its slot or its volume."""
 
     class SlowToStop(ScriptedNode):
         async def kill(self, _container_id: str, _number: int) -> None:
             """The program ignores the signal."""
 
+    def database(task_id: str) -> objects.Task:
+        task = make_task(task_id)
+        if change == "renamed":
+            task.service_id = task.service_name = f"service-of-{task_id}"
+            task.spec.container.mounts.add(type=types.MOUNT_TYPE_VOLUME, source="data", target="/data")
+        return task
+
+    old = database("t1")
+    old.desired_state, old.status.state = types.TASK_STATE_SHUTDOWN, types.TASK_STATE_ORPHANED
+    still_stored = [old] if change == "orphaned" else []
+
     async def scenario() -> None:
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, SlowToStop())
             await node.worker.runtime_connected()
-            node.worker.apply_assignments(assigned(make_task()))
+            node.worker.apply_assignments(assigned(database("t1")))
             await node.until("t1", types.TASK_STATE_RUNNING)
             node.worker.session_lost()
-            node.worker.apply_assignments(assigned(make_task("t2"), make_task("t3", slot=2)))
+            node.worker.apply_assignments(assigned(database("t2"), make_task("t3", slot=2), *still_stored))
             await node.until("t3", types.TASK_STATE_RUNNING)
             assert node.runtime.requested == ["t1", "t3"]
             node.worker.controllers["t1"].container_vanished()

@@ -53,7 +53,8 @@ class Holds:
                 await asyncio.sleep(_RETRY_S)
                 continue
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._ended.wait(), timeout_s)
+                async with asyncio.timeout(timeout_s):
+                    await self._ended.wait()
 
     def _release(self, transaction: Transaction) -> None:
         for copy in held_copies(transaction):
@@ -87,8 +88,8 @@ class Holds:
             check_users(transaction, plan)
             for volume in plan.volumes:
                 copy = copy_on(transaction, volume, plan.source)
-                if copy and copy.state == SUPERSEDED and plan.source != plan.target:
-                    raise FailedPrecondition(plan.what, "it has just been moved or restored", "repeat the command")
+                if _is_outdated(transaction, plan, volume):
+                    raise FailedPrecondition(plan.what, "its data is now on another node", "repeat the command")
                 hold = VolumeHold(operation_id=operation_id, is_new=copy is None or copy.hold.is_new)
                 hold.target_node_id = plan.target if plan.target != plan.source else ""
                 volume_copies.hold(transaction, volume, plan.source, hold)
@@ -114,6 +115,7 @@ class Holds:
             version, slot_of(task), task_id=self._ids.new(), now_ms=transaction.now_unix_ms, term=transaction.term
         )
         new.desired_state = task_states.READY
+        new.expected_volumes.update(dict.fromkeys(plan.volumes, 0))  # even with `x-orch.volume: any`
         transaction.create(new)
         return new.id
 
@@ -154,6 +156,14 @@ class Holds:
     async def _write(self, plan: Plan, write: Callable[[Transaction], None]) -> None:
         with translate_errors(plan.what):
             await self._store.update(write, reason="transfer volume")
+
+
+def _is_outdated(transaction: Transaction, plan: Plan, volume: str) -> bool:
+    """Returns whether another node has got the data since a plan was made, for example during an upload."""
+    states = {copy.node_id: copy.state for copy in volume_copies.copies_of(transaction, volume)}
+    if plan.source != plan.target:
+        return states.get(plan.source) == SUPERSEDED
+    return states.get(plan.source) != CURRENT and CURRENT in states.values()
 
 
 def _require_hold(transaction: Transaction, plan: Plan, operation_id: str) -> None:

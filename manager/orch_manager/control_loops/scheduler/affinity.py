@@ -106,7 +106,7 @@ class Affinities:
         needs, is_own = [], False
         for volume in self._volumes:
             own = self._nodes.volumes.own_node(volume, task)
-            if own in self._nodes.infos and (self._follows_data or self._is_held(volume, own)):
+            if own in self._nodes.infos and (self._follows_data or self._follows_transfer(task, volume, own)):
                 needs.append((volume, frozenset({own})))
                 is_own = True
             elif self._follows_data and (nodes := self._choice(volume).nodes_for(task.slot)):
@@ -197,9 +197,12 @@ class Affinities:
             self._choices[volume] = _Choice(volume, self._example, self._requirements, self._nodes)
         return self._choices[volume]
 
-    def _is_held(self, volume: str, node_id: str) -> bool:
-        copy = self._nodes.volumes.copies(volume).get(node_id)
-        return copy is not None and copy.HasField("hold")
+    def _follows_transfer(self, task: Task, volume: str, node_id: str) -> bool:
+        """Returns whether a task that may run anywhere waits for a move or an import, or was restarted by one."""
+        copy, info = self._nodes.volumes.copies(volume).get(node_id), self._nodes.infos[node_id]
+        if copy is not None and copy.HasField("hold"):
+            return True
+        return volume in task.expected_volumes and not first_rejection(self._requirements, info)[0]
 
     def _name(self, node_id: str) -> str:
         """Returns a node's name for a command. If two nodes have one name, only the ID works."""

@@ -139,6 +139,7 @@ class Scheduler:
             edited = copy_of(placement.task)
             edited.node_id = placement.node_id
             edited.is_on_only_node = self._needs_and_has_one_node(edited)
+            edited.ClearField("expected_volumes")
             edited.expected_volumes.update(expected_volumes(transaction, edited))
             edited.assigned_resources.extend(placement.resources)
             task_states.set_status(
