@@ -36,6 +36,7 @@ from orch_compose.loader import LoadedStack
 from orch_model.access.privileges import normalize
 from orch_model.builds.events import BuildEvent
 from orch_model.limits import stack_size_problems
+from orch_model.services.releases import ROLLBACK_STATES
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
     CHANGE_KIND_NONE,
@@ -57,9 +58,6 @@ from orch_proto.types_pb2 import (
     OBJECT_KIND_SERVICE,
     OBJECT_KIND_STACK,
     TASK_STATE_RUNNING,
-    UPDATE_STATE_ROLLBACK_COMPLETED,
-    UPDATE_STATE_ROLLBACK_PAUSED,
-    UPDATE_STATE_ROLLBACK_STARTED,
 )
 from orch_rpc.errors import (
     FailedPrecondition,
@@ -75,7 +73,6 @@ _SOURCE_BYTES: Final = 256 * 1024  # larger stack files are not stored in the hi
 _PRUNE_TIMEOUT_S: Final = defaults.DEPLOY_PRUNE_WAIT_MS / 1000
 _AWAITED: Final = (OBJECT_KIND_SERVICE, OBJECT_KIND_NETWORK)
 _LEFT_OR_REMOVED: Final = (CHANGE_KIND_NONE, CHANGE_KIND_REMOVE)
-_ROLLBACK_STATES: Final = (UPDATE_STATE_ROLLBACK_STARTED, UPDATE_STATE_ROLLBACK_PAUSED, UPDATE_STATE_ROLLBACK_COMPLETED)
 
 
 @dataclass(frozen=True)
@@ -481,7 +478,7 @@ def _deployment(name: str, response: ApplyStackResponse, started_at_unix_ms: int
 
 def _service_version(service: Service, running: set[int]) -> ServiceVersion:
     """Classifies a service by the spec versions of its running tasks."""
-    is_rolled_back = service.update_status.state in _ROLLBACK_STATES
+    is_rolled_back = service.update_status.state in ROLLBACK_STATES
     has_old = any((number == service.spec_version) == is_rolled_back for number in running)
     has_new = any((number == service.spec_version) != is_rolled_back for number in running)
     if has_old and has_new:

@@ -141,6 +141,19 @@ async def test_a_task_that_may_run_anywhere_follows_a_move(cluster: SimulatedClu
 
 
 @simulated
+async def test_a_move_lets_a_polling_proxy_notice(cluster: SimulatedCluster) -> None:
+    """As in an update, the task keeps serving only if the proxy has another one to turn to."""
+    spec = database(replicas=2)
+    spec.annotations.labels["traefik.enable"] = "true"
+    await deploy(cluster, spec)
+    assert places(cluster) == ["node2", "node0"]
+    with holds(cluster).operation() as operation:
+        for node, awaits_proxy in (("node2", True), ("node0", False)):
+            ((old, _),) = await holds(cluster).take(Plan("cannot import", ("data",), node, node, force=True), operation)
+            assert (cluster.store.get(Task, old.id) or old).awaits_proxy == awaits_proxy
+
+
+@simulated
 async def test_the_users_must_fit_on_the_target(cluster: SimulatedCluster) -> None:
     """Constraints count even while the service is scaled to 0, and reservations while it runs."""
     await deploy(cluster, database(replicas=0, on="node2"))

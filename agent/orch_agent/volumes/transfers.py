@@ -186,7 +186,7 @@ class VolumeTransfers:
         staged = await asyncio.to_thread(self._volumes.stage, call.name)
         self._writes[staged] = call.name
 
-        def claim(name: str) -> Sequence[str]:
+        def begin_commit(name: str) -> Sequence[str]:
             """Runs under the store's lock, so that the write of a former leader cannot land on top of a later one."""
             if staged not in self._writes:
                 raise VolumeError("another import or move has replaced the volume meanwhile; try again")
@@ -201,7 +201,7 @@ class VolumeTransfers:
                 group.create_task(_feed(inputs, helper.input), name="volume-unpack")
                 await client.send(calls.RelayOutput(volume=await helper.report()))
             await asyncio.to_thread(
-                self._volumes.commit, call.name, staged, labels=call.labels, replace=call.replace, users=claim
+                self._volumes.commit, call.name, staged, labels=call.labels, replace=call.replace, users=begin_commit
             )
         finally:
             self._writes.pop(staged, None)

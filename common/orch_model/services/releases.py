@@ -8,7 +8,13 @@ from typing import Final
 from orch_model.services.modes import desired_tasks
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_MONITORED, RELEASE_OUTCOME_SUCCEEDED, Service, Stack, StackVersion
 from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import UpdateState
 
+ROLLBACK_STATES: Final = (
+    UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
+    UpdateState.UPDATE_STATE_ROLLBACK_PAUSED,
+    UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED,
+)
 _RAN: Final = (RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED)
 
 

@@ -36,7 +36,6 @@ from orch_manager.control.threads import in_thread
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
-from orch_manager.control_loops.orchestrator.rolling_update import ROLLBACK_STATES
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state import task_states
@@ -52,6 +51,7 @@ from orch_model.images.image_mounts import all_images
 from orch_model.images.registries import login_name
 from orch_model.limits import spec_size_problems
 from orch_model.services.modes import is_global, is_job
+from orch_model.services.releases import ROLLBACK_STATES
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, ScaleServicesRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import (
     Cluster,

@@ -20,6 +20,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import slot_of
+from orch_model.services.stop_delay import has_polling_proxy
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHold
 from orch_rpc.errors import FailedPrecondition, OrchError
 from orch_support import loggers
@@ -103,8 +104,12 @@ class Holds:
         stopped, target = copy_of(task), node_name(transaction, plan.target)
         stopped.desired_state = task_states.SHUTDOWN
         task_states.set_message(stopped, f"volume {', '.join(plan.volumes)} is being written to {target}")
+        service = transaction.get(Service, task.service_id)
+        if service and task_states.is_serving(task) and has_polling_proxy(service.spec.annotations.labels):
+            serving = filter(task_states.is_serving, transaction.find(Task, service_id=service.id))
+            stopped.awaits_proxy = any(other.node_id not in (plan.source, plan.target) for other in serving)
         transaction.update(stopped)
-        if (service := transaction.get(Service, task.service_id)) is None:
+        if service is None:
             return ""
         # The same version runs again, even if an update is paused halfway.
         version = copy_of(service)

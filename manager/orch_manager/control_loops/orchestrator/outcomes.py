@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
+from orch_manager.control_loops.orchestrator.handover import progress_deadline_ms
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, ROLLING, effective_config
 from orch_manager.state import task_states
 from orch_model.services.job_completions import SlotState, current_run
@@ -43,7 +44,7 @@ def _job_results(context: ServiceContext) -> tuple[int, bool]:
 def _task_results(context: ServiceContext, decisions: Decisions) -> tuple[int, bool]:
     """Returns the number of slots in which the spec works, and whether a task has failed or is overdue."""
     service, config = context.service, effective_config(context)
-    deadline_ms = config.progress_deadline_ms or defaults.UPDATE_PROGRESS_DEADLINE_MS
+    deadline_ms = progress_deadline_ms(config)
     placement, period_ms = service.spec.task.placement, monitor_ms(config)
     good: set[Slot] = set()
     has_failed = False

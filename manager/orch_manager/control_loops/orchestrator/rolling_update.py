@@ -32,11 +32,6 @@ from orch_proto.types_pb2 import FailureAction, HealthState, UpdateConfig, Updat
 ROLLING = (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED)
 PAUSED = (UpdateState.UPDATE_STATE_PAUSED, UpdateState.UPDATE_STATE_ROLLBACK_PAUSED)
 UNFINISHED = (*ROLLING, *PAUSED)
-ROLLBACK_STATES = (
-    UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
-    UpdateState.UPDATE_STATE_ROLLBACK_PAUSED,
-    UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED,
-)
 
 
 @dataclass(frozen=True, slots=True)
