@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -290,3 +291,22 @@ async def test_a_volume_with_data_is_reused_not_created(cluster: SimulatedCluste
         assert "Reusing volume data" in change_lines(response.changes)
         await cluster.remove("shop")
         await asyncio.sleep(30)
+
+
+@simulated
+async def test_a_renamed_global_service_waits_on_each_node(cluster: SimulatedCluster) -> None:
+    """Only the node whose old task is slow to stop is held up."""
+
+    def everywhere(name: str) -> ServiceSpec:
+        spec = database(name, volume="logs")
+        getattr(spec.mode, "global").SetInParent()
+        return spec
+
+    await apply(cluster, everywhere("old"))
+    await cluster.converge()
+    cluster.agents[2].behaviour = replace(cluster.agents[2].behaviour, stop_s=8)
+    await apply(cluster, everywhere("new"))
+    (task,) = (task for task in tasks(cluster, "new") if task.status.state == task_states.PENDING)
+    assert (task.node_id, task.status.unschedulable) == ("node2", False)
+    assert task.status.message.endswith("the previous task is still stopping")
+    await cluster.converge()

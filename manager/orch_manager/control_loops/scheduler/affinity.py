@@ -173,6 +173,9 @@ class Affinities:
     def waiting_reason(self, task: Task, affinity: Affinity) -> str:
         """Returns why none of the affinity's nodes can take the task now, or an empty string."""
         if not affinity.needs:
+            if self._awaits_predecessor(task):
+                node = self._name(task.node_id)
+                return f"waiting for volume {', '.join(self._volumes)} on {node}: the previous task is still stopping"
             # An import into a new volume has no data to wait for yet.
             filling = (copy for copy in self._copies if copy.state == UNUSED and copy.HasField("hold"))
             return next((f"waiting: {self.held[copy.node_id]}" for copy in filling if self._follows_data), "")
@@ -187,10 +190,20 @@ class Affinities:
     def is_temporary(self, task: Task, affinity: Affinity) -> bool:
         """Returns whether the wait may end by itself, because a move, an import or a stopping task finishes."""
         infos = (self._nodes.infos[node_id] for node_id in affinity.node_ids)
-        return bool(self.held) or any(
-            may_fit_after_stops(self._requirements, info) or info.has_predecessor_of(task, self._nodes.volumes.leaving)
-            for info in infos
+        return (
+            bool(self.held)
+            or self._awaits_predecessor(task)
+            or any(
+                may_fit_after_stops(self._requirements, info)
+                or info.has_predecessor_of(task, self._nodes.volumes.leaving)
+                for info in infos
+            )
         )
+
+    def _awaits_predecessor(self, task: Task) -> bool:
+        """Returns whether a removed service still uses a global task's volumes on its node."""
+        info = self._nodes.infos.get(task.node_id)
+        return info is not None and info.has_predecessor_of(task, self._nodes.volumes.leaving)
 
     def _choice(self, volume: str) -> _Choice:
         if volume not in self._choices:

@@ -144,7 +144,7 @@ class NodeInfo:
         """Returns whether the same replica of a `leaving` service still uses one of a replica's volumes here."""
         return any(
             other.service_id in leaving
-            and other.slot == task.slot
+            and (other.slot == task.slot or not other.slot or not task.slot)
             and is_replica(other)
             and not set(local_volumes(task)).isdisjoint(local_volumes(other))
             for other, _ in (self._held.values() if leaving and is_replica(task) else ())
