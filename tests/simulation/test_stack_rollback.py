@@ -157,3 +157,40 @@ def test_failed_deploys_do_not_push_out_the_last_good_version_or_its_images() ->
             await cluster.converge()
 
     run(scenario())
+
+
+@pytest.mark.parametrize("by_deploy", [False, True])
+def test_a_program_that_only_had_no_replicas_is_not_restored(*, by_deploy: bool) -> None:
+    """It was deployed during maintenance, and fails once it is scaled up."""
+
+    async def scenario() -> None:
+        stopped = shop(BROKEN)
+        stopped.services[0].mode.replicated.replicas = 0
+        async with deployed(shop(V2), stopped) as cluster:
+            cluster.behaviour.broken_env = "BROKEN=1"
+            if by_deploy:
+                response = await cluster.manager.control._stacks.apply(ApplyStackRequest(spec=shop(BROKEN)))
+                assert response.last_good_version == 1
+            else:
+                stopped.services[0].task.container.env.append("FIX=1")
+                await cluster.deploy(stopped)
+                await cluster.scale("shop_web", 3)
+            await asyncio.sleep(30)
+            await roll_back(cluster)
+            assert (environment(cluster), len(cluster.running())) == (["V=2"], 3)
+
+    run(scenario())
+
+
+def test_a_service_that_stays_without_replicas_does_not_prevent_a_rollback() -> None:
+    """Afterwards, a diff has nothing to show, as a further rollback is refused."""
+
+    async def scenario() -> None:
+        versions = [with_worker(shop(), "1"), with_worker(shop(V2), "2")]
+        for spec in versions:
+            spec.services[1].mode.replicated.replicas = 0
+        async with deployed(*versions) as cluster:
+            assert (await roll_back(cluster)).restored_version == 1
+            assert not diff(cluster.store, DiffStackRequest(name="shop")).changes
+
+    run(scenario())

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import filterfalse
 
 from orch_manager.state import task_states
 from orch_manager.state.objects import referenced_ids
 from orch_model.services.releases import version_has_run
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Stack, StackVersion
+from orch_proto.specs_pb2 import ServiceSpec
 
 _UNSUCCESSFUL = (objects.RELEASE_OUTCOME_FAILED, objects.RELEASE_OUTCOME_PAUSED, objects.RELEASE_OUTCOME_ROLLED_BACK)
 
@@ -19,14 +21,37 @@ def rollback_target(current: StackVersion, earlier: Sequence[StackVersion]) -> S
     Scaling and label changes do not use up the step: unless `current` has failed, versions with its programs are
     skipped if another one ran.
     """
-    ran = list(filter(version_has_run, earlier))
+    ran = _proven(earlier, current)
     is_any = current.outcome in _UNSUCCESSFUL
     return next((each for each in ran if is_any or not has_same_programs(each, current)), next(iter(ran), None))
 
 
-def last_that_ran(stack: Stack) -> StackVersion | None:
-    """Returns the newest version that ran, which may be the current one."""
-    return next(filter(version_has_run, (stack.current, *stack.history)), None)
+def last_that_ran(stack: Stack, new: StackVersion | None = None) -> StackVersion | None:
+    """Returns the newest version that ran, which may be the current one. `new` is about to replace that."""
+    return next(iter(_proven((stack.current, *stack.history), new or stack.current)), None)
+
+
+def _proven(versions: Sequence[StackVersion], latest: StackVersion) -> list[StackVersion]:
+    """Returns the versions that ran, except those with a program that has only had 0 replicas.
+
+    Such a program matters only if its service has replicas in `latest`, because a rollback may keep that count.
+    """
+    ran = list(filter(version_has_run, versions))
+    wanted = {spec.annotations.name for spec in latest.spec.services if not _is_stopped(spec)}
+    tried: dict[str, list[ServiceSpec]] = {}
+    for version in filter(version_has_run, (latest, *ran)):
+        for spec in filterfalse(_is_stopped, version.spec.services):
+            tried.setdefault(spec.annotations.name, []).append(spec)
+
+    def is_untried(spec: ServiceSpec) -> bool:
+        name = spec.annotations.name
+        return name in wanted and not any(task_states.is_same_program(spec, other) for other in tried.get(name, ()))
+
+    return [version for version in ran if not any(map(is_untried, filter(_is_stopped, version.spec.services)))]
+
+
+def _is_stopped(spec: ServiceSpec) -> bool:
+    return spec.mode.HasField("replicated") and not spec.mode.replicated.replicas
 
 
 def has_same_programs(one: StackVersion, other: StackVersion) -> bool:

@@ -193,12 +193,11 @@ class DeploymentPlanner:
 
     def _write_stack(self) -> None:
         number = self._stack.current.number if self._stack else 0
-        if self._stack is not None:
+        # After an automatic rollback, the current version does not describe what runs.
+        if self._stack and not self._result.changed and self._stack.current.outcome != RELEASE_OUTCOME_ROLLED_BACK:
             self._result.last_good_version = (last_that_ran(self._stack) or StackVersion()).number
-            # After an automatic rollback, the current version does not describe what runs.
-            if not self._result.changed and self._stack.current.outcome != RELEASE_OUTCOME_ROLLED_BACK:
-                self._result.version = number
-                return
+            self._result.version = number
+            return
         after = PendingState(self._reader)
         for item in (*self._result.updates, *self._result.creates):
             after.set(type(item), item.id, item)
@@ -217,6 +216,7 @@ class DeploymentPlanner:
             stack.annotations.name = self._spec.name
             self._result.creates.append(stack)
             return
+        self._result.last_good_version = (last_that_ran(self._stack, version) or StackVersion()).number
         stack = copy_of(self._stack)
         push_version(self._reader, stack, version)
         self._result.updates.append(stack)

@@ -44,7 +44,7 @@ def _kept(reader: StoreReader, stack: Stack, new: StackVersion) -> list[StackVer
     The size of a version includes the secrets and configs that are kept only for it.
     """
     earlier = [stack.current, *stack.history]
-    good = last_that_ran(stack)
+    good = last_that_ran(stack, new)
     before = good and rollback_target(good, [each for each in earlier if each.number < good.number])
     kept: dict[int, StackVersion] = {}
     counted, size_bytes = {*new.secret_ids.values(), *new.config_ids.values()}, 0

@@ -37,10 +37,10 @@ def version_to_restore(reader: StoreReader, request: ApplyStackRequest, what: st
             why = f"version {version.number} never ran ({outcome if version.spec.services else 'no services'})"
             raise FailedPrecondition(what, why, f"choose another from `{history}`, or add --force")
         return version
-    if current.restored_version and version_has_run(current):
+    if _is_rolled_back(stack):
         why = f"it has been rolled back to version {current.restored_version} already"
         raise FailedPrecondition(what, why, f"choose a version from `{history}`, and name it with --to")
-    if (target := rollback_target(current, stack.history)) is None:
+    if (target := _default_target(reader, stack)) is None:
         raise FailedPrecondition(what, "no earlier version of it ran", f"`{history}` lists the versions")
     return target
 
@@ -56,11 +56,27 @@ def diff(reader: StoreReader, request: DiffStackRequest) -> DiffStackResponse:
     new = _version(stack, request.to_version, what) if request.to_version else snapshot(reader, stack.id, request.name)
     if request.from_version:
         old = _version(stack, request.from_version, what)
+    elif _is_rolled_back(stack):
+        old = stack.current
     else:
-        old = rollback_target(stack.current, stack.history) or stack.current
+        old = _default_target(reader, stack) or stack.current
     kinds: tuple[Any, ...] = (Network, Secret, Config, Volume, Service)
     changes = [change for kind in kinds for change in _changes(kind, old, new)]
     return DiffStackResponse(from_version=old.number, to_version=new.number, changes=changes)
+
+
+def _default_target(reader: StoreReader, stack: Stack) -> StackVersion | None:
+    """Prefers a version that ran the services that have replicas now: `orch service scale` makes no version."""
+    scaled = StackVersion(spec=stack.current.spec, outcome=stack.current.outcome)
+    modes = {item.spec.annotations.name: item.spec.mode for item in reader.find(Service, stack_id=stack.id)}
+    for spec in scaled.spec.services:
+        if spec.annotations.name in modes:
+            spec.mode.CopyFrom(modes[spec.annotations.name])
+    return rollback_target(scaled, stack.history) or rollback_target(stack.current, stack.history)
+
+
+def _is_rolled_back(stack: Stack) -> bool:
+    return bool(stack.current.restored_version) and version_has_run(stack.current)
 
 
 def _changes(kind: Any, old: StackVersion, new: StackVersion) -> Iterator[ObjectChange]:
