@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pwd
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Final
@@ -30,6 +31,7 @@ from orch_proto import daemon_pb2
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.specs_pb2 import NODE_ROLE_WORKER
 from orch_rpc.addresses import parse_address
+from orch_rpc.callers import LOGIN_KEY
 from orch_rpc.channels import STALE_METADATA, tls_channel, unix_channel
 from orch_rpc.errors import OrchError, Unavailable
 
@@ -98,9 +100,16 @@ async def connect(
         failover = FailoverChannel(channels, stale=stale, on_notice=on_notice)
         await failover.select()  # if no manager answers, the first call reports the reason
         local_socket = target if isinstance(target, str) else ""
-        yield Client(
-            Connection(failover, STALE_METADATA if stale else (), on_notice=on_notice, local_socket=local_socket)
-        )
+        metadata = (*(STALE_METADATA if stale else ()), *([(LOGIN_KEY, _login())] if local_socket else ()))
+        yield Client(Connection(failover, metadata, on_notice=on_notice, local_socket=local_socket))
+
+
+def _login() -> bytes:
+    """Returns the name of this process's user, as the Docker API finds it too."""
+    try:
+        return os.fsencode(pwd.getpwuid(os.geteuid()).pw_name)
+    except KeyError:
+        return b"%d" % os.geteuid()
 
 
 @asynccontextmanager

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import builtins
 import enum
-import getpass
 import os
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
@@ -201,7 +200,6 @@ class Stacks(Objects[Stack]):
         request = ApplyStackRequest(
             spec=StackSpec(name=name),
             rollback=StackRollback(to_version=to, force=force),
-            author=_author(),
             request_id=os.urandom(16).hex(),
         )
         if isinstance(stack, Deployment):
@@ -447,7 +445,6 @@ async def _request(stack: LoadedStack, *, prune: bool, resolve_image: str, regis
     request = ApplyStackRequest(
         spec=stack.spec,
         source=stack.source if len(stack.source.encode()) <= _SOURCE_BYTES else "# too large to be kept",
-        author=_author(),
         prune=prune,
         resolve_image=resolve_image,
         request_id=os.urandom(16).hex(),
@@ -485,14 +482,6 @@ def _service_version(service: Service, running: set[int]) -> ServiceVersion:
         return ServiceVersion.MIXED
     is_waiting = service.waits_for and service.HasField("previous_spec")
     return ServiceVersion.OLD if has_old or is_rolled_back or is_waiting else ServiceVersion.NEW
-
-
-def _author() -> str:
-    """Returns the name of the deploying user, or of the user who ran sudo."""
-    try:
-        return os.environ.get("SUDO_USER") or getpass.getuser()
-    except (KeyError, OSError):  # a user ID without a name
-        return str(os.getuid())
 
 
 def _latest_deployment(stack: Stack) -> Deployment:

@@ -14,6 +14,7 @@ from orch_rpc.callers import (
     ANONYMOUS,
     FORWARDED_CALLER_KEY,
     LOCAL,
+    LOGIN_KEY,
     USER_ROLES,
     Caller,
     CallerKind,
@@ -23,6 +24,7 @@ from orch_rpc.certificates import facts
 from orch_rpc.errors import Denial, OrchError, PermissionDenied, Unauthenticated
 
 _MAX_FORWARDED_BYTES: Final = 1024
+_MAX_LOGIN_BYTES: Final = 64
 _KNOWN_CERTIFICATES: Final = 1024  # cached to avoid parsing on every call
 _TLS_VERSION: Final = b"TLSv1.3"
 _NODE_KINDS: Final = {CertificateRole.MANAGER: CallerKind.MANAGER, CertificateRole.WORKER: CallerKind.WORKER}
@@ -39,6 +41,8 @@ def caller_of(context: Any) -> Caller:
     metadata = context.invocation_metadata() or ()
     if users := [value for key, value in metadata if key == ACT_AS_KEY]:
         peer = _acting_user(users, peer)
+    if peer.kind is CallerKind.LOCAL and (login := next((value for key, value in metadata if key == LOGIN_KEY), b"")):
+        peer = replace(peer, login=login[:_MAX_LOGIN_BYTES].decode(errors="replace"))
     forwarded = [value for key, value in metadata if key == FORWARDED_CALLER_KEY]
     if not forwarded:
         return peer
@@ -128,6 +132,7 @@ def _parse_caller(values: list[bytes], manager: Caller) -> Caller:
             address=str(read["address"]),
             serial=str(read["serial"]),
             issuer_key_id=str(read["issuer"]),
+            login=str(read["login"]),
         )
     except (ValueError, KeyError, TypeError) as error:
         raise refused from error

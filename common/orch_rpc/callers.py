@@ -14,6 +14,8 @@ from orch_model.access.certificate_roles import CertificateRole
 FORWARDED_CALLER_KEY: Final = "orch-caller-bin"
 #: The metadata key with which a local caller drops to the privileges of a given user.
 ACT_AS_KEY: Final = "orch-act-as-bin"
+#: The metadata key with which a local caller states its login name. It only labels the history of stacks.
+LOGIN_KEY: Final = "orch-login-bin"
 #: A valid prefix of stack names, in a certificate or a quota.
 STACK_PREFIX: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}", re.ASCII)
 
@@ -68,6 +70,8 @@ class Caller:
     serial: str = field(default="", repr=False)
     #: The key that signed the certificate. Empty without one, and for the users of a local proxy.
     issuer_key_id: str = field(default="", repr=False)
+    #: The login name that a local caller has stated. It is not verified.
+    login: str = field(default="", repr=False, compare=False)
 
     def __str__(self) -> str:
         if self.user_role is not None:
@@ -97,6 +101,7 @@ class Caller:
             "address": self.address,
             "serial": self.serial,
             "issuer": self.issuer_key_id,
+            "login": self.login,
         }
         return ((FORWARDED_CALLER_KEY, json.dumps(values).encode()),)
 

@@ -124,6 +124,7 @@ class ApplyStackRequest(_message.Message):
     ROLLBACK_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     author: _builtins.str
+    """The manager sets this to the caller's name."""
     prune: _builtins.bool
     """Remove the stack's objects that are not in the spec."""
     if_version: _builtins.int

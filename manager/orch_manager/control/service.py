@@ -18,6 +18,7 @@ from orch_manager.control.events import cluster_events
 from orch_manager.control.listing import list_objects
 from orch_manager.control.objects import ObjectApi
 from orch_manager.control.sharing import share_network
+from orch_manager.control.stacks.membership import current_author
 from orch_manager.control.stacks.rollback import diff
 from orch_manager.control.stacks.service import StackApi
 from orch_manager.control.streams import StreamApi
@@ -41,7 +42,6 @@ from orch_rpc.access import Callers, category_of
 from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
 from orch_rpc.authorization import current_call
-from orch_rpc.callers import CallerKind
 from orch_rpc.channels import STALE_METADATA
 from orch_rpc.errors import Denial, Unavailable
 
@@ -106,10 +106,7 @@ class ControlService(ControlServicer):
     async def ApplyStack(self, request: control.ApplyStackRequest, context: _Context) -> control.ApplyStackResponse:
         """Deploys a stack."""
         del context
-        caller = current_call().caller
-        if caller.kind is CallerKind.USER:
-            # The certificate identifies the author, regardless of the name in the request.
-            request.author = caller.id
+        request.author = current_author()  # regardless of the name in the request
         return await self._stacks.apply(request)
 
     async def PlanStack(self, request: control.ApplyStackRequest, context: _Context) -> control.PlanStackResponse:

@@ -13,7 +13,7 @@ from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Stack
-from orch_rpc.callers import UserRole, act_as
+from orch_rpc.callers import LOGIN_KEY, UserRole, act_as
 from orch_rpc.errors import InvalidArgument, NotFound, OrchError, PermissionDenied, rpc_errors
 from simulation.wire_agent import ManagerProcess
 from unit.manager.test_manager_process import attached, with_manager
@@ -120,3 +120,23 @@ def test_requests_are_grouped_into_deploys(
     tracker = SeriesTracker()
     first = tracker.add("shop", "dave", DeployStep.SERVICES, "web", 0)
     assert (tracker.add("shop", *request_fields) is first) is is_same_deploy
+
+
+@pytest.mark.slow
+def test_the_author_is_the_caller_in_every_kind_of_request(tmp_path: Path) -> None:
+    """A user with a certificate cannot choose another name, and a local one cannot pass for such a user."""
+
+    async def scenario(manager: ManagerProcess) -> None:
+        async with attached(manager) as agent:
+            login = ((LOGIN_KEY, b"ann"),)
+            for number, (metadata, author) in enumerate([(login, "local:ann"), (OWNER + login, "dave")]):
+                request = control.ApplyStackRequest(author="forged", resolve_image="never")
+                request.spec.name = "shop"
+                request.spec.networks.append(labelled("network", f"shop_deployed{number}").network)
+                await agent.control.ApplyStack(request, metadata=metadata)
+                creating = control.CreateRequest(spec=labelled("network", f"shop_created{number}"))
+                await agent.control.Create(creating, metadata=metadata)
+                stack = await LimitedClient(agent.control).stack()
+                assert (stack.history[0].author, stack.current.author) == (author, author)
+
+    with_manager(tmp_path, scenario)

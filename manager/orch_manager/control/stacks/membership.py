@@ -31,7 +31,7 @@ _MESSAGE: Final = "changed outside orch deploy"
 def current_author() -> str:
     """Returns the caller's name for the history. Call it in the handler: transactions run in another task."""
     caller = current_call().caller
-    return caller.id or str(caller.kind)
+    return caller.id or f"{caller.kind}:{caller.login}".removesuffix(":")
 
 
 class StackMembership:
