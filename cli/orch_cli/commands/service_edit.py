@@ -11,13 +11,14 @@ import orch
 from orch_cli.connection import connect
 from orch_cli.errors import UsageError, note, warn
 from orch_cli.handler import CommandHandler
+from orch_cli.options.values import set_default_monitor
 from orch_cli.output.plan import grant_lines
 from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_cli.service_flags.editing import add_spec_flags, build_spec, given_flags
 from orch_model.access.grants import amounts_to_root
 from orch_model.access.node_policy import DEFAULT_RULES
 from orch_proto.control_pb2 import Grant
-from orch_proto.objects_pb2 import Service
+from orch_proto.objects_pb2 import Network, Service
 from orch_proto.specs_pb2 import ServiceSpec
 
 
@@ -42,9 +43,18 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
     _configure(parser, "update")
 
 
+def spec_from(
+    arguments: argparse.Namespace, current: ServiceSpec | None = None, networks: Sequence[Network] = ()
+) -> tuple[ServiceSpec, list[str]]:
+    """Returns the spec that the options and ``ORCH_MONITOR`` describe, and warnings."""
+    spec, warnings = build_spec(arguments, current, networks)
+    set_default_monitor([spec], os.environ.get("ORCH_MONITOR", ""))
+    return spec, warnings
+
+
 async def _run_create(arguments: argparse.Namespace) -> int:
     waiter = Waiter(arguments)
-    spec, warnings = build_spec(arguments)
+    spec, warnings = spec_from(arguments)
     spec.annotations.name = spec.annotations.name or f"service_{os.urandom(4).hex()}"
     async with connect(arguments, waiter.on_notice) as cluster:
         created = await cluster.services.create(
@@ -77,7 +87,7 @@ async def _apply_flags(
     warnings: list[str] = []
 
     def edit(spec: ServiceSpec) -> None:
-        edited, warnings[:] = build_spec(arguments, spec, networks)
+        edited, warnings[:] = spec_from(arguments, spec, networks)
         spec.CopyFrom(edited)
 
     updated = await cluster.services.edit(

@@ -6,10 +6,12 @@ from collections.abc import Collection, Sequence
 from datetime import UTC
 
 from orch_cli.errors import UsageError
+from orch_model.services.modes import JOB_MODES
 from orch_proto.control_pb2 import Filter
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_support.clock import now_unix_ms
 from orch_support.text import did_you_mean
-from orch_support.units import parse_time_ms
+from orch_support.units import parse_duration_ms, parse_time_ms
 
 
 def parse_filters(values: Sequence[str], known: Collection[str]) -> list[Filter]:
@@ -51,3 +53,24 @@ def parse_time(text: str) -> int:
         return parse_time_ms(text, now_unix_ms(), UTC) if text else 0
     except ValueError as error:
         raise UsageError(f"invalid time {text!r}", str(error), "use 2026-01-31T12:00:00Z, or 10m") from error
+
+
+def set_default_monitor(services: Sequence[ServiceSpec], duration: str) -> None:
+    """Sets the update and rollback monitor of the services that have none, unless `duration` is empty.
+
+    Raises:
+        UsageError: it is not a duration.
+    """
+    if not duration:
+        return
+    try:
+        period_ms = parse_duration_ms(duration)
+    except ValueError as error:
+        what = f"invalid monitor period {duration!r}"
+        raise UsageError(what, str(error), "set ORCH_MONITOR, or a deploy's --monitor, to one such as 2s") from error
+    for service in services:
+        if service.mode.WhichOneof("mode") in JOB_MODES:
+            continue
+        for config in (service.update, service.rollback):
+            if not config.HasField("monitor_ms"):
+                config.monitor_ms = period_ms

@@ -134,14 +134,15 @@ def _due_s(service: ServiceProgress, description: str, last: _Line | None, *, is
     is_complete = 0 < service.desired == service.achieved
     if last is None:
         return 0 if is_result or is_complete or service.failing_task or is_pulling else _FIRST_LINE_S
-    is_new_failure = service.failing_task not in ("", last.service.failing_task)
+    stays_paused = service.verdict is last.service.verdict is ServiceConvergence.PAUSED
+    is_new_failure = not stays_paused and service.failing_task not in ("", last.service.failing_task)
     if is_new_failure or (is_result and service.verdict is not last.service.verdict):
         return 0
     if is_pulling:
         return last.at_s + last.pull_interval_s
     if (service.achieved, service.desired) != (last.service.achieved, last.service.desired):
         return 0 if is_complete else last.at_s + _REASON_INTERVAL_S / 2
-    if description != last.description:
+    if description != last.description and not stays_paused:
         return last.at_s + _REASON_INTERVAL_S
     return math.inf if service.verdict is ServiceConvergence.CONVERGED else last.at_s + _REPEAT_S
 

@@ -10,18 +10,25 @@ from typing import Final
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
-from orch_cli.output.units import format_time
+from orch_cli.output.units import format_memory, format_time
 from orch_model.enums import enum_word
 from orch_proto import objects_pb2, specs_pb2, types_pb2
 from orch_support.text import is_decimal
 from orch_support.units import format_duration_ms, format_size_bytes
+
+
+def _size(size_bytes: int) -> str:
+    """Returns a size exactly if that takes few digits, and otherwise rounded."""
+    exact = format_size_bytes(size_bytes)
+    return exact if len(exact) <= len("1500M") else format_memory(size_bytes)
+
 
 #: The fields whose keys and values the user chose.
 _MAPS: Final = ("labels", "Labels", "service_labels", "options", "Options", "driver_options", "sysctls")
 _UNITS: Final[dict[str, Callable[[int], str]]] = {
     "_unix_ms": format_time,
     "_ms": format_duration_ms,
-    "_bytes": format_size_bytes,
+    "_bytes": _size,
 }
 
 
@@ -51,6 +58,8 @@ def print_values(values: Sequence[dict[str, object]], *, pretty: bool) -> None:
 
 def _in_words(key: str, value: object) -> tuple[str, object]:
     """Returns a field with a time, duration, size or enum value as people write it."""
+    if key == "nano_cpus" and is_decimal(str(value)):
+        return "cpus", f"{int(str(value)) / 1e9:g}"
     for suffix, convert in _UNITS.items():
         if key.endswith(suffix) and is_decimal(str(value)):
             return key.removesuffix(suffix), convert(int(str(value)))

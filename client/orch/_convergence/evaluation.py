@@ -367,7 +367,11 @@ def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple
         UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED,
     ):
         failed = _newest_failure(ended, None)
-        return service.update_status.message or "the update did not succeed", failed.id if failed else ""
+        reason = service.update_status.message or "the update did not succeed"
+        is_paused = _BY_UPDATE[service.update_status.state] is ServiceConvergence.PAUSED
+        if failed and failed.status.error and is_current(failed, service) == is_paused:
+            reason += f" ({short_name(failed)} failed: {failed.status.error})"
+        return reason, failed.id if failed else ""
     waiting = [task for task in live if task.status.state != TASK_STATE_RUNNING]
     if not waiting:
         return "", ""

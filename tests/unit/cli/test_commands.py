@@ -7,12 +7,15 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from orch._convergence import wait
 from orch_cli.command_table import GROUPS
+from orch_cli.commands import service_edit
 from orch_cli.dispatch import parse
+from orch_proto import control_pb2 as control
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, TaskState, UpdateState
 from unit.cli.fake_control import CliResult, FakeControl, orch, serving, spec_of
 
@@ -268,3 +271,37 @@ def test_every_command_has_help(capsys: pytest.CaptureFixture[str]) -> None:
                 parse(noun, verb, ["--help"], "")
             assert end.value.code == 0
             assert f"orch {noun} {verb}" in capsys.readouterr().out
+
+
+class RollsItselfBack(FakeControl):
+    """Has an earlier version, from which `left` differs."""
+
+    left: tuple[control.ObjectChange, ...] = ()
+
+    async def ApplyStack(self, request: Any, context: Any) -> Any:  # noqa: N802
+        response = await super().ApplyStack(request, context)
+        response.version, response.last_good_version = 2, 1
+        for service in self.services():
+            service.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED
+        return response
+
+    async def DiffStack(self, *_: Any) -> Any:  # noqa: N802
+        return control.DiffStackResponse(changes=self.left)
+
+
+@pytest.mark.parametrize("left", [(), (control.ObjectChange(name="shop_db"),)])
+def test_a_rollback_is_advised_only_if_it_would_change_something(
+    tmp_path: Path, left: tuple[control.ObjectChange, ...]
+) -> None:
+    """The services may have returned by themselves."""
+    fake = RollsItselfBack(on_apply=all_run)
+    fake.left = left
+    result = run(tmp_path, fake, "deploy", "FILE")
+    assert (result.status, "orch stack rollback" in result.err) == (3, bool(left))
+
+
+def test_service_commands_read_the_default_monitor(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A period that the service has is kept."""
+    monkeypatch.setenv("ORCH_MONITOR", "2s")
+    spec, _ = service_edit.spec_from(parse("service", "create", ["--update-monitor", "9s", "web:1"], "").arguments)
+    assert (spec.update.monitor_ms, spec.rollback.monitor_ms) == (9000, 2000)

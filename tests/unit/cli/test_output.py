@@ -11,6 +11,7 @@ from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
 from orch_cli.errors import UsageError
 from orch_cli.output.convergence import JsonProgress, PlainProgress, TerminalProgress
 from orch_cli.output.listing import Listing, natural_key, print_listing
+from orch_cli.output.objects import print_values
 from orch_cli.output.services import replicas_text
 from orch_cli.output.tasks import format_ports, task_rows
 from orch_cli.output.units import format_ago, format_size
@@ -198,3 +199,19 @@ def test_a_service_says_why_its_update_stands_still() -> None:
     assert replicas_text(service, []) == "0/2 (update paused)"
     service.waits_for = "waits for db to start"
     assert service_document(service, {})["UpdateStatus"]["Message"] == "waits for db to start"
+
+
+def test_a_paused_update_is_not_repeated_at_each_crash() -> None:
+    """Its tasks keep crashing while other services converge."""
+    stream = io.StringIO()
+    plain = PlainProgress("shop", stream)
+    for crash in range(5):
+        plain.update([ServiceProgress("shop_web", 2, 0, 0, ServiceConvergence.PAUSED, "paused", f"t{crash}")], crash)
+    assert len(stream.getvalue().splitlines()) == 1
+
+
+def test_pretty_resources_are_in_cpus_and_rounded(capsys: pytest.CaptureFixture[str]) -> None:
+    """A size that someone chose stays as it was written."""
+    resources = {"nano_cpus": "2000000000", "memory_bytes": str(24681188 * 1024), "shm_bytes": str(1500 << 20)}
+    print_values([{**resources}], pretty=True)
+    assert capsys.readouterr().out.split() == ["cpus:", "2", "memory:", "23.54GiB", "shm:", "1500M"]

@@ -226,3 +226,15 @@ def test_arbitrary_tasks_are_counted_correctly(
 def test_removed_services_are_ignored() -> None:
     """A service that is being removed is excluded from the progress."""
     assert evaluate_services([make_service(pending_delete=True)], {}) == {}
+
+
+def test_a_rollback_names_the_crash_that_caused_it() -> None:
+    """A pause does not name the crash of an earlier version."""
+    service = make_service(1)
+    crashed = make_task(make_service(1, version=6), 1, FAILED, SHUTDOWN, error="exit 3")
+    tasks = [make_task(service, 1, RUNNING), crashed]
+    service.update_status.message = "stopped"
+    service.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED
+    assert evaluate_service(service, tasks).reason == "stopped (web.1 failed: exit 3)"
+    service.update_status.state = UpdateState.UPDATE_STATE_PAUSED
+    assert evaluate_service(service, tasks).reason == "stopped"

@@ -26,6 +26,7 @@ from orch_cli.errors import (
 )
 from orch_cli.handler import CommandHandler
 from orch_cli.options.stack_files import add_file_options, read_files
+from orch_cli.options.values import set_default_monitor
 from orch_cli.output.builds import StackBuildDisplay
 from orch_cli.output.convergence import STYLES
 from orch_cli.output.listing import table_lines
@@ -35,10 +36,8 @@ from orch_cli.output.publishing import address_note, publishing_lines
 from orch_cli.output.releases import mixed_stack_lines, rollback_advice
 from orch_cli.output.units import format_elapsed
 from orch_cli.output.waiting import EXIT_STATUS, UNREACHABLE_ADVICE, Waiter, add_wait_options, print_details
-from orch_model.services.modes import JOB_MODES
 from orch_proto import defaults
 from orch_proto.control_pb2 import CHANGE_KIND_CREATE, CHANGE_KIND_NONE, Grant
-from orch_support.units import parse_duration_ms
 
 
 def _add_shared_options(parser: argparse.ArgumentParser) -> None:
@@ -92,23 +91,8 @@ def _configure_plan(parser: argparse.ArgumentParser) -> None:
 def _load(arguments: argparse.Namespace) -> orch.LoadedStack:
     stack = read_files(arguments, orch.load_stack)
     warn(*stack.warnings)
-    if arguments.monitor:
-        _set_default_monitor(stack, arguments.monitor)
+    set_default_monitor(stack.spec.services, arguments.monitor)
     return stack
-
-
-def _set_default_monitor(stack: orch.LoadedStack, duration: str) -> None:
-    try:
-        period_ms = parse_duration_ms(duration)
-    except ValueError as error:
-        what = f"invalid monitor period {duration!r}"
-        raise UsageError(what, str(error), "set --monitor or ORCH_MONITOR to a duration such as 2s") from error
-    for service in stack.spec.services:
-        if service.mode.WhichOneof("mode") in JOB_MODES:
-            continue
-        for config in (service.update, service.rollback):
-            if not config.HasField("monitor_ms"):
-                config.monitor_ms = period_ms
 
 
 def _options(arguments: argparse.Namespace) -> dict[str, Any]:
@@ -149,7 +133,8 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
         for line in mixed_stack_lines(deployment, await cluster.stacks.service_versions(deployment)):
             note(line)
         if not arguments.atomic:
-            note(rollback_advice(deployment))
+            if (await cluster.stacks.diff(name, deployment.last_good_version)).changes:
+                note(rollback_advice(deployment))
             return status
         # A rollback that fails too leaves the stack broken, which scripts must be able to tell.
         failed = await _roll_back(cluster, await cluster.stacks.rollback(deployment), Waiter(arguments), arguments)
@@ -215,7 +200,7 @@ def _print_summary(progress: orch.Progress, deployment: orch.Deployment, elapsed
             service.name.removeprefix(f"{stack}_"),
             str(service.desired),
             str(service.running),
-            str(service.up_to_date),
+            str(service.achieved),
             str(service.restarts),
             service.state,
         ]
