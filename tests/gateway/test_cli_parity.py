@@ -25,7 +25,7 @@ CREATE = """-d --replicas 0 -l a=1 -l b --container-label c=2 -e A=1 -e B=x=y --
 --constraint node.role==manager --placement-pref spread=node.labels.a --replicas-max-per-node 2 --restart-delay 1s
 --restart-condition on-failure --restart-max-attempts 2 --restart-window 1m --log-driver local --log-opt max-file=2
 --update-delay 1s --update-order start-first --update-parallelism 0 --update-failure-action rollback
---update-monitor 1s --rollback-max-failure-ratio 0.5 test:1 -c true"""
+--update-monitor 1s --rollback-monitor 1s --rollback-max-failure-ratio 0.5 test:1 -c true"""
 UPDATE = """--detach=true --label-rm a --label-add z=9 --env-rm A --env-add B=2 --args -x --read-only=false --group-rm 5
 --host-rm db:127.0.0.2 --dns-rm 127.0.0.3 --secret-rm parity --secret-add parity --config-rm parity --network-rm parity
 --publish-rm 53/udp --publish-add target=90,mode=host --mount-rm /w --mount-add src=other,dst=/v --no-healthcheck
