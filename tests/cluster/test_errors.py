@@ -43,7 +43,9 @@ BASE = "services:\n  web:\n    image: test:1\n"
         pytest.param(BASE + "    hostname: ${NAME:?say who}\n", ("stack.yml:4", "NAME", "say who"), id="a variable"),
         pytest.param(BASE + "    privileged: true\n", ("privileged", "--grant"), id="root without confirmation"),
         pytest.param(
-            "services:\n  web:\n    image: localhost:1/nosuch:9\n", ("nosuch:9", "orch image"), id="an unknown image"
+            "services:\n  web:\n    image: localhost:1/nosuch:9\n",
+            ("nosuch:9", "check its address"),
+            id="an unknown image",
         ),
         pytest.param(BASE + "    gpus: all\n", ("stack.yml:4", "gpus"), id="a key for later"),
     ],

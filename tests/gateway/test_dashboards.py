@@ -88,7 +88,7 @@ def names(playground: Playground, docker: DockerCli, api: ApiClient, busybox: st
         try:
             docker("stack", "deploy", "-c", playground.file(STACK.replace("IMAGE", image)), "dash")
             playground.wait_running("dash_web", 1)
-            playground.orch("service", "restart", "dash_web")
+            playground.orch("service", "update", "--env-add=RELEASE=2", "dash_web")
             (task,) = playground.wait_running("dash_web", 1)
             command = {"Cmd": ["busybox", "echo", "hello"], "AttachStdout": True}
             exec_id = api.request("POST", f"/containers/{task.id}/exec", command).json()["Id"]

@@ -210,7 +210,9 @@ class RegistryClient:
                 refused = error  # report the last error, which comes from the registry rather than a mirror
         if refused is not None:
             raise refused
-        raise RegistryUnreachable(f"cannot reach the registry {self._name.registry}: {'; '.join(failures)}")
+        raise RegistryUnreachable(
+            f"cannot reach the registry {self._name.registry}: {'; '.join(dict.fromkeys(failures))}"
+        )
 
     def _read(
         self, endpoint: RegistryEndpoint, path: str, limit_bytes: int, headers: Mapping[str, str]
