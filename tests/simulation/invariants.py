@@ -10,6 +10,7 @@ from orch_manager.store.changes import Event
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.watch import Resync, Watch
 from orch_model.services.modes import slot_of
+from orch_model.services.task_counts import is_on_node
 from orch_proto.objects_pb2 import Network, Node, Service, Task
 from orch_proto.types_pb2 import UpdateOrder
 
@@ -98,7 +99,7 @@ class Invariants:
     def _resources(self, reader: StoreReader) -> None:
         used: Counter[str] = Counter()
         for task in reader.all(Task):
-            if task_states.holds_resources(task):
+            if is_on_node(task):
                 used[task.node_id] += task.spec.resources.reservations.memory_bytes
         for node in reader.all(Node):
             if used[node.id] > node.description.resources.memory_bytes:

@@ -11,6 +11,7 @@ import pytest
 from orch_manager.dispatcher.endpoints import describe
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
+from orch_model.services.task_counts import is_on_node
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
 from orch_proto.specs_pb2 import StackSpec
@@ -351,12 +352,12 @@ def test_tasks_are_orphaned_after_a_day() -> None:
         await asyncio.sleep(DOWN_S + 5)
         await backdate_outage(cluster, defaults.ORPHANED_AFTER_MS - 30_000)
         await asyncio.sleep(25)
-        assert any(task_states.holds_resources(task) for task in cluster.store.all(Task) if task.id in lost)
+        assert any(is_on_node(task) for task in cluster.store.all(Task) if task.id in lost)
         await asyncio.sleep(10)
         orphans = [task for task in cluster.store.all(Task) if task.id in lost]
         assert {task.status.state for task in orphans} == {task_states.ORPHANED}
         assert {task.status.message for task in orphans} == {"its node has been down for a day"}
-        assert not any(task_states.holds_resources(task) for task in orphans)
+        assert not any(is_on_node(task) for task in orphans)
         cluster.agents[0].connected = True
         await cluster.converge()
         assert not cluster.agents[0].running()

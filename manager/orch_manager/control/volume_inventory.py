@@ -15,11 +15,12 @@ from typing import Final
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.errors import translate_errors
-from orch_manager.state import task_states, volume_copies
+from orch_manager.state import volume_copies
 from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, UNUSED
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync
+from orch_model.services.task_counts import is_on_node
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, ANONYMOUS_PREFIX, VOLUME_NAME
 from orch_proto import defaults
 from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeListCall, VolumeListResult, VolumeSupersedeCall
@@ -146,7 +147,7 @@ def _apply(transaction: Transaction, node_id: str, changes: list[LocalVolume | V
     if transaction.get(Node, node_id) is None:
         return
     # A task may have created its volume since the listing, and records the copy itself when it starts.
-    tasks = filter(task_states.holds_resources, transaction.find(Task, node_id=node_id))
+    tasks = filter(is_on_node, transaction.find(Task, node_id=node_id))
     in_use = {volume for task in tasks for volume in volume_copies.local_volumes(task)}
     for change in changes:
         if isinstance(change, LocalVolume):

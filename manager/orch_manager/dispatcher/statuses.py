@@ -18,6 +18,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model import generic_resources
 from orch_model.ids import ID_LENGTH
 from orch_model.services import restart
+from orch_model.services.task_counts import is_on_node
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -140,7 +141,7 @@ def _resource_problem(transaction: Transaction, old: Task) -> str:
     taken = [
         assigned_resource
         for task in transaction.find(Task, node_id=node.id)
-        if task_states.holds_resources(task) and task.id not in withdrawn
+        if is_on_node(task) and task.id not in withdrawn
         for assigned_resource in task.assigned_resources
     ]
     is_free = generic_resources.are_free(old.assigned_resources, node.description.resources.generic, taken)

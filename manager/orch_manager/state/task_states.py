@@ -53,11 +53,6 @@ def networks_of(task: Task) -> set[str]:
     return set() if is_terminal(task) else {attachment.network_id for attachment in task.networks}
 
 
-def holds_resources(task: Task) -> bool:
-    """Returns whether the task is assigned to a node and has not finished."""
-    return task.status.state >= ASSIGNED and not is_terminal(task)
-
-
 def is_stopped(task: Task) -> bool:
     """Returns whether the task has finished or was never assigned to a node."""
     return is_terminal(task) or task.status.state < ASSIGNED

@@ -16,6 +16,7 @@ from orch_manager.state.volume_copies import CURRENT, copy_on, local_volumes, no
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import is_standalone
+from orch_model.services.task_counts import is_on_node
 from orch_model.templates.placeholders import NodeFacts, expand, slot_name
 from orch_model.volumes.drivers import file_system_of
 from orch_proto import defaults
@@ -40,7 +41,7 @@ class Plan:
 def users(reader: StoreReader, volumes: Collection[str], *node_ids: str) -> list[Task]:
     """Returns the tasks on some nodes that mount one of the volumes, including those that are still stopping."""
     tasks = (task for node_id in dict.fromkeys(node_ids) for task in reader.find(Task, node_id=node_id))
-    return [task for task in tasks if task_states.holds_resources(task) and set(local_volumes(task)) & {*volumes}]
+    return [task for task in tasks if is_on_node(task) and set(local_volumes(task)) & {*volumes}]
 
 
 def names(tasks: Sequence[Task]) -> str:

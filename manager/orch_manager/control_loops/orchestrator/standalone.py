@@ -8,6 +8,7 @@ from orch_manager.control_loops.orchestrator.slots import Slots, start_ready_tas
 from orch_manager.state import task_states
 from orch_model.services import restart
 from orch_model.services.modes import is_current_run
+from orch_model.services.task_counts import is_on_node
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
 
@@ -39,7 +40,7 @@ def removal_time_ms(context: ServiceContext) -> int | None:
     if last is None:
         return context.now_ms if spec.standalone_state == task_states.SHUTDOWN else None
     # A container on a node that is down may still be running.
-    may_return = spec.standalone_state == task_states.RUNNING and task_states.holds_resources(last)
+    may_return = spec.standalone_state == task_states.RUNNING and is_on_node(last)
     return None if task_states.should_run(last) or may_return else context.now_ms
 
 

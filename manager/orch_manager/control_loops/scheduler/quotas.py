@@ -24,6 +24,7 @@ from orch_manager.state.volume_copies import copies_of, is_at_limit, local_volum
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.services.modes import Slot, slot_of
+from orch_model.services.task_counts import is_on_node
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import Quota
 
@@ -98,7 +99,7 @@ def within_quotas(reader: StoreReader, pending: Sequence[Task]) -> tuple[Sequenc
             admitted.append(task)
 
     for task in reader.all(Task) if accounts else ():
-        if task_states.holds_resources(task) and task_states.node_is_up(reader.get(Node, task.node_id)):
+        if is_on_node(task) and task_states.node_is_up(reader.get(Node, task.node_id)):
             tolerate(task, charge, task)
     admitted: list[Task] = []
     waiting: list[Placement] = []

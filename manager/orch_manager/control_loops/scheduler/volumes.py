@@ -16,6 +16,7 @@ from orch_manager.state.volume_copies import (
     volume_sources,
 )
 from orch_model.services.modes import is_global
+from orch_model.services.task_counts import is_on_node
 from orch_proto.objects_pb2 import Service, Task, VolumeCopy
 
 
@@ -99,7 +100,7 @@ class VolumeIndex:
     def put_task(self, task: Task) -> None:
         """Indexes the volumes of a task from its assignment until it starts."""
         self.drop_task(task.id)
-        is_arriving = task_states.should_run(task) and task_states.holds_resources(task)
+        is_arriving = task_states.should_run(task) and is_on_node(task)
         if is_arriving and task.spec.container.mounts and not has_started(task):
             name = task.service_name if is_replica(task) else ""
             self._by_task[task.id] = arrival = _Arrival(task.node_id, local_volumes(task), name, task.slot)
