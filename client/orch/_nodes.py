@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 
 from orch._cluster import ClusterHandle
@@ -83,13 +83,14 @@ class Nodes(Objects[Node]):
         return await self.edit(reference, lambda spec: spec.MergeFrom(change), force=force)
 
     async def move_volumes(
-        self, reference: str, *, force: bool = False, on_progress: OnProgress = None
+        self, reference: str, *, force: bool = False, avoid: Sequence[str] = (), on_progress: OnProgress = None
     ) -> builtins.list[TransferredVolume]:
         """Moves a node's volumes to the least busy nodes that suit their users, so that it can be drained.
 
         Args:
             reference: the node. The copies of global services stay there.
             force: skip the volumes that cannot move, with a notice for each.
+            avoid: nodes that must not get a volume, such as those that are drained next.
             on_progress: receives the progress.
 
         Raises:
@@ -98,6 +99,7 @@ class Nodes(Objects[Node]):
         start = VolumeTransfer(
             kind=VolumeTransfer.KIND_EVACUATE, source=await self._resolve_self(reference), force=force
         )
+        start.avoided.extend([await self._resolve_self(each) for each in avoid])
         return await results(self._connection, start, f"move the volumes of {reference}", on_progress)
 
     async def follow_drain(self, *nodes: str | Node, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:

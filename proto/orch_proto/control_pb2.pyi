@@ -2052,6 +2052,7 @@ class VolumeTransfer(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    AVOIDED_FIELD_NUMBER: _builtins.int
     kind: Global___VolumeTransfer.Kind.ValueType
     name: _builtins.str
     source: _builtins.str
@@ -2060,6 +2061,10 @@ class VolumeTransfer(_message.Message):
     """The node that gets the data. If it is empty, the leader chooses."""
     force: _builtins.bool
     """Import and move: replace existing data. Evacuate: skip the volumes that cannot move."""
+    @_builtins.property
+    def avoided(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Evacuate: nodes that must not get a volume, because they are drained too."""
+
     def __init__(
         self,
         *,
@@ -2068,10 +2073,11 @@ class VolumeTransfer(_message.Message):
         source: _builtins.str = ...,
         target: _builtins.str = ...,
         force: _builtins.bool = ...,
+        avoided: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "kind", b"kind", "name", b"name", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["avoided", b"avoided", "force", b"force", "kind", b"kind", "name", b"name", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -229,6 +229,13 @@ def test_a_drain_takes_the_volumes_along(cluster: Playground) -> None:
     """The move keeps what an archive would leave out, and restarts a task whose policy is none."""
     cluster.deploy("shop", STACK % "none")
     source, root = database(cluster)
+    refused = cluster.orch(
+        "node", "drain", "--move-volumes", *(node.hostname for node in cluster.nodes), "-d", ok=False
+    )
+    for node in cluster.nodes:
+        cluster.orch("node", "activate", node.hostname)
+    assert "is drained too" in refused.stderr
+    assert database(cluster)[0] == source
     os.mknod(root / "data/null", stat.S_IFCHR | 0o600, os.makedev(1, 3))
     os.setxattr(root / "data/blob", "trusted.mark", b"1")
     try:

@@ -187,7 +187,9 @@ async def _run_drain(arguments: argparse.Namespace) -> int:
         async def drain(reference: str) -> None:
             if arguments.move_volumes:
                 with transfer_display() as show:
-                    moved = await cluster.nodes.move_volumes(reference, force=arguments.force, on_progress=show)
+                    moved = await cluster.nodes.move_volumes(
+                        reference, force=arguments.force, avoid=arguments.references, on_progress=show
+                    )
                 print_volumes("Moved", moved)
             result = await cluster.nodes.drain(reference, force=arguments.force)
             drained.append(result.value)

@@ -298,7 +298,7 @@ _CALLS: Final[_Table] = {
     "SendToNodeRequest": _allowed("start input"),
     "SendToNodeStart": _allowed("node call"),
     "TransferVolumeRequest": _allowed("start input"),
-    "VolumeTransfer": _allowed("kind name source target force"),
+    "VolumeTransfer": {**_allowed("kind name source target force"), **_forbidden("avoided")},
     "NodeCall": {
         **_allowed("call_id client"),  # the server overwrites these
         **_allowed("image_list image_inspect image_resolve image_transfers"),

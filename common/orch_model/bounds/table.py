@@ -256,7 +256,7 @@ _CONTROL: Final[_Table] = {
     "LogsRequest": {"targets": Many(1000, REFERENCE), "stack": REFERENCE},
     "ExecStart": {"target": REFERENCE},
     "SendToNodeStart": {"node": REFERENCE},
-    "VolumeTransfer": {"name": NAME, **_fields(REFERENCE, "source target")},
+    "VolumeTransfer": {"name": NAME, **_fields(REFERENCE, "source target"), "avoided": Many(1000, REFERENCE)},
     "HealthCheckRequest": {"service": NAME},
 }
 _CALLS: Final[_Table] = {

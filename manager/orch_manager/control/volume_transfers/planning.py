@@ -180,10 +180,13 @@ def check_target(reader: StoreReader, plan: Plan) -> None:
         raise FailedPrecondition(plan.what, *obstacle)
 
 
-def suitable_targets(reader: StoreReader, what: str, volumes: Collection[str], source: str) -> list[str]:
+def suitable_targets(
+    reader: StoreReader, what: str, volumes: Collection[str], source: str, avoided: Collection[str] = ()
+) -> list[str]:
     """Returns the nodes that could take a node's copies and their users, the least busy first.
 
-    Without a source, the users are the services that mount the volumes.
+    Without a source, the users are the services that mount the volumes. `avoided` has the IDs of nodes that are
+    about to be drained.
 
     Raises:
         FailedPrecondition: there is none.
@@ -192,7 +195,7 @@ def suitable_targets(reader: StoreReader, what: str, volumes: Collection[str], s
     found, obstacles = [], []
     for info in _node_infos(reader, [node.id for node in reader.all(Node) if node.id != source]):
         name, copies = info.node.description.hostname, [copy_on(reader, each, info.node.id) for each in volumes]
-        if reason := task_states.unschedulable_reason(info.node):
+        if reason := "drained too" if info.node.id in avoided else task_states.unschedulable_reason(info.node):
             obstacles.append((2, f"{name} is {reason}", "add or activate a node"))
         elif any(copy and copy.state == CURRENT for copy in copies):
             obstacles.append((1, f"{name} has a copy of its own", "add a node"))

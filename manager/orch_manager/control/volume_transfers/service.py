@@ -22,6 +22,7 @@ from orch_manager.errors import translate_errors
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, UNUSED, copies_of, copy_on, current_copies, node_name
+from orch_manager.store.tables import StoreReader
 from orch_model.services.restart import stop_wait_ms
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto import defaults
@@ -259,7 +260,7 @@ class _Transfer:
             raise FailedPrecondition(self._what, why, "export it, and import it with --node NODE --force")
         volumes = await self._read(planning.with_companions, name, source)
         await self._check_access(volumes, source)
-        targets = [target] if target else await self._read(planning.suitable_targets, self._what, volumes, source)
+        targets = [target] if target else await self._read(self._suitable_targets, volumes, source)
         with self._holds.operation() as operation_id:
             async with AsyncExitStack() as stack:
                 plan, copies = await self._open_move(stack, Plan(self._what, volumes, source, "", force), targets)
@@ -269,6 +270,10 @@ class _Transfer:
                 sizes = {copy.volume: await self._copy(plan, copy) for copy in copies}
                 await self._switch(plan, operation_id, [copy.writer for copy in copies])
         await self._finish(plan, sizes, replaced)
+
+    def _suitable_targets(self, reader: StoreReader, volumes: Sequence[str], source: str) -> list[str]:
+        avoided = {resolve(reader, Node, reference).id for reference in self._request.avoided}
+        return planning.suitable_targets(reader, self._what, volumes, source, avoided)
 
     async def _open_move(self, stack: AsyncExitStack, plan: Plan, targets: Sequence[str]) -> tuple[Plan, list[_Copy]]:
         """Measures the volumes and prepares the first target that has room, while the users still run."""
