@@ -22,12 +22,12 @@ from pathlib import Path
 
 import uvloop
 
+from orch_consensus.errors import ConsensusError, Removed, StateLocked, StorageError
 from orch_manager.members.channels import consensus_channels
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.server.startup import StartupOptions, prepare_state
 from orch_proto import defaults
 from orch_proto.version import VERSION
-from orch_raft.errors import RaftError, Removed, StateLocked, StorageError
 from orch_raft.transport.client import GrpcTransport
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import OrchError
@@ -150,7 +150,7 @@ def main() -> None:
     except Removed as error:
         _log.error("manager.removed", reason=error)
         sys.exit(EXIT_REMOVED)
-    except (RaftError, OrchError) as error:
+    except (ConsensusError, OrchError) as error:
         _log.error("manager.failed", reason=error)
         sys.exit(EXIT_FAILED)
     _log.info("manager.stopped", node=arguments.node_id)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from orch_consensus import errors as consensus_errors
 from orch_manager.store import errors as store_errors
-from orch_raft import errors as raft_errors
 from orch_rpc import errors
 
 
@@ -39,14 +39,14 @@ def translate_errors(what: str) -> Iterator[None]:
         raise errors.NotFound(what, str(error)) from error
     except store_errors.TransactionTooLarge as error:
         raise errors.ResourceExhausted(what, str(error)) from error
-    except (store_errors.StoreBusy, raft_errors.ProposalQueueFull) as error:
+    except (store_errors.StoreBusy, consensus_errors.ProposalQueueFull) as error:
         raise errors.Unavailable(what, "the manager's write queue is full", "try again") from error
-    except raft_errors.ProposalOutcomeUnknown as error:
+    except consensus_errors.ProposalOutcomeUnknown as error:
         raise errors.OutcomeUnknown(what, str(error), "check the state before retrying") from error
-    except raft_errors.NotLeader as error:
+    except consensus_errors.NotLeader as error:
         raise LeaderRequired(what) from error
-    except raft_errors.ReadUnconfirmed as error:
+    except consensus_errors.ReadUnconfirmed as error:
         advice = "try again soon; `orch --stale ...` shows what this manager knows, which may be out of date"
         raise errors.Unavailable(what, "no leader confirmed that the state is current", advice) from error
-    except raft_errors.RaftError as error:
+    except consensus_errors.ConsensusError as error:
         raise errors.Unavailable(what, str(error), "check the manager's log") from error

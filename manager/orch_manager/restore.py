@@ -19,6 +19,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from orch_consensus.engine import TERMS_AHEAD, Member
+from orch_consensus.errors import ConsensusError
 from orch_manager.ca.roots import issue_to_node, trusted_roots
 from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import StoreObject
@@ -26,9 +28,6 @@ from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State
 from orch_proto.objects_pb2 import Cluster, Node
 from orch_proto.specs_pb2 import NodeRole
-from orch_raft.engine import Member
-from orch_raft.errors import RaftError
-from orch_raft.recovery import TERMS_AHEAD
 from orch_raft.storage import bootstrap_cluster
 from orch_rpc.addresses import parse_address
 from orch_rpc.backups import Backup, read_backup
@@ -83,7 +82,7 @@ def write(restored: Restored, backup: Backup, state_dir: Path, identity_dir: Pat
     """Writes the state and identity to disk. The identity comes last because it makes the node a member.
 
     Raises:
-        RaftError: the state directory is unusable.
+        ConsensusError: the state directory is unusable.
         OSError: the identity cannot be written.
     """
     state = State()
@@ -113,7 +112,7 @@ def main() -> None:
             backup = read_backup(stream)
         restored = restore(backup, now_unix_ms())
         write(restored, backup, arguments.state_dir, arguments.identity_dir, str(address))
-    except (OrchError, RaftError, OSError) as error:
+    except (OrchError, ConsensusError, OSError) as error:
         sys.exit(" ".join(str(error).split()))
     sys.stdout.write(json.dumps({"node_id": restored.node.id, "cluster_id": restored.cluster.id}) + "\n")
 

@@ -1,5 +1,5 @@
-"""Raft consensus: a replicated log with snapshots.
+"""The embedded consensus engine: a log that the managers replicate with Raft.
 
-`engine` defines the interface and `driver` implements it. `core` is the algorithm, `transport` carries messages, and
+`driver` implements the interface in `orch_consensus`. `core` is the algorithm, `transport` carries messages, and
 `storage` and `log` manage the files on disk.
 """

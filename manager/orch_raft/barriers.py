@@ -5,9 +5,9 @@ import secrets
 import time
 from dataclasses import dataclass, field
 
+from orch_consensus.errors import EngineStopped, ReadUnconfirmed
 from orch_raft.core.node import RaftNode
 from orch_raft.core.ready import ConfirmedRead
-from orch_raft.errors import EngineStopped, ReadUnconfirmed
 
 #: Retry interval for ReadIndex, since the request or its response can be lost.
 _RETRY_INTERVAL_S = 0.25

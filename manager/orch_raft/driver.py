@@ -12,11 +12,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from orch_raft.core.config import CoreConfig
-from orch_raft.core.messages import Message
-from orch_raft.core.node import RaftNode
-from orch_raft.core.ready import Recovered, RefusalReason, Refused
-from orch_raft.engine import (
+from orch_consensus.engine import (
     Applied,
     EngineStatus,
     LeadershipChange,
@@ -26,7 +22,7 @@ from orch_raft.engine import (
     Role,
     StateMachine,
 )
-from orch_raft.errors import (
+from orch_consensus.errors import (
     EngineStopped,
     FatalError,
     MembershipError,
@@ -34,11 +30,15 @@ from orch_raft.errors import (
     ProposalError,
     ReadUnconfirmed,
 )
+from orch_consensus.files import Files
+from orch_consensus.leadership import LeadershipFeed
+from orch_raft.core.config import CoreConfig
+from orch_raft.core.messages import Message
+from orch_raft.core.node import RaftNode
+from orch_raft.core.ready import Recovered, RefusalReason, Refused
 from orch_raft.event_loop import RaftLoop
 from orch_raft.limits import TICKS_PER_HEARTBEAT, EngineOptions
-from orch_raft.log.files import Files
 from orch_raft.log_worker import LogWorker
-from orch_raft.role_tracker import LeadershipFeed
 from orch_raft.storage import RecoveredState, Storage, open_storage
 from orch_raft.transport.interface import Transport
 from orch_support import loggers

@@ -11,12 +11,8 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import BinaryIO
 
-from orch_raft.applier import Applier
-from orch_raft.barriers import ReadBarriers
-from orch_raft.core.messages import Message, MessageKind
-from orch_raft.core.node import RaftNode
-from orch_raft.core.ready import Ready, Refused
-from orch_raft.engine import (
+from orch_consensus.applier import Applier
+from orch_consensus.engine import (
     EngineStatus,
     MembershipChange,
     Observer,
@@ -25,7 +21,7 @@ from orch_raft.engine import (
     SnapshotInstaller,
     StateMachine,
 )
-from orch_raft.errors import (
+from orch_consensus.errors import (
     EngineStopped,
     FatalError,
     InternalEngineError,
@@ -34,13 +30,18 @@ from orch_raft.errors import (
     ProposalTooLarge,
     Removed,
 )
+from orch_consensus.leadership import LeadershipFeed
+from orch_consensus.membership import SnapshotMeta
+from orch_consensus.proposals import Proposal, ProposalTracker
+from orch_raft.barriers import ReadBarriers
+from orch_raft.core.messages import Message, MessageKind
+from orch_raft.core.node import RaftNode
+from orch_raft.core.ready import Ready, Refused
 from orch_raft.inbox import Inbox
 from orch_raft.limits import EngineOptions
 from orch_raft.log_worker import LogWorker
 from orch_raft.log_writer import LogWriter
-from orch_raft.membership import SnapshotMeta
-from orch_raft.proposals import Proposal, ProposalTracker
-from orch_raft.role_tracker import LeadershipFeed, RoleTracker
+from orch_raft.role_tracker import RoleTracker
 from orch_raft.snapshotting import IncomingSnapshots, Snapshotter
 from orch_raft.storage import Storage
 from orch_raft.transport.interface import Transport

@@ -10,14 +10,15 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
+from orch_consensus.engine import SnapshotInstaller
+from orch_consensus.entries import Entry
+from orch_consensus.errors import FatalError, InternalEngineError
+from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.messages import Message
 from orch_raft.core.node import RaftNode
 from orch_raft.core.ready import Ready
-from orch_raft.engine import SnapshotInstaller
-from orch_raft.errors import FatalError, InternalEngineError
-from orch_raft.log.records import Entry, HardState
+from orch_raft.log.records import HardState
 from orch_raft.log_worker import LogWorker
-from orch_raft.membership import SnapshotMeta
 from orch_raft.storage import Storage
 
 #: Largest batch that a follower may write on the event loop; see `LogWorker.submit`.

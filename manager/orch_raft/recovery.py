@@ -7,19 +7,18 @@ are rejected.
 
 from pathlib import Path
 
-from orch_raft.engine import Member, MembershipAction, MembershipChange, Observer, Suffrage
-from orch_raft.errors import MembershipError
+from orch_consensus.engine import TERMS_AHEAD, Member, MembershipAction, MembershipChange, Observer, Suffrage
+from orch_consensus.entries import Entry, EntryKind
+from orch_consensus.errors import MembershipError
+from orch_consensus.files import Files
+from orch_consensus.membership import Membership
 from orch_raft.limits import EngineOptions
-from orch_raft.log.files import Files
-from orch_raft.log.records import Entry, EntryKind, HardState
-from orch_raft.membership import Membership, decode_change, encode_change
+from orch_raft.log.records import HardState
+from orch_raft.membership_encoding import decode_change, encode_change
 from orch_raft.storage import RecoveredState, open_storage
 from orch_support import loggers
 
 _log = loggers.get("raft")
-#: How far to advance the term. Agents reject a leader with an older term than they have seen, and the lost managers may
-#: have held elections that the survivor missed.
-TERMS_AHEAD = 1 << 20
 
 
 def force_new_cluster(

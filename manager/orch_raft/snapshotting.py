@@ -6,13 +6,13 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
 
+from orch_consensus.engine import Observer, SnapshotWriter, StateMachine
+from orch_consensus.errors import FatalError, SnapshotRefused
+from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.messages import Message
-from orch_raft.engine import Observer, SnapshotWriter, StateMachine
-from orch_raft.errors import FatalError, SnapshotRefused
 from orch_raft.limits import EngineOptions
 from orch_raft.log.snapshots import SnapshotReceiver, SnapshotStore
 from orch_raft.log_worker import LogWorker
-from orch_raft.membership import SnapshotMeta
 from orch_raft.storage import Storage
 from orch_support import loggers
 

@@ -12,18 +12,19 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO
 
+from orch_consensus.engine import Member, Observer, SnapshotWriter
+from orch_consensus.entries import Entry
+from orch_consensus.errors import AlreadyInitialised, DirectoryInUse, DurabilityLost, NotInitialised, SnapshotCorrupt
+from orch_consensus.files import DirectoryLock, Files, OsFiles
+from orch_consensus.key_file import create_key_file, is_sealed, read_key_file, write_key_file
+from orch_consensus.keys import Keyring
+from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.core.ready import NO_SNAPSHOT
-from orch_raft.engine import Member, Observer, SnapshotWriter
-from orch_raft.errors import AlreadyInitialised, DirectoryInUse, DurabilityLost, NotInitialised, SnapshotCorrupt
 from orch_raft.limits import EngineOptions
 from orch_raft.log.durable import DurableLog, LogContents, RecoveredLog
-from orch_raft.log.files import DirectoryLock, Files, OsFiles
-from orch_raft.log.key_file import create_key_file, is_sealed, read_key_file, write_key_file
-from orch_raft.log.keys import Keyring
 from orch_raft.log.member_file import MemberFile, MemberPhase
-from orch_raft.log.records import Entry, HardState, ReceivedMark
+from orch_raft.log.records import HardState, ReceivedMark
 from orch_raft.log.snapshots import BOOTSTRAP_INDEX, SnapshotStore
-from orch_raft.membership import Membership, SnapshotMeta
 
 _LOCK = "lock"
 _KEY = "data.key"

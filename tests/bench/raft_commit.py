@@ -14,12 +14,12 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from orch_consensus.engine import Member, SnapshotInstaller, SnapshotWriter
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TaskState
 from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import Member, SnapshotInstaller, SnapshotWriter
 from orch_raft.storage import bootstrap_cluster
 
 PAYLOAD_BYTES = 480

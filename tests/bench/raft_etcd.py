@@ -34,7 +34,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from orch_raft.engine import Member
+from orch_consensus.engine import Member
 from orch_raft.storage import bootstrap_cluster, prepare_joiner
 from unit.trust.servers import TestCluster, store_with
 

@@ -21,8 +21,8 @@ import orch_manager  # noqa: F401  # first: how managers set grpc up
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from orch_raft.engine import Member, MembershipAction, MembershipChange, SnapshotInstaller, SnapshotWriter
-from orch_raft.errors import ProposalError
+from orch_consensus.engine import Member, MembershipAction, MembershipChange, SnapshotInstaller, SnapshotWriter
+from orch_consensus.errors import ProposalError
 from orch_raft.limits import EngineOptions
 from orch_rpc.identity import IdentitySource, IdentityStore
 from unit.raft.tls_member import TlsMember

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from orch_agent.worker import offline_restarts
+from orch_consensus.errors import ProposalError
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher import statuses
 from orch_manager.dispatcher.registry import SessionRegistry
@@ -20,7 +21,6 @@ from orch_proto.dispatcher_pb2 import AssignmentAction, AssignmentChange, Replac
 from orch_proto.node_pb2 import NodeCallResult, VolumeListResult
 from orch_proto.objects_pb2 import EngineDescription, NodeDescription, Task
 from orch_proto.types_pb2 import Platform, Resources, TaskState, TaskStatus
-from orch_raft.errors import ProposalError
 from orch_rpc.errors import OrchError
 
 STEPS = (

@@ -7,6 +7,7 @@ import random
 from contextlib import suppress
 from pathlib import Path
 
+from orch_consensus.engine import ConsensusEngine, Observer, StateMachine
 from orch_manager.clock import IdSource
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.state import task_states
@@ -16,7 +17,6 @@ from orch_model.services.modes import is_global, slot_of
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveStackRequest, ScaleServicesRequest, ServiceScale
 from orch_proto.objects_pb2 import Cluster, Node, Object, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole, ServiceSpec, StackSpec
-from orch_raft.engine import ConsensusEngine, Observer, StateMachine
 from simulation.agents import Behaviour, SimulatedAgent
 from simulation.invariants import Invariants
 from simulation.memory_engine import MemoryEngine, SharedLog

@@ -6,8 +6,8 @@ import asyncio
 import random
 from collections.abc import AsyncIterator
 
-from orch_raft.engine import Applied, EngineStatus, LeadershipChange, Member, MembershipChange, Role, StateMachine
-from orch_raft.errors import EngineStopped, MembershipError, ProposalOutcomeUnknown
+from orch_consensus.engine import Applied, EngineStatus, LeadershipChange, Member, MembershipChange, Role, StateMachine
+from orch_consensus.errors import EngineStopped, MembershipError, ProposalOutcomeUnknown
 
 
 class SharedLog:

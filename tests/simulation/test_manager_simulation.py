@@ -9,13 +9,13 @@ from itertools import pairwise
 
 import pytest
 
+from orch_consensus.errors import ProposalError
 from orch_manager.state import task_states
 from orch_manager.store.errors import StoreError
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Cluster, Config, Node, NodeState, Service, Stack, Task
 from orch_proto.specs_pb2 import NodeAvailability, StackSpec
 from orch_proto.types_pb2 import UpdateOrder, UpdateState
-from orch_raft.errors import ProposalError
 from orch_rpc.errors import FailedPrecondition, OrchError
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import run

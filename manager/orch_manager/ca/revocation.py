@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from orch_consensus.errors import ConsensusError
 from orch_manager.ca import roots
 from orch_manager.clock import Clock
 from orch_manager.store.store import Store
@@ -17,7 +18,6 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Cluster, Node, RemovedNode
 from orch_proto.specs_pb2 import NodeRole
-from orch_raft.errors import RaftError
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import Denial, Unauthenticated, Unavailable
 from orch_rpc.identity import REJOIN
@@ -78,7 +78,7 @@ class CertificateCheck:
         try:
             async with asyncio.timeout(_CATCH_UP_S):
                 await self._store.read_barrier()
-        except (TimeoutError, RaftError) as error:
+        except (TimeoutError, ConsensusError) as error:
             reason = "this manager does not know its certificate, and cannot reach a leader"
             raise Unavailable(f"cannot accept calls from {caller}", reason, "try another manager") from error
         self.check(caller)

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from typing import Final
 
+from orch_consensus.engine import Suffrage
 from orch_manager.admission.quotas import quota_usage
 from orch_manager.authorization.ownership import is_visible
 from orch_manager.clock import Clock
@@ -26,7 +27,6 @@ from orch_model.nodes import node_problems, node_status
 from orch_model.services.modes import is_standalone
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task
-from orch_raft.engine import Suffrage
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import OrchError, Unavailable
 from orch_support import loggers

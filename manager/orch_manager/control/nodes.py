@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from orch_consensus.engine import MembershipAction
+from orch_consensus.errors import MembershipError
 from orch_manager.members.changes import MembershipChanger
 from orch_manager.members.roles import Roles, should_be_manager
 from orch_manager.state import task_states
@@ -11,8 +13,6 @@ from orch_manager.state.node_names import check_node_name, rename_notice
 from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NodeRole
-from orch_raft.engine import MembershipAction
-from orch_raft.errors import MembershipError
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from orch_rpc.identity import FORMER_MANAGER_ADVICE
 

@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
+from orch_consensus.errors import ProposalOutcomeUnknown, ProposalQueueFull
 from orch_manager.clock import Clock
 from orch_manager.state.faults import Faults, Work, attempt
 from orch_manager.store.errors import StoreBusy, TransactionError, TransactionTooLarge
@@ -29,7 +30,6 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync, Watch
 from orch_proto.objects_pb2 import Service
-from orch_raft.errors import ProposalOutcomeUnknown, ProposalQueueFull
 from orch_support import loggers
 
 _log = loggers.get("loops")

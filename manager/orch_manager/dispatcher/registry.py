@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from orch_consensus.errors import ProposalOutcomeUnknown, ProposalQueueFull
 from orch_manager.clock import Clock, IdSource
 from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_manager.dispatcher.connection_draining import DrainTracker
@@ -44,7 +45,6 @@ from orch_proto.objects_pb2 import (
 )
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_proto.types_pb2 import EndpointMode
-from orch_raft.errors import ProposalOutcomeUnknown, ProposalQueueFull
 from orch_rpc.actions import node_action
 from orch_rpc.audit import record_refusal
 from orch_rpc.batching import by_size

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import grpc.aio
 
+from orch_consensus.errors import ConsensusError
 from orch_manager.dispatcher import statuses
 from orch_manager.dispatcher.assignments import split_into_messages
 from orch_manager.dispatcher.registry import SessionRegistry
@@ -30,7 +31,6 @@ from orch_proto.dispatcher_pb2 import (
 )
 from orch_proto.dispatcher_pb2_grpc import DispatcherServicer
 from orch_proto.objects_pb2 import Cluster, Node, Task
-from orch_raft.errors import RaftError
 from orch_rpc.authorization import current_call
 from orch_rpc.connection_limits import parse_peer
 from orch_rpc.errors import Cancelled, InvalidArgument
@@ -165,7 +165,7 @@ class _Stream:
             )
             try:
                 result = await store.update(write, reason="task statuses", in_thread=len(updates) > _STATUSES_PER_TURN)
-            except (StoreBusy, RaftError):
+            except (StoreBusy, ConsensusError):
                 raise
             except Exception as error:
                 await self._commit_separately(replacements, updates, error)

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from orch_consensus.engine import EngineStatus, Role
 from orch_manager.clock import Clock
-from orch_raft.engine import EngineStatus, Role
 from orch_rpc.errors import Unavailable
 
 #: A leader's address can arrive in a later log entry without a leadership event, so waiters also poll.

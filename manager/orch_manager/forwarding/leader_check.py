@@ -11,11 +11,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from orch_consensus.engine import EngineStatus, Role
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.forwarding.methods import Method
 from orch_manager.store.writes import observed_writes
 from orch_proto import defaults
-from orch_raft.engine import EngineStatus, Role
 from orch_rpc.errors import OrchError, OutcomeUnknown, Unauthenticated, Unavailable
 
 _LIMIT_S: Final = defaults.LEADER_WAIT_MS / 1000

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Collection
 from typing import Final
 
+from orch_consensus.engine import ConsensusEngine, Member, MembershipAction, MembershipChange
+from orch_consensus.errors import MembershipError
 from orch_manager.members.view import is_leader, members_of
 from orch_proto import defaults
-from orch_raft.engine import ConsensusEngine, Member, MembershipAction, MembershipChange
-from orch_raft.errors import MembershipError
 from orch_support import loggers
 
 _log = loggers.get("members")

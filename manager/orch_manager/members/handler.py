@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
+from orch_consensus.engine import Member, MembershipAction, Suffrage
+from orch_consensus.errors import MembershipError
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.members import quorum
@@ -17,8 +19,6 @@ from orch_proto import raft_pb2 as raft
 from orch_proto.objects_pb2 import Node
 from orch_proto.raft_pb2_grpc import RaftStub
 from orch_proto.specs_pb2 import NodeRole
-from orch_raft.engine import Member, MembershipAction, Suffrage
-from orch_raft.errors import MembershipError
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, PermissionDenied, rpc_errors

@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
+from orch_consensus.engine import ConsensusEngine
 from orch_manager.members.view import own_member
 from orch_proto import defaults
 from orch_proto.raft_pb2 import RaftJoinRequest
 from orch_proto.raft_pb2_grpc import RaftStub
-from orch_raft.engine import ConsensusEngine
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import OrchError, rpc_errors
 from orch_rpc.tls import ManagerChannels

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from orch_consensus.engine import MembershipAction
+from orch_consensus.errors import MembershipError, ProposalOutcomeUnknown, ProposalQueueFull
 from orch_manager.members.changes import MembershipChanger
 from orch_manager.members.roles import Roles, should_be_manager
 from orch_manager.members.view import MemberView, members_of
@@ -18,8 +20,6 @@ from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Cluster, ManagerStatus, Node, Reachability
 from orch_proto.specs_pb2 import NodeRole
-from orch_raft.engine import MembershipAction
-from orch_raft.errors import MembershipError, ProposalOutcomeUnknown, ProposalQueueFull
 from orch_support import loggers
 
 _log = loggers.get("members")

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from orch_consensus.engine import ConsensusEngine
 from orch_manager.members import quorum
 from orch_manager.members.view import MemberView, members_of
 from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NodeRole
-from orch_raft.engine import ConsensusEngine
 
 
 def should_be_manager(node: Node | None) -> bool:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from orch_consensus.engine import ConsensusEngine, EngineStatus, Member, Role, Suffrage
 from orch_manager.members.quorum import MemberStatus
-from orch_raft.engine import ConsensusEngine, EngineStatus, Member, Role, Suffrage
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from prometheus_client import CollectorRegistry, Histogram
 from prometheus_client import Counter as CounterMetric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from orch_consensus.engine import Observer, Role, Suffrage
 from orch_manager.clock import Clock
 from orch_manager.members import quorum
 from orch_manager.members.view import members_of
@@ -29,7 +30,6 @@ from orch_model.services.modes import desired_tasks, is_job
 from orch_model.services.task_counts import count_tasks, down_nodes
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
 from orch_proto.types_pb2 import FailureReason, TaskState, UpdateState
-from orch_raft.engine import Observer, Role, Suffrage
 
 _FAST: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
 

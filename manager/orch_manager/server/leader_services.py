@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+from orch_consensus.errors import EngineStopped, NotLeader
 from orch_manager.ca.rotation import CertificateRotation
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control_loops.allocator.loop import Allocator
@@ -21,7 +22,6 @@ from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.observability import transitions
 from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.store.store import Store
-from orch_raft.errors import EngineStopped, NotLeader
 from orch_rpc.errors import Internal
 from orch_support import loggers
 

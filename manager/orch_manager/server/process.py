@@ -12,6 +12,8 @@ from typing import Final
 
 import grpc.aio
 
+from orch_consensus.engine import ConsensusEngine, Observer, StateMachine
+from orch_consensus.errors import ConsensusError
 from orch_manager.audit.files import AuditFiles
 from orch_manager.audit.log import AuditLog
 from orch_manager.audit.reader import AuditReader
@@ -63,8 +65,6 @@ from orch_proto.dispatcher_pb2_grpc import add_DispatcherServicer_to_server, add
 from orch_proto.objects_pb2 import Cluster, StoreChanges
 from orch_proto.raft_pb2_grpc import add_RaftServicer_to_server
 from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import ConsensusEngine, Observer, StateMachine
-from orch_raft.errors import RaftError
 from orch_raft.transport.client import GrpcTransport
 from orch_raft.transport.service import RaftService
 from orch_rpc.addresses import Address
@@ -342,7 +342,7 @@ class Manager:
         """Transfers leadership before shutdown, so that the other managers need not wait for an election."""
         try:
             await self._changes.transfer_leadership()
-        except RaftError as error:
+        except ConsensusError as error:
             _log.warning("leader.transfer_failed", reason=error)
 
     async def _keep_sealed(self) -> None:

@@ -7,12 +7,12 @@ import random
 from dataclasses import dataclass
 from pathlib import Path
 
+from orch_consensus.engine import ConsensusEngine, Member, Observer, StateMachine
 from orch_manager.control.autolock import parse_key
 from orch_manager.server.bootstrap import read_initial_objects
 from orch_manager.server.process import EngineFactory
 from orch_proto.objects_pb2 import StoreChanges
 from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import ConsensusEngine, Member, Observer, StateMachine
 from orch_raft.recovery import force_new_cluster
 from orch_raft.storage import bootstrap_cluster, check_unlock_key, is_initialised, is_locked, prepare_joiner
 from orch_raft.transport.interface import Transport

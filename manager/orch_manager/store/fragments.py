@@ -7,9 +7,9 @@ predecessor. Any other entry in between, such as a new leader's first write, dis
 import struct
 from collections.abc import Sequence
 
+from orch_consensus.engine import Applied, ConsensusEngine
+from orch_consensus.errors import ProposalOutcomeUnknown
 from orch_proto.defaults import BATCH_BYTES, ENTRY_BYTES, PROPOSAL_TIMEOUT_MS
-from orch_raft.engine import Applied, ConsensusEngine
-from orch_raft.errors import ProposalOutcomeUnknown
 
 #: An ordinary entry starts with a length, which is never this large.
 _MARKER = b"\xff\xff\xff\xff"

@@ -17,6 +17,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, BinaryIO, TypeVar
 
+from orch_consensus.engine import ConsensusEngine, StateMachine
+from orch_consensus.errors import EngineStopped, NotLeader, ProposalError, ProposalOutcomeUnknown
 from orch_manager.store import fragments
 from orch_manager.store.changes import FRAME_BYTES, Event, apply_transaction, decode_entry, encode_entry
 from orch_manager.store.errors import StoreBusy, TransactionError, TransactionTooLarge
@@ -34,8 +36,6 @@ from orch_proto.defaults import (
     TRANSACTION_CHANGES,
     WATCH_QUEUE_EVENTS,
 )
-from orch_raft.engine import ConsensusEngine, StateMachine
-from orch_raft.errors import EngineStopped, NotLeader, ProposalError, ProposalOutcomeUnknown
 from orch_support import loggers
 from orch_support.clock import now_unix_ms
 

@@ -2,12 +2,12 @@
 
 from collections.abc import Callable
 
+from orch_consensus.engine import Role
+from orch_consensus.errors import SafetyViolation
 from orch_raft.core import election, follower, reads, reconfiguration, replication, transfer
 from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
 from orch_raft.core.roles import become_follower
 from orch_raft.core.state import MemberState
-from orch_raft.engine import Role
-from orch_raft.errors import SafetyViolation
 
 _FROM_LEADER = frozenset({MessageKind.APPEND, MessageKind.HEARTBEAT, MessageKind.SNAPSHOT})
 _VOTE_REQUESTS = frozenset({MessageKind.PRE_VOTE, MessageKind.VOTE})

@@ -3,10 +3,10 @@
 Includes pre-vote (thesis, section 9.6) and the leader lease (thesis, section 4.2.3).
 """
 
+from orch_consensus.engine import Role
 from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
 from orch_raft.core.roles import become_candidate, become_follower, become_leader, become_pre_candidate
 from orch_raft.core.state import MemberState
-from orch_raft.engine import Role
 
 _RESPONSES = {MessageKind.PRE_VOTE: MessageKind.PRE_VOTE_RESPONSE, MessageKind.VOTE: MessageKind.VOTE_RESPONSE}
 

@@ -3,10 +3,10 @@
 from bisect import bisect_right
 from collections.abc import Sequence
 
+from orch_consensus.entries import Entry, EntryKind
+from orch_consensus.errors import SafetyViolation
+from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.ready import Recovered
-from orch_raft.errors import SafetyViolation
-from orch_raft.log.records import Entry, EntryKind
-from orch_raft.membership import SnapshotMeta
 
 
 class RaftLog:

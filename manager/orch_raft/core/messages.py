@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 
-from orch_raft.log.records import Entry
-from orch_raft.membership import SnapshotMeta
+from orch_consensus.entries import Entry
+from orch_consensus.membership import SnapshotMeta
 
 #: Placeholder ID for no leader, no vote or no transfer target.
 NO_MEMBER = 0

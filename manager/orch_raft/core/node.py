@@ -3,6 +3,8 @@
 import random
 from collections.abc import Sequence
 
+from orch_consensus.engine import MembershipChange, Role
+from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.core import election, reads, reconfiguration, replication, transfer
 from orch_raft.core.config import CoreConfig
 from orch_raft.core.dispatch import receive
@@ -10,9 +12,7 @@ from orch_raft.core.log import RaftLog
 from orch_raft.core.messages import NO_MEMBER, Message
 from orch_raft.core.ready import PeerStatus, Proposed, Ready, Recovered, Refused
 from orch_raft.core.state import MemberState
-from orch_raft.engine import MembershipChange, Role
 from orch_raft.log.records import HardState
-from orch_raft.membership import Membership, SnapshotMeta
 
 
 class RaftNode:

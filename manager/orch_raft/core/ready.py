@@ -4,11 +4,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
+from orch_consensus.engine import Role
+from orch_consensus.entries import Entry
+from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.core.messages import Message
 from orch_raft.core.progress import ProgressState
-from orch_raft.engine import Role
-from orch_raft.log.records import Entry, HardState
-from orch_raft.membership import Membership, SnapshotMeta
+from orch_raft.log.records import HardState
 
 
 @dataclass(frozen=True, slots=True)

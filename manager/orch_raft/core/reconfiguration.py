@@ -5,16 +5,17 @@ configurations differ by at most one voter, so their majorities overlap. For thi
 after committing both the previous change and an entry of its own term.
 """
 
+from orch_consensus.engine import MembershipAction, MembershipChange, Role
+from orch_consensus.entries import Entry, EntryKind
+from orch_consensus.errors import ApplyFailed
+from orch_consensus.membership import Membership
 from orch_raft.core import reads, replication, transfer
 from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
 from orch_raft.core.progress import Progress, ProgressState, quorum
 from orch_raft.core.ready import Proposed, RefusalReason, Refused
 from orch_raft.core.roles import become_follower
 from orch_raft.core.state import MemberState
-from orch_raft.engine import MembershipAction, MembershipChange, Role
-from orch_raft.errors import ApplyFailed
-from orch_raft.log.records import Entry, EntryKind
-from orch_raft.membership import Membership, decode_change, encode_change
+from orch_raft.membership_encoding import decode_change, encode_change
 
 
 def propose(state: MemberState, change: MembershipChange) -> Proposed | Refused:

@@ -2,13 +2,13 @@
 
 from collections.abc import Sequence
 
+from orch_consensus.entries import Entry, EntryKind
 from orch_raft.core import reads, transfer
 from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
 from orch_raft.core.progress import Progress, ProgressState, reached_by_quorum
 from orch_raft.core.ready import Proposed, RefusalReason, Refused
 from orch_raft.core.roles import become_follower
 from orch_raft.core.state import MemberState
-from orch_raft.log.records import Entry, EntryKind
 
 
 def tick(state: MemberState) -> None:

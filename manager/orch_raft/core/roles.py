@@ -1,10 +1,10 @@
 """Role transitions (Raft paper, figure 4)."""
 
+from orch_consensus.engine import Role
+from orch_consensus.entries import Entry, EntryKind
 from orch_raft.core.messages import NO_MEMBER
 from orch_raft.core.progress import Progress
 from orch_raft.core.state import MemberState, ReadQueue
-from orch_raft.engine import Role
-from orch_raft.log.records import Entry, EntryKind
 
 
 def become_follower(state: MemberState, term: int, leader_id: int) -> None:

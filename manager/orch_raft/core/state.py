@@ -3,13 +3,13 @@
 import random
 from dataclasses import dataclass, field
 
+from orch_consensus.engine import Role
+from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.core.config import CoreConfig
 from orch_raft.core.log import RaftLog
 from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
 from orch_raft.core.progress import Progress, quorum
 from orch_raft.core.ready import ConfirmedRead
-from orch_raft.engine import Role
-from orch_raft.membership import Membership, SnapshotMeta
 
 
 @dataclass(slots=True)

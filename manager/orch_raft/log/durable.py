@@ -14,12 +14,13 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from orch_raft.engine import Observer
-from orch_raft.errors import DurabilityLost, LogCorrupt
+from orch_consensus.engine import Observer
+from orch_consensus.entries import Entry
+from orch_consensus.errors import DurabilityLost, LogCorrupt
+from orch_consensus.files import Files
+from orch_consensus.keys import Keyring
 from orch_raft.limits import EngineOptions
-from orch_raft.log.files import Files
-from orch_raft.log.keys import Keyring
-from orch_raft.log.records import Entry, HardState, ReceivedMark, WriteBatch, encoded_bytes
+from orch_raft.log.records import HardState, ReceivedMark, WriteBatch, encoded_bytes
 from orch_raft.log.segment import (
     HEADER_BYTES,
     TEMP_SUFFIX,

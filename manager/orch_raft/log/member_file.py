@@ -9,8 +9,8 @@ from enum import Enum
 from pathlib import Path
 from zlib import crc32
 
-from orch_raft.errors import MemberFileCorrupt
-from orch_raft.log.files import Files
+from orch_consensus.errors import MemberFileCorrupt
+from orch_consensus.files import Files
 
 
 class MemberPhase(Enum):

@@ -6,7 +6,8 @@ that no prefix of the log contains an entry from an unknown term.
 
 import struct
 from dataclasses import dataclass
-from enum import IntEnum
+
+from orch_consensus.entries import Entry, EntryKind
 
 _HARD_STATE = struct.Struct(">BQQQ")
 _ENTRY = struct.Struct(">BQQBI")
@@ -14,15 +15,6 @@ _RECEIVED = struct.Struct(">BQQ")
 _TAG_HARD_STATE = 1
 _TAG_ENTRY = 2
 _TAG_RECEIVED = 3
-
-
-class EntryKind(IntEnum):
-    """The entry types. The values match `RaftEntryType` in raft.proto."""
-
-    COMMAND = 1
-    MEMBERSHIP = 2
-    #: The no-op that a new leader appends to commit entries from earlier terms (Raft paper, section 8).
-    NO_OP = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,16 +27,6 @@ class HardState:
     vote: int = 0
     #: A lower bound on the commit index.
     commit: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class Entry:
-    """One entry of the log."""
-
-    index: int
-    term: int
-    kind: EntryKind
-    data: bytes
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Self
 from zlib import crc32
 
-from orch_raft.errors import LogCorrupt
-from orch_raft.log.files import Files, WritableFile
+from orch_consensus.errors import LogCorrupt
+from orch_consensus.files import Files, WritableFile
+from orch_consensus.keys import Keyring, new_salt
 from orch_raft.log.frames import Fault, Frame, FrameCodec, sealed_bytes
-from orch_raft.log.keys import Keyring, new_salt
 from orch_raft.log.records import BatchFormatError, WriteBatch, decode_batch, encode_batch
 from orch_support import loggers
 

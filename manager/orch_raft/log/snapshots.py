@@ -26,11 +26,12 @@ from zlib import crc32
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from orch_raft.engine import SnapshotWriter
-from orch_raft.errors import DurabilityLost, SnapshotCorrupt
-from orch_raft.log.files import Files, WritableFile
-from orch_raft.log.keys import Keyring, new_salt
-from orch_raft.membership import Membership, SnapshotMeta
+from orch_consensus.engine import SnapshotWriter
+from orch_consensus.errors import DurabilityLost, SnapshotCorrupt
+from orch_consensus.files import Files, WritableFile
+from orch_consensus.keys import Keyring, new_salt
+from orch_consensus.membership import SnapshotMeta
+from orch_raft.membership_encoding import decode_membership, encode_membership
 
 _HEADER = struct.Struct(">8sI8s16sQQ")
 _HEADER_BYTES = _HEADER.size + 4
@@ -304,7 +305,7 @@ class SnapshotStore:
         cipher = self._keyring.cipher(header.key_id, header.salt, _PURPOSE, path)
         reader = _ChunkReader(self._files, path, cipher, header.index, header.term)
         try:
-            membership = Membership.from_bytes(reader.read_chunk())
+            membership = decode_membership(reader.read_chunk())
         except ValueError as error:
             raise SnapshotCorrupt(path, _HEADER_BYTES, str(error)) from error
         meta = SnapshotMeta(header.index, header.term, membership)
@@ -347,7 +348,7 @@ def _write_header(
     file: WritableFile, path: Path, keyring: Keyring, meta: SnapshotMeta, chunk_bytes: int
 ) -> _ChunkWriter:
     """Writes the header and the membership, and returns the stream for the state."""
-    membership = meta.membership.to_bytes()
+    membership = encode_membership(meta.membership)
     salt = new_salt()
     key_id = keyring.current_id
     header = _HEADER.pack(_MAGIC, _VERSION, key_id, salt, meta.index, meta.term)

@@ -8,10 +8,10 @@ from typing import Any, BinaryIO, cast
 import grpc
 import grpc.aio
 
+from orch_consensus.engine import Member
 from orch_proto import defaults, raft_pb2
 from orch_proto.raft_pb2_grpc import RaftStub
 from orch_raft.core.messages import Message, MessageKind
-from orch_raft.engine import Member
 from orch_raft.transport.interface import Receiver, SnapshotOpener
 from orch_raft.transport.peer import Peer
 from orch_raft.transport.wire import Encoder, encode_meta

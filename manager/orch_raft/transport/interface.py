@@ -4,9 +4,9 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import BinaryIO, Protocol
 
+from orch_consensus.engine import Member
+from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.messages import Message
-from orch_raft.engine import Member
-from orch_raft.membership import SnapshotMeta
 
 #: Opens the latest snapshot and pins it until the context exits. May raise StorageError or OSError.
 SnapshotOpener = Callable[[], AbstractContextManager[tuple[SnapshotMeta, BinaryIO]]]

@@ -4,10 +4,10 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Protocol
 
+from orch_consensus.errors import SnapshotRefused
 from orch_proto import defaults, raft_pb2
 from orch_proto.raft_pb2_grpc import RaftServicer
 from orch_raft.core.messages import Message, MessageKind
-from orch_raft.errors import SnapshotRefused
 from orch_raft.transport.client import GrpcTransport
 from orch_raft.transport.interface import Receiver
 from orch_raft.transport.wire import WireFormatError, decode, decode_meta

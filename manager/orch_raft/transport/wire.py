@@ -1,9 +1,11 @@
 """Converts Raft messages to and from their wire format (`raft.proto`)."""
 
+from orch_consensus.entries import Entry
+from orch_consensus.membership import SnapshotMeta
 from orch_proto import raft_pb2
 from orch_raft.core.messages import Message, MessageKind
-from orch_raft.log.records import BatchFormatError, Entry, WriteBatch, decode_batch, encode_batch
-from orch_raft.membership import Membership, SnapshotMeta
+from orch_raft.log.records import BatchFormatError, WriteBatch, decode_batch, encode_batch
+from orch_raft.membership_encoding import decode_membership, encode_membership
 
 
 class WireFormatError(ValueError):
@@ -78,10 +80,10 @@ def encode_meta(meta: SnapshotMeta) -> raft_pb2.RaftSnapshotMeta:
     return raft_pb2.RaftSnapshotMeta(
         index=meta.index,
         term=meta.term,
-        membership=raft_pb2.RaftMembership.FromString(meta.membership.to_bytes()),
+        membership=raft_pb2.RaftMembership.FromString(encode_membership(meta.membership)),
     )
 
 
 def decode_meta(wire: raft_pb2.RaftSnapshotMeta) -> SnapshotMeta:
     """Converts snapshot metadata from its wire format."""
-    return SnapshotMeta(wire.index, wire.term, Membership.from_bytes(wire.membership.SerializeToString()))
+    return SnapshotMeta(wire.index, wire.term, decode_membership(wire.membership.SerializeToString()))

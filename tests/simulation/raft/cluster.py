@@ -6,13 +6,13 @@ import random
 from collections.abc import Callable
 from dataclasses import replace
 
+from orch_consensus.engine import Member as ClusterMember
+from orch_consensus.engine import MembershipAction, MembershipChange, Role, Suffrage
+from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.core import election
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.core.ready import Proposed
-from orch_raft.engine import Member as ClusterMember
-from orch_raft.engine import MembershipAction, MembershipChange, Role, Suffrage
 from orch_raft.log.records import HardState
-from orch_raft.membership import Membership, SnapshotMeta
 from simulation.raft.disk import Disk, Image
 from simulation.raft.faults import TICK, FaultMix
 from simulation.raft.invariants import History, InvariantError

@@ -4,9 +4,10 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from orch_consensus.entries import Entry
+from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.ready import NO_SNAPSHOT, Ready, Recovered
-from orch_raft.log.records import Entry, HardState
-from orch_raft.membership import SnapshotMeta
+from orch_raft.log.records import HardState
 
 
 @dataclass(slots=True)

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from orch_consensus.entries import Entry, EntryKind
 from orch_raft.core.node import RaftNode
-from orch_raft.log.records import Entry, EntryKind
 
 
 class InvariantError(AssertionError):

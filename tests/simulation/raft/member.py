@@ -5,12 +5,12 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Protocol
 
+from orch_consensus.engine import Role
+from orch_consensus.entries import Entry
+from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.messages import Message
 from orch_raft.core.node import RaftNode
 from orch_raft.core.ready import ConfirmedRead, Ready
-from orch_raft.engine import Role
-from orch_raft.log.records import Entry
-from orch_raft.membership import SnapshotMeta
 from simulation.raft.disk import Disk, records_of
 from simulation.raft.faults import FaultMix
 from simulation.raft.invariants import History

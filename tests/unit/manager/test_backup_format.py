@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from orch_consensus.engine import Member, Observer
+from orch_consensus.errors import AlreadyInitialised
 from orch_manager.restore import restore, write
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Cluster, JoinTokens, Node, RootCa, Service
 from orch_proto.specs_pb2 import NodeRole
-from orch_raft.engine import Member, Observer
-from orch_raft.errors import AlreadyInitialised
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import bootstrap_cluster, open_storage
 from orch_rpc.backups import Backup, read_backup, write_part

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from orch_consensus.engine import Member
+from orch_consensus.errors import ProposalOutcomeUnknown
 from orch_manager.clock import IdSource, SystemClock
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.state import task_states
@@ -27,8 +29,6 @@ from orch_proto.objects_pb2 import (
 )
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import Member
-from orch_raft.errors import ProposalOutcomeUnknown
 from orch_raft.storage import bootstrap_cluster
 from polling import until
 

@@ -10,12 +10,12 @@ import grpc
 import grpc.aio
 import pytest
 
+from orch_consensus.engine import EngineStatus, Member, Role
 from orch_manager.clock import SystemClock
 from orch_manager.errors import LeaderRequired
 from orch_manager.forwarding.forwarder import NOT_LEADER_KEY, Forwarder
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.forwarding.methods import METHODS
-from orch_raft.engine import EngineStatus, Member, Role
 from orch_rpc.addresses import Address
 from orch_rpc.errors import NotFound, OrchError, OutcomeUnknown, Unavailable
 

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from orch_consensus.errors import StateLocked
 from orch_manager.control.autolock import parse_key
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2 import UnlockKeyAction
 from orch_proto.specs_pb2 import NodeRole
-from orch_raft.errors import StateLocked
 from orch_raft.storage import check_unlock_key, is_locked
 from orch_rpc.backups import read_backup, write_part
 from orch_rpc.errors import InvalidArgument, rpc_errors

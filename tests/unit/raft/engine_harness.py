@@ -5,10 +5,10 @@ import errno
 import threading
 from pathlib import Path
 
+from orch_consensus.engine import Observer
+from orch_consensus.files import OsFiles, WritableFile
 from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import Observer
 from orch_raft.limits import EngineOptions
-from orch_raft.log.files import OsFiles, WritableFile
 from unit.raft.counting_machine import CountingMachine
 
 TIMEOUT_S = 20.0

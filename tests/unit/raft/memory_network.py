@@ -3,8 +3,8 @@
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 
+from orch_consensus.engine import Member
 from orch_raft.core.messages import Message
-from orch_raft.engine import Member
 from orch_raft.transport.interface import Receiver, SnapshotOpener
 
 CHUNK_BYTES = 1000

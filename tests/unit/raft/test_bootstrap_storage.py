@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_raft.engine import Member, Observer
-from orch_raft.errors import AlreadyInitialised
+from orch_consensus.engine import Member, Observer
+from orch_consensus.errors import AlreadyInitialised
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import bootstrap_cluster, is_initialised, open_storage
 from unit.raft.simulated_disk import PowerLossError, SimulatedDisk

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from orch_consensus.engine import Member, Observer
+from orch_consensus.errors import StateLocked
+from orch_consensus.key_file import create_key_file, read_key_file, write_key_file
 from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import Member, Observer
-from orch_raft.errors import StateLocked
 from orch_raft.limits import EngineOptions
-from orch_raft.log.key_file import create_key_file, read_key_file, write_key_file
 from orch_raft.storage import bootstrap_cluster, check_unlock_key, is_locked, open_storage
 from unit.raft.counting_machine import CountingMachine
 from unit.raft.simulated_disk import PowerLossError, SimulatedDisk

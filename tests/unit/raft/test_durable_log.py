@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from orch_raft.errors import DataKeyError, DurabilityLost, LogCorrupt
+from orch_consensus.entries import Entry, EntryKind
+from orch_consensus.errors import DataKeyError, DurabilityLost, LogCorrupt
+from orch_consensus.keys import Keyring
 from orch_raft.limits import EngineOptions
 from orch_raft.log.durable import DurableLog
-from orch_raft.log.keys import Keyring
-from orch_raft.log.records import Entry, EntryKind, HardState, ReceivedMark
+from orch_raft.log.records import HardState, ReceivedMark
 from unit.raft.simulated_disk import PowerLossError, SimulatedDisk
 
 pytestmark = pytest.mark.slow

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from orch_consensus.engine import Member
 from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import Member
 from orch_raft.storage import bootstrap_cluster
 from unit.raft.counting_machine import CountingMachine
 

@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from orch_consensus.engine import EngineStatus, Member, MembershipAction, MembershipChange, Observer, Suffrage
+from orch_consensus.entries import Entry, EntryKind
+from orch_consensus.errors import MembershipError, StateLocked
 from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import EngineStatus, Member, MembershipAction, MembershipChange, Observer, Suffrage
-from orch_raft.errors import MembershipError, StateLocked
 from orch_raft.limits import EngineOptions
-from orch_raft.log.records import Entry, EntryKind, HardState
-from orch_raft.membership import encode_change
+from orch_raft.log.records import HardState
+from orch_raft.membership_encoding import encode_change
 from orch_raft.recovery import force_new_cluster
 from orch_raft.storage import bootstrap_cluster, open_storage, prepare_joiner
 

@@ -8,11 +8,18 @@ from pathlib import Path
 
 import pytest
 
+from orch_consensus.engine import Member, MembershipAction, MembershipChange, Observer, Role, Suffrage
+from orch_consensus.errors import (
+    MembershipError,
+    NotLeader,
+    ProposalError,
+    ProposalOutcomeUnknown,
+    ReadUnconfirmed,
+    Removed,
+)
 from orch_manager.observability.metrics import ManagerMetrics, RaftObserver
 from orch_raft import driver
 from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import Member, MembershipAction, MembershipChange, Observer, Role, Suffrage
-from orch_raft.errors import MembershipError, NotLeader, ProposalError, ProposalOutcomeUnknown, ReadUnconfirmed, Removed
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import bootstrap_cluster, prepare_joiner
 from orch_support import loggers

@@ -6,9 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import LeadershipChange, Member, MembershipAction, MembershipChange, Observer, Role
-from orch_raft.errors import (
+from orch_consensus.engine import LeadershipChange, Member, MembershipAction, MembershipChange, Observer, Role
+from orch_consensus.errors import (
     AlreadyInitialised,
     ApplyFailed,
     DataKeyError,
@@ -22,6 +21,7 @@ from orch_raft.errors import (
     ProposalTooLarge,
     SnapshotCorrupt,
 )
+from orch_raft.driver import ReplicatedEngine
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import bootstrap_cluster, is_initialised, open_storage
 from unit.raft.counting_machine import CountingMachine
@@ -190,9 +190,9 @@ def test_proposal_limits(harness: EngineHarness) -> None:
     async def body() -> None:
         engine = harness.engine(EngineOptions(max_waiting_proposals=3))
         await engine.start()
-        with pytest.raises(ProposalTooLarge, match="the limit is 1572864 bytes"):
-            await engine.propose(bytes(1_572_865), timeout_s=TIMEOUT_S)
-        assert (await engine.propose(bytes(1_572_864), timeout_s=TIMEOUT_S)).result == 1
+        with pytest.raises(ProposalTooLarge, match="the limit is 1310720 bytes"):
+            await engine.propose(bytes(1_310_721), timeout_s=TIMEOUT_S)
+        assert (await engine.propose(bytes(1_310_720), timeout_s=TIMEOUT_S)).result == 1
         harness.files.hold()
         tasks = [asyncio.create_task(engine.propose(b"x", timeout_s=TIMEOUT_S))]
         await harness.files.wait_syncing()

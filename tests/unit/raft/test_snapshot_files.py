@@ -6,11 +6,11 @@ from typing import BinaryIO
 
 import pytest
 
-from orch_raft.engine import Member, SnapshotWriter, Suffrage
-from orch_raft.errors import DataKeyError, DurabilityLost, SnapshotCorrupt
-from orch_raft.log.keys import Keyring
+from orch_consensus.engine import Member, SnapshotWriter, Suffrage
+from orch_consensus.errors import DataKeyError, DurabilityLost, SnapshotCorrupt
+from orch_consensus.keys import Keyring
+from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.log.snapshots import SnapshotStore
-from orch_raft.membership import Membership, SnapshotMeta
 from unit.raft.simulated_disk import PowerLossError, SimulatedDisk
 
 pytestmark = pytest.mark.slow

@@ -5,12 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from orch_raft.engine import Member, Observer
-from orch_raft.errors import AlreadyInitialised, MemberFileCorrupt, NotInitialised, SnapshotCorrupt
+from orch_consensus.engine import Member, Observer
+from orch_consensus.entries import Entry, EntryKind
+from orch_consensus.errors import AlreadyInitialised, MemberFileCorrupt, NotInitialised, SnapshotCorrupt
+from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.limits import EngineOptions
 from orch_raft.log.member_file import MemberFile, MemberPhase
-from orch_raft.log.records import Entry, EntryKind, HardState, ReceivedMark
-from orch_raft.membership import Membership, SnapshotMeta
+from orch_raft.log.records import HardState, ReceivedMark
 from orch_raft.storage import (
     RecoveredState,
     Storage,

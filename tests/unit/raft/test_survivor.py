@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from orch_consensus.engine import Member
+from orch_consensus.errors import DirectoryInUse, Removed
 from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import Member
-from orch_raft.errors import DirectoryInUse, Removed
 from orch_raft.recovery import force_new_cluster
 from orch_raft.storage import bootstrap_cluster
 from unit.raft.counting_machine import CountingMachine

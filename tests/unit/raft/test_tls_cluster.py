@@ -10,11 +10,11 @@ import grpc.aio
 import pytest
 
 from free_ports import free_ports
+from orch_consensus.engine import Member, MembershipAction, MembershipChange
 from orch_manager.members.channels import consensus_channels
 from orch_proto import raft_pb2
 from orch_proto.raft_pb2_grpc import RaftStub
 from orch_raft.core.messages import Message, MessageKind
-from orch_raft.engine import Member, MembershipAction, MembershipChange
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import bootstrap_cluster, prepare_joiner
 from orch_raft.transport.client import GrpcTransport

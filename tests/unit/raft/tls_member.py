@@ -3,11 +3,11 @@
 from pathlib import Path
 from typing import Any
 
+from orch_consensus.engine import StateMachine
 from orch_manager.members.channels import consensus_channels
 from orch_proto import raft_pb2
 from orch_proto.raft_pb2_grpc import add_RaftServicer_to_server
 from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import StateMachine
 from orch_raft.limits import EngineOptions
 from orch_raft.transport.client import GrpcTransport
 from orch_raft.transport.service import RaftService

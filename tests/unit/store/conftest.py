@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from orch_consensus.engine import Member
 from orch_manager.store.store import Store
 from orch_raft.driver import ReplicatedEngine
-from orch_raft.engine import Member
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import bootstrap_cluster
 

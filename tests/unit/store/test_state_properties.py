@@ -8,6 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from orch_consensus.engine import ConsensusEngine, StateMachine
 from orch_manager.store.changes import encode_entry
 from orch_manager.store.errors import SnapshotUnreadable, TransactionError
 from orch_manager.store.schema import KINDS, SCHEMA, StoreObject
@@ -16,7 +17,6 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_proto.objects_pb2 import Service, StoreSnapshotHeader, Task
-from orch_raft.engine import ConsensusEngine, StateMachine
 from orch_raft.limits import EngineOptions
 from unit.store.conftest import StoreBench
 from unit.store.objects import create, move, service, task

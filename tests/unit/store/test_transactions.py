@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from orch_consensus.errors import EngineStopped, NotLeader, ProposalOutcomeUnknown
 from orch_manager.store.errors import (
     DuplicateId,
     NameTaken,
@@ -18,7 +19,6 @@ from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.writes import observed_writes
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task
-from orch_raft.errors import EngineStopped, NotLeader, ProposalOutcomeUnknown
 from unit.store.conftest import StoreBench
 from unit.store.objects import create, move, service, task
 

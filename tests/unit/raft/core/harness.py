@@ -5,13 +5,14 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from orch_consensus.engine import Member, Role, Suffrage
+from orch_consensus.entries import Entry, EntryKind
+from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.core.config import CoreConfig
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.core.node import RaftNode
 from orch_raft.core.ready import NO_SNAPSHOT, Proposed, Ready, Recovered
-from orch_raft.engine import Member, Role, Suffrage
-from orch_raft.log.records import Entry, EntryKind, HardState
-from orch_raft.membership import Membership, SnapshotMeta
+from orch_raft.log.records import HardState
 
 #: Position of the bootstrap snapshot.
 BOOTSTRAP_INDEX = 1

@@ -30,11 +30,11 @@ Commands:
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from orch_consensus.engine import MembershipAction, MembershipChange, Suffrage
+from orch_consensus.entries import Entry, EntryKind
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.core.ready import Ready
-from orch_raft.engine import MembershipAction, MembershipChange, Suffrage
-from orch_raft.log.records import Entry, EntryKind
-from orch_raft.membership import decode_change
+from orch_raft.membership_encoding import decode_change
 from unit.raft.core.harness import Network, member
 
 _ACTIONS = {

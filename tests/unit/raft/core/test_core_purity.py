@@ -10,7 +10,14 @@ _CORE = Path(orch_raft.core.node.__file__).parent
 #: Standard modules without I/O, clocks or threads. `random` is only used for type annotations.
 _PURE = {"bisect", "collections", "dataclasses", "enum", "random", "typing"}
 #: Modules with values and errors that the core shares with the rest of the package.
-_SHARED = {"orch_raft.engine", "orch_raft.errors", "orch_raft.log.records", "orch_raft.membership"}
+_SHARED = {
+    "orch_consensus.entries",
+    "orch_raft.membership_encoding",
+    "orch_consensus.engine",
+    "orch_consensus.errors",
+    "orch_raft.log.records",
+    "orch_consensus.membership",
+}
 
 
 def _imports(path: Path) -> set[str]:

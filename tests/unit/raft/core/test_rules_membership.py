@@ -2,12 +2,13 @@
 
 import pytest
 
+from orch_consensus.engine import MembershipAction, MembershipChange, Role
+from orch_consensus.entries import Entry, EntryKind
+from orch_consensus.errors import ApplyFailed
+from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.messages import MessageKind
 from orch_raft.core.ready import Proposed, RefusalReason, Refused
-from orch_raft.engine import MembershipAction, MembershipChange, Role
-from orch_raft.errors import ApplyFailed
-from orch_raft.log.records import Entry, EntryKind
-from orch_raft.membership import Membership, SnapshotMeta, decode_change, encode_change
+from orch_raft.membership_encoding import decode_change, decode_membership, encode_change, encode_membership
 from unit.raft.core.harness import (
     Disk,
     Network,
@@ -206,7 +207,7 @@ def test_membership_actions() -> None:
     assert [member.raft_id for member in group.voters] == [2, 3]
     group = group.after(_change(MembershipAction.REMOVE, 2))
     assert (sorted(member.raft_id for member in group.members), group.removed_ids) == ([1, 3], {2})
-    assert Membership.from_bytes(group.to_bytes()).removed_ids == {2}
+    assert decode_membership(encode_membership(group)).removed_ids == {2}
 
 
 def test_change_that_loses_quorum_is_refused() -> None:

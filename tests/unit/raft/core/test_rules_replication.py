@@ -2,11 +2,12 @@
 
 import pytest
 
+from orch_consensus.engine import Role
+from orch_consensus.entries import EntryKind
+from orch_consensus.errors import SafetyViolation
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.core.ready import Proposed, RefusalReason, Refused
-from orch_raft.engine import Role
-from orch_raft.errors import SafetyViolation
-from orch_raft.log.records import EntryKind, HardState, WriteBatch, decode_batch, encode_batch
+from orch_raft.log.records import HardState, WriteBatch, decode_batch, encode_batch
 from unit.raft.core.harness import Network, NodeHarness, acknowledge, command, elect, single_node
 
 

@@ -2,11 +2,11 @@
 
 import pytest
 
+from orch_consensus.engine import Role
+from orch_consensus.membership import SnapshotMeta
 from orch_raft.core.messages import MessageKind
 from orch_raft.core.progress import ProgressState
-from orch_raft.engine import Role
 from orch_raft.log.records import HardState
-from orch_raft.membership import SnapshotMeta
 from unit.raft.core.harness import (
     Disk,
     Network,

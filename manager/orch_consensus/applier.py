@@ -4,11 +4,11 @@ import time
 from collections import deque
 from collections.abc import Iterable
 
-from orch_raft.engine import StateMachine
-from orch_raft.errors import ApplyFailed
-from orch_raft.log.records import Entry, EntryKind
-from orch_raft.membership import SnapshotMeta
-from orch_raft.proposals import ProposalTracker
+from orch_consensus.engine import StateMachine
+from orch_consensus.entries import Entry, EntryKind
+from orch_consensus.errors import ApplyFailed
+from orch_consensus.membership import SnapshotMeta
+from orch_consensus.proposals import ProposalTracker
 
 #: How long to apply entries before yielding to the event loop.
 _APPLY_SLICE_S = 0.01

@@ -1,9 +1,8 @@
-"""Cluster membership and its encoding in snapshots and log entries."""
+"""The members of a cluster, and the rules for changing them."""
 
 from dataclasses import dataclass, replace
 
-from orch_proto import raft_pb2
-from orch_raft.engine import Member, MembershipAction, MembershipChange, Suffrage
+from orch_consensus.engine import Member, MembershipAction, MembershipChange, Suffrage
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,40 +68,6 @@ class Membership:
         """The voting members."""
         return tuple(member for member in self.members if member.suffrage is Suffrage.VOTER)
 
-    def to_bytes(self) -> bytes:
-        """Encodes the membership deterministically."""
-        message = raft_pb2.RaftMembership(removed=sorted(self.removed_ids))
-        for member in sorted(self.members, key=lambda member: member.raft_id):
-            message.members.add(
-                raft_id=member.raft_id,
-                node_id=member.node_id,
-                address=member.address,
-                learner=member.suffrage is Suffrage.LEARNER,
-            )
-        return message.SerializeToString(deterministic=True)
-
-    @classmethod
-    def from_bytes(cls, data: bytes) -> "Membership":
-        """Decodes a membership.
-
-        Raises:
-            ValueError: The data is malformed.
-        """
-        try:
-            message = raft_pb2.RaftMembership.FromString(data)
-        except Exception as error:  # protobuf's DecodeError is not a ValueError
-            raise ValueError(f"invalid membership: {error}") from error
-        members = tuple(
-            Member(
-                raft_id=member.raft_id,
-                node_id=member.node_id,
-                address=member.address,
-                suffrage=Suffrage.LEARNER if member.learner else Suffrage.VOTER,
-            )
-            for member in message.members
-        )
-        return cls(members, frozenset(message.removed))
-
 
 @dataclass(frozen=True, slots=True)
 class SnapshotMeta:
@@ -111,45 +76,3 @@ class SnapshotMeta:
     index: int
     term: int
     membership: Membership
-
-
-_ACTION_NUMBERS = {
-    MembershipAction.ADD_LEARNER: raft_pb2.RaftMembershipChange.ACTION_ADD_LEARNER,
-    MembershipAction.PROMOTE: raft_pb2.RaftMembershipChange.ACTION_PROMOTE,
-    MembershipAction.DEMOTE: raft_pb2.RaftMembershipChange.ACTION_DEMOTE,
-    MembershipAction.REMOVE: raft_pb2.RaftMembershipChange.ACTION_REMOVE,
-    MembershipAction.UPDATE_ADDRESS: raft_pb2.RaftMembershipChange.ACTION_UPDATE_ADDRESS,
-}
-_ACTIONS = {number: action for action, number in _ACTION_NUMBERS.items()}
-
-
-def encode_change(change: MembershipChange) -> bytes:
-    """Encodes a change as the data of a MEMBERSHIP entry."""
-    member = change.member
-    return raft_pb2.RaftMembershipChange(
-        action=_ACTION_NUMBERS[change.action],
-        member=raft_pb2.RaftMember(
-            raft_id=member.raft_id,
-            node_id=member.node_id,
-            address=member.address,
-            learner=member.suffrage is Suffrage.LEARNER,
-        ),
-    ).SerializeToString(deterministic=True)
-
-
-def decode_change(data: bytes) -> MembershipChange:
-    """Decodes the data of a MEMBERSHIP entry.
-
-    Raises:
-        ValueError: The data is malformed or was written by a newer version.
-    """
-    try:
-        message = raft_pb2.RaftMembershipChange.FromString(data)
-    except Exception as error:  # protobuf's DecodeError is not a ValueError
-        raise ValueError(f"invalid membership change: {error}") from error
-    action = _ACTIONS.get(message.action)
-    if action is None:
-        raise ValueError(f"unknown membership change {message.action}, written by a newer version")
-    member = message.member
-    suffrage = Suffrage.LEARNER if member.learner else Suffrage.VOTER
-    return MembershipChange(action, Member(member.raft_id, member.node_id, member.address, suffrage))

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from orch_raft.errors import DataKeyError
+from orch_consensus.errors import DataKeyError
 
 KEY_BYTES = 32
 KEY_ID_BYTES = 8

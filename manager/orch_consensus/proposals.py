@@ -4,9 +4,9 @@ import asyncio
 import time
 from collections import deque
 
-from orch_raft.engine import Applied
-from orch_raft.errors import ProposalError, ProposalOutcomeUnknown
-from orch_raft.log.records import Entry
+from orch_consensus.engine import Applied
+from orch_consensus.entries import Entry
+from orch_consensus.errors import ProposalError, ProposalOutcomeUnknown
 
 
 class Proposal:

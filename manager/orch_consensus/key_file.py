@@ -12,9 +12,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from orch_raft.errors import DataKeyError, StateLocked
-from orch_raft.log.files import Files
-from orch_raft.log.keys import KEY_BYTES, Keyring, new_salt
+from orch_consensus.errors import DataKeyError, StateLocked
+from orch_consensus.files import Files
+from orch_consensus.keys import KEY_BYTES, Keyring, new_salt
 
 _SEALED = "sealed-1"
 _PURPOSE = b"orch raft data keys"

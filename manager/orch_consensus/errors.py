@@ -9,11 +9,11 @@
 from pathlib import Path
 
 
-class RaftError(Exception):
+class ConsensusError(Exception):
     """The base class of this package's errors."""
 
 
-class ProposalError(RaftError):
+class ProposalError(ConsensusError):
     """A proposal or a read barrier did not succeed."""
 
 
@@ -79,7 +79,22 @@ class ReadUnconfirmed(ProposalError):
         )
 
 
-class MembershipError(RaftError):
+class DatastoreError(ProposalError):
+    """An external datastore cannot be used until its cause is gone. It is never a reason to stop the manager."""
+
+    def __init__(self, reason: str, advice: str) -> None:
+        super().__init__(f"{reason}; {advice}")
+        #: The cause.
+        self.reason = reason
+        #: What an operator can do about it.
+        self.advice = advice
+
+
+class DatastoreFull(DatastoreError):
+    """The datastore has reached its quota."""
+
+
+class MembershipError(ConsensusError):
     """A membership change or leadership transfer was refused."""
 
     def __init__(self, message: str, *, is_transient: bool = False) -> None:
@@ -88,11 +103,11 @@ class MembershipError(RaftError):
         self.is_transient = is_transient
 
 
-class SnapshotRefused(RaftError):
+class SnapshotRefused(ConsensusError):
     """A snapshot from the leader cannot be accepted right now. The leader will retry."""
 
 
-class StorageError(RaftError):
+class StorageError(ConsensusError):
     """The state directory is unusable."""
 
 
@@ -176,7 +191,7 @@ class MemberFileCorrupt(StorageError):
         )
 
 
-class FatalError(RaftError):
+class FatalError(ConsensusError):
     """The engine has failed permanently, and the process must exit."""
 
 

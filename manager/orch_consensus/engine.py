@@ -13,10 +13,15 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import BinaryIO, Protocol
 
+from orch_consensus.errors import DatastoreError
+
 #: Writes a consistent view of the state to a stream. Called once, in a worker thread.
 SnapshotWriter = Callable[[BinaryIO], None]
 #: Replaces the live state with the state read from a snapshot. Called once, on the event loop.
 SnapshotInstaller = Callable[[], None]
+#: How far to advance the term when a cluster continues from an older state. Agents reject a leader with an older term
+#: than they have seen, and the cluster may have held elections since.
+TERMS_AHEAD = 1 << 20
 
 
 class Role(Enum):
@@ -108,6 +113,43 @@ class PeerProgress:
 
 
 @dataclass(frozen=True, slots=True)
+class EndpointStatus:
+    """What one endpoint of an external datastore last reported."""
+
+    url: str
+    #: Why the endpoint cannot be used. Empty if it is healthy. The other fields are only set if it answered.
+    problem: str = ""
+    #: ID of the datastore's member behind the endpoint.
+    member_id: int = 0
+    #: Whether that member leads the datastore.
+    is_leader: bool = False
+    version: str = ""
+    #: Duration of a linearizable read through this endpoint.
+    latency_s: float = 0.0
+    #: Size of the database file, which counts against the quota.
+    size_bytes: int = 0
+    #: The part of it that defragmentation cannot free.
+    in_use_bytes: int = 0
+    #: The size at which the datastore refuses writes, or 0 if it does not tell.
+    quota_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class DatastoreStatus:
+    """The health of an external datastore, as seen by this member a few seconds ago at most."""
+
+    #: What all of this cluster's keys start with.
+    prefix: str
+    endpoints: tuple[EndpointStatus, ...]
+    #: The datastore's voting members, including those that no endpoint leads to. 0 until it has answered.
+    voters: int = 0
+    #: Whether it refuses writes for lack of space.
+    is_full: bool = False
+    #: When the client certificate expires, or 0 if there is none.
+    certificate_expiry_unix_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class EngineStatus:
     """A point-in-time view of the engine, for status output and metrics."""
 
@@ -127,6 +169,10 @@ class EngineStatus:
     removed_ids: frozenset[int] = frozenset()
     #: Why the engine stopped itself, for example because this member was removed. Empty otherwise.
     failure: str = ""
+    #: Why the engine cannot use its datastore right now. It keeps trying.
+    problem: DatastoreError | None = None
+    #: The external datastore, or None if the managers store the log themselves.
+    datastore: DatastoreStatus | None = None
 
 
 class StateMachine(Protocol):
@@ -195,7 +241,9 @@ class ConsensusEngine(Protocol):
     """A replicated log with one writer at a time."""
 
     async def start(self) -> None:
-        """Recovers the state from disk and starts participating in the cluster.
+        """Recovers the state and starts participating in the cluster.
+
+        A member that has not joined yet, or cannot use its datastore, starts without the state and gets it later.
 
         Raises:
             StorageError: The state directory is unusable. It was not modified.
@@ -219,7 +267,7 @@ class ConsensusEngine(Protocol):
         """Proposes an entry and waits until it is durable and applied.
 
         Raises:
-            NotLeader, ProposalTooLarge, ProposalQueueFull, EngineStopped: Nothing was written.
+            NotLeader, ProposalTooLarge, ProposalQueueFull, EngineStopped, DatastoreError: Nothing was written.
             ProposalOutcomeUnknown: Leadership was lost, the engine stopped or `timeout_s` expired.
         """
         ...
@@ -254,5 +302,14 @@ class ConsensusEngine(Protocol):
 
         Raises:
             MembershipError: The target cannot take over.
+        """
+        ...
+
+    async def set_unlock_key(self, unlock_key: bytes | None) -> None:
+        """Seals this member's key file with an unlock key (autolock), or unseals it if the key is None.
+
+        Raises:
+            EngineStopped: The engine is not running.
+            DurabilityLost: A disk operation failed.
         """
         ...
