@@ -1,4 +1,4 @@
-"""Injects a bug into a copy of `orch_raft` and runs tests against the copy."""
+"""Injects a bug into a copy of `orch_raft` and `orch_consensus`, and runs tests against the copy."""
 
 import os
 import re
@@ -13,7 +13,8 @@ from mutation.variants import Variant
 TESTS = Path(__file__).resolve().parent.parent
 RULES = sorted(str(path) for path in (TESTS / "unit/raft/core").glob("test_rules_*.py"))
 SIMULATION = [str(TESTS / "simulation/raft")]
-_PACKAGE = Path(orch_raft.__path__[0])
+_PACKAGES = ("orch_raft", "orch_consensus")
+_SOURCE = Path(orch_raft.__path__[0]).parent
 
 
 class PatchError(Exception):
@@ -21,14 +22,14 @@ class PatchError(Exception):
 
 
 def patched_source(variant: Variant) -> dict[str, str]:
-    """Returns the patched files, keyed by their path in the package.
+    """Returns the patched files, keyed by their path in `manager/`.
 
     Raises:
         PatchError: A fragment does not occur exactly once in its file.
     """
     files: dict[str, str] = {}
     for edit in variant.edits:
-        text = files.get(edit.file) or (_PACKAGE / edit.file).read_text()
+        text = files.get(edit.file) or (_SOURCE / edit.file).read_text()
         if text.count(edit.old) != 1:
             raise PatchError(f"{variant.name}: {edit.old!r} occurs {text.count(edit.old)} times in {edit.file}")
         files[edit.file] = text.replace(edit.old, edit.new)
@@ -41,10 +42,10 @@ def first_failure(variant: Variant, directory: Path, tests: list[str], *, timeou
     Raises:
         PatchError: The variant does not apply, or the tests could not be run.
     """
-    copy = directory / "orch_raft"
-    shutil.copytree(_PACKAGE, copy, ignore=shutil.ignore_patterns("__pycache__"))
+    for package in _PACKAGES:
+        shutil.copytree(_SOURCE / package, directory / package, ignore=shutil.ignore_patterns("__pycache__"))
     for name, text in patched_source(variant).items():
-        (copy / name).write_text(text)
+        (directory / name).write_text(text)
     try:
         done = subprocess.run(
             [

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """A replacement for a fragment that occurs exactly once in a file of `orch_raft`."""
+    """A replacement for a fragment that occurs exactly once in a file below `manager/`."""
 
     file: str
     old: str
@@ -27,15 +27,15 @@ def _variant(name: str, *edits: tuple[str, str, str]) -> Variant:
     return Variant(name, tuple(Edit(*edit) for edit in edits))
 
 
-_ELECTION = "core/election.py"
-_FOLLOWER = "core/follower.py"
-_LOG = "core/log.py"
-_NODE = "core/node.py"
-_READS = "core/reads.py"
-_DISPATCH = "core/dispatch.py"
-_RECONFIGURATION = "core/reconfiguration.py"
-_REPLICATION = "core/replication.py"
-_ROLES = "core/roles.py"
+_ELECTION = "orch_raft/core/election.py"
+_FOLLOWER = "orch_raft/core/follower.py"
+_LOG = "orch_raft/core/log.py"
+_NODE = "orch_raft/core/node.py"
+_READS = "orch_raft/core/reads.py"
+_DISPATCH = "orch_raft/core/dispatch.py"
+_RECONFIGURATION = "orch_raft/core/reconfiguration.py"
+_REPLICATION = "orch_raft/core/replication.py"
+_ROLES = "orch_raft/core/roles.py"
 
 KNOWN_BUGS = (
     _variant(
@@ -84,7 +84,7 @@ KNOWN_BUGS = (
     ),
     _variant(
         "half of an even number is a quorum",
-        ("core/progress.py", "return voters // 2 + 1", "return (voters + 1) // 2"),
+        ("orch_raft/core/progress.py", "return voters // 2 + 1", "return (voters + 1) // 2"),
     ),
     _variant(
         "votes without checking the candidate's log",
@@ -197,7 +197,7 @@ KNOWN_BUGS = (
     _variant(
         "entries are written before the hard state",
         (
-            "log/records.py",
+            "orch_raft/log/records.py",
             '    return b"".join(parts)\n',
             '    return b"".join(parts if batch.hard_state is None else parts[1:] + parts[:1])\n',
         ),
@@ -247,7 +247,7 @@ EXTRA_BUGS = (
     ),
     _variant(
         "a removed ID is reused",
-        ("membership.py", "        if raft_id in self.removed_ids:\n", "        if False:\n"),
+        ("orch_consensus/membership.py", "        if raft_id in self.removed_ids:\n", "        if False:\n"),
     ),
     _variant(
         "a learner votes before it has caught up",
@@ -260,7 +260,7 @@ EXTRA_BUGS = (
     _variant(
         "hands over before the target has the log",
         (
-            "core/transfer.py",
+            "orch_raft/core/transfer.py",
             "if target is not None and target.match == state.log.last_index:",
             "if target is not None:",
         ),
