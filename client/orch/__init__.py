@@ -17,6 +17,7 @@ from orch._convergence.pulls import TaskTransfer
 from orch._convergence.removal import RemovalTimeoutError
 from orch._convergence.wait import NotConvergedError, Outcome, Progress
 from orch._daemon import Daemon, connect_daemon
+from orch._datastore import Datastore
 from orch._examination import Examination
 from orch._images.delivery import DeliveryResult
 from orch._images.handle import BuildStatus, Images
@@ -77,6 +78,7 @@ __all__ = [
     "ContextStore",
     "Daemon",
     "DataObjects",
+    "Datastore",
     "DeliveryResult",
     "Denial",
     "Deployment",

@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from orch_proto import datastore_pb2 as _datastore_pb2
 from orch_proto import objects_pb2 as _objects_pb2
 from orch_proto import specs_pb2 as _specs_pb2
 import builtins as _builtins
@@ -171,14 +172,22 @@ class InitClusterRequest(_message.Message):
     AVAILABILITY_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     FORCE_NEW_CLUSTER_FIELD_NUMBER: _builtins.int
+    DATASTORE_FIELD_NUMBER: _builtins.int
+    OVERWRITE_DATASTORE_FIELD_NUMBER: _builtins.int
     advertise_address: _builtins.str
     """`HOST` or `HOST:PORT`, like all manager addresses. The default port is 2377."""
     listen_address: _builtins.str
     data_path_address: _builtins.str
     availability: _specs_pb2.NodeAvailability.ValueType
     force_new_cluster: _builtins.bool
+    overwrite_datastore: _builtins.bool
+    """Replaces the state of a former cluster at the datastore's prefix."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ClusterSpec: ...
+    @_builtins.property
+    def datastore(self) -> _datastore_pb2.DatastoreSpec:
+        """Keeps the state in etcd."""
+
     def __init__(
         self,
         *,
@@ -188,10 +197,12 @@ class InitClusterRequest(_message.Message):
         availability: _specs_pb2.NodeAvailability.ValueType = ...,
         spec: _specs_pb2.ClusterSpec | None = ...,
         force_new_cluster: _builtins.bool = ...,
+        datastore: _datastore_pb2.DatastoreSpec | None = ...,
+        overwrite_datastore: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["datastore", b"datastore", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "availability", b"availability", "data_path_address", b"data_path_address", "force_new_cluster", b"force_new_cluster", "listen_address", b"listen_address", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "availability", b"availability", "data_path_address", b"data_path_address", "datastore", b"datastore", "force_new_cluster", b"force_new_cluster", "listen_address", b"listen_address", "overwrite_datastore", b"overwrite_datastore", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -235,12 +246,17 @@ class JoinClusterRequest(_message.Message):
     LISTEN_ADDRESS_FIELD_NUMBER: _builtins.int
     DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
     AVAILABILITY_FIELD_NUMBER: _builtins.int
+    DATASTORE_CERT_FILE_FIELD_NUMBER: _builtins.int
+    DATASTORE_KEY_FILE_FIELD_NUMBER: _builtins.int
     remote_address: _builtins.str
     token: _builtins.str
     advertise_address: _builtins.str
     listen_address: _builtins.str
     data_path_address: _builtins.str
     availability: _specs_pb2.NodeAvailability.ValueType
+    datastore_cert_file: _builtins.str
+    """This node's client certificate for etcd, if it is not at the same paths as that of the other managers."""
+    datastore_key_file: _builtins.str
     def __init__(
         self,
         *,
@@ -250,10 +266,12 @@ class JoinClusterRequest(_message.Message):
         listen_address: _builtins.str = ...,
         data_path_address: _builtins.str = ...,
         availability: _specs_pb2.NodeAvailability.ValueType = ...,
+        datastore_cert_file: _builtins.str = ...,
+        datastore_key_file: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "availability", b"availability", "data_path_address", b"data_path_address", "listen_address", b"listen_address", "remote_address", b"remote_address", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "availability", b"availability", "data_path_address", b"data_path_address", "datastore_cert_file", b"datastore_cert_file", "datastore_key_file", b"datastore_key_file", "listen_address", b"listen_address", "remote_address", b"remote_address", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -402,10 +420,18 @@ class RestoreClusterRequest(_message.Message):
     LISTEN_ADDRESS_FIELD_NUMBER: _builtins.int
     DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
+    DATASTORE_FIELD_NUMBER: _builtins.int
+    OVERWRITE_DATASTORE_FIELD_NUMBER: _builtins.int
     advertise_address: _builtins.str
     listen_address: _builtins.str
     data_path_address: _builtins.str
     data: _builtins.bytes
+    overwrite_datastore: _builtins.bool
+    """Replaces the state of a former cluster at the datastore's prefix."""
+    @_builtins.property
+    def datastore(self) -> _datastore_pb2.DatastoreSpec:
+        """Keeps the state in etcd."""
+
     def __init__(
         self,
         *,
@@ -413,10 +439,12 @@ class RestoreClusterRequest(_message.Message):
         listen_address: _builtins.str = ...,
         data_path_address: _builtins.str = ...,
         data: _builtins.bytes = ...,
+        datastore: _datastore_pb2.DatastoreSpec | None = ...,
+        overwrite_datastore: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "data", b"data", "data_path_address", b"data_path_address", "listen_address", b"listen_address"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "data", b"data", "data_path_address", b"data_path_address", "datastore", b"datastore", "listen_address", b"listen_address", "overwrite_datastore", b"overwrite_datastore"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -462,8 +462,17 @@ _MEMBERSHIP: Final[_Table] = {
     },
     "RemoveUserRequest": {"user": NAME},
     "IssueServerCertificateRequest": {"names": Many(256, NAME)},
+    "DatastoreSpec": {
+        "endpoints": Many(64, REFERENCE),
+        "prefix": NAME,
+        **_fields(PATH, "ca_file cert_file key_file"),
+        "ca_pem": Data(MIB),
+    },
     "InitClusterRequest": _fields(REFERENCE, "advertise_address listen_address data_path_address"),
-    "JoinClusterRequest": _fields(REFERENCE, "remote_address token advertise_address listen_address data_path_address"),
+    "JoinClusterRequest": {
+        **_fields(REFERENCE, "remote_address token advertise_address listen_address data_path_address"),
+        **_fields(PATH, "datastore_cert_file datastore_key_file"),
+    },
     "UnlockClusterRequest": {"unlock_key": REFERENCE},
     "RestoreClusterRequest": {
         **_fields(REFERENCE, "advertise_address listen_address data_path_address"),

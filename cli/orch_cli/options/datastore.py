@@ -1,0 +1,63 @@
+"""The options that choose where the managers keep the cluster's state."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Final
+
+import orch
+from orch_cli.errors import UsageError
+
+EMBEDDED: Final = "embedded"
+_ETCD_OPTIONS: Final = ("cafile", "certfile", "keyfile", "prefix", "compaction", "overwrite")
+
+
+def add_datastore(parser: argparse.ArgumentParser, *, required: bool = False) -> None:
+    """Adds the options that `datastore` reads."""
+    parser.add_argument(
+        "--datastore",
+        required=required,
+        default=EMBEDDED,
+        metavar="URL,...",
+        help=f"etcd endpoints that keep the state, or {EMBEDDED} for the managers' own disks"
+        + ("" if required else " (default)"),
+    )
+    parser.add_argument("--datastore-cafile", default="", metavar="FILE", help="CA of etcd's server certificates")
+    add_client_certificate(parser)
+    parser.add_argument("--datastore-prefix", default="", metavar="PREFIX", help="prefix of the keys (default: /orch/)")
+    parser.add_argument(
+        "--datastore-compaction", choices=("on", "off"), help="whether orch compacts etcd's history (default: on)"
+    )
+    parser.add_argument(
+        "--datastore-overwrite", action="store_true", help="replace the state of a former cluster at the prefix"
+    )
+
+
+def add_client_certificate(parser: argparse.ArgumentParser) -> None:
+    """Adds the options for this node's own client certificate."""
+    parser.add_argument("--datastore-certfile", default="", metavar="FILE", help="client certificate for etcd")
+    parser.add_argument("--datastore-keyfile", default="", metavar="FILE", help="key of the client certificate")
+
+
+def datastore(arguments: argparse.Namespace) -> orch.Datastore | None:
+    """Returns the chosen etcd, or None for the embedded engine.
+
+    Raises:
+        UsageError: an option for etcd was given without endpoints.
+    """
+    if arguments.datastore != EMBEDDED:
+        return orch.Datastore(
+            arguments.datastore,
+            ca_file=arguments.datastore_cafile,
+            cert_file=arguments.datastore_certfile,
+            key_file=arguments.datastore_keyfile,
+            prefix=arguments.datastore_prefix,
+            compaction=arguments.datastore_compaction != "off",
+            overwrite=arguments.datastore_overwrite,
+        )
+    for option in _ETCD_OPTIONS:
+        if getattr(arguments, f"datastore_{option}"):
+            raise UsageError(
+                f"cannot use --datastore-{option}", "it applies only to etcd", "name etcd's endpoints with --datastore"
+            )
+    return None
