@@ -26,7 +26,7 @@ test_needs=(
   apparmor_parser:apparmor
   docker-registry:docker-registry cc:gcc /usr/include/stdio.h:libc6-dev git:git ssh-agent:openssh-client
   sysctl:procps ping:iputils-ping setcap:libcap2-bin xz:xz-utils mkfs.ext4:e2fsprogs debootstrap:debootstrap
-  curl:curl openssl:openssl zsh:zsh fish:fish groff:groff-base
+  curl:curl openssl:openssl zsh:zsh fish:fish groff:groff-base etcd:etcd-server etcdctl:etcd-client
 )
 
 say() { printf 'prepare-host: %s\n' "$*" >&2; }
@@ -104,10 +104,10 @@ install_packages() {
     fail "apt-get could not install $*: fix the error above and run this again"
   fi
   rm -f "$log"
-  local service
-  for service in prometheus docker-registry; do
-    if [[ " $* " == *" $service "* ]] && command -v systemctl >/dev/null; then
-      as_root systemctl disable "$service.service" >/dev/null 2>&1 || true
+  local service # PACKAGE:UNIT
+  for service in prometheus:prometheus docker-registry:docker-registry etcd-server:etcd; do
+    if [[ " $* " == *" ${service%:*} "* ]] && command -v systemctl >/dev/null; then
+      as_root systemctl disable "${service#*:}.service" >/dev/null 2>&1 || true
     fi
   done
 }

@@ -8,7 +8,7 @@ from collections.abc import Coroutine, Iterable
 from typing import Any, Final
 
 from orch import Client, OrchError, Unavailable, connect, connect_daemon
-from orch_playground import daemon
+from orch_playground import daemon, disk, etcd, tools
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import ProcessId
 from orch_playground.record import PlaygroundRecord
@@ -41,7 +41,24 @@ async def _run_concurrently(coroutines: Iterable[Coroutine[Any, Any, None]]) -> 
         raise failures.exceptions[0] from failures
 
 
-async def bootstrap(playground: PlaygroundRecord) -> None:
+async def wait_for_etcd(playground: PlaygroundRecord) -> None:
+    """Waits until every member of a new etcd has a leader.
+
+    Raises:
+        FailedPrecondition: A member exited or timed out.
+    """
+    layout = playground.layout
+    await wait_for_daemons(playground, layout.etcd_members)
+    deadline = time.monotonic() + _READY_TIMEOUT_S
+    for member in layout.etcd_members:
+        while (state := await asyncio.to_thread(etcd.state, layout, member)) not in {etcd.LEADER, etcd.FOLLOWER}:
+            if time.monotonic() > deadline:
+                raise daemon.start_error(member, f"timed out after {_READY_TIMEOUT_S:g} s: {state}")
+            await asyncio.sleep(_POLL_S)
+        disk.sync(member)  # etcd does not sync the certificate that it generates for its peers
+
+
+async def bootstrap(playground: PlaygroundRecord, *, on_etcd: bool) -> None:
     """Initialises a cluster on the first node, joins the others concurrently, and waits until all are ready.
 
     Raises:
@@ -50,8 +67,17 @@ async def bootstrap(playground: PlaygroundRecord) -> None:
     daemons = playground.daemons
     first, *others = playground.layout.nodes
     await daemon.wait_until_responsive(first, daemons[first.hostname])
-    async with connect_daemon(str(first.manager_socket)) as node:
-        await node.init(advertise_address=str(first.address))
+    if on_etcd:
+        spec = etcd.datastore_spec(playground.layout)
+        tools.run(
+            *(str(tools.scripts_directory() / "orch"), "--host", f"unix://{first.manager_socket}", "cluster", "init"),
+            *("--advertise-addr", str(first.address), "--datastore", ",".join(spec.endpoints)),
+            *("--datastore-cafile", spec.ca_file, "--datastore-certfile", spec.cert_file),
+            *("--datastore-keyfile", spec.key_file),
+        )
+    else:
+        async with connect_daemon(str(first.manager_socket)) as node:
+            await node.init(advertise_address=str(first.address))
     async with connect(str(first.manager_socket)) as client:
         tokens = await client.cluster.join_tokens()
         await _run_concurrently(

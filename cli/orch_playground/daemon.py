@@ -10,7 +10,7 @@ from collections import deque
 from typing import Final
 
 from orch import FailedPrecondition, OutcomeUnknown, Unavailable, connect_daemon
-from orch_playground import record, tools
+from orch_playground import etcd, record, tools
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import ProcessId, identify
 from orch_playground.record import PlaygroundRecord
@@ -31,23 +31,17 @@ def start(playground: PlaygroundRecord, node: NodeLayout) -> ProcessId:
     Raises:
         FailedPrecondition: A tool is missing, or the daemon exited immediately.
     """
-    orchd = tools.scripts_directory() / "orchd"
     node.state_dir.mkdir(parents=True, exist_ok=True)
     node.run_dir.mkdir(parents=True, exist_ok=True)
-    if playground.share_images:
+    if playground.share_images and not node.is_etcd:
         playground.layout.images.mkdir(exist_ok=True)
         with contextlib.suppress(FileExistsError):
             node.images.symlink_to(playground.layout.images)
     command = [
         *(tools.find("nsenter"), f"--net={node.namespace_path}", "--"),
         *(tools.find("unshare"), "--uts", "--", "sh", "-c", _NAMED_START, node.hostname),
-        *(str(orchd), "--state-dir", str(node.state_dir), "--run-dir", str(node.run_dir)),
-        *("--cgroup-parent", node.cgroup_parent, "--hostname", node.hostname),
-        *("--advertise-address", str(node.address)),
+        *(etcd.command(playground.layout, node) if node.is_etcd else _orchd_command(playground, node)),
     ]
-    if playground.show_metrics:
-        command += ["--metrics-address", node.metrics_address]
-        command += ["--manager-metrics-address", node.manager_metrics_address]
     with node.log_file.open("ab") as log:
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd="/", start_new_session=True
@@ -57,6 +51,18 @@ def start(playground: PlaygroundRecord, node: NodeLayout) -> ProcessId:
         raise start_error(node, f"it exited immediately with status {process.wait()}")
     record.save_daemon(node, identity)
     return identity
+
+
+def _orchd_command(playground: PlaygroundRecord, node: NodeLayout) -> list[str]:
+    command = [
+        *(str(tools.scripts_directory() / "orchd"), "--state-dir", str(node.state_dir), "--run-dir", str(node.run_dir)),
+        *("--cgroup-parent", node.cgroup_parent, "--hostname", node.hostname),
+        *("--advertise-address", str(node.address)),
+    ]
+    if playground.show_metrics:
+        command += ["--metrics-address", node.metrics_address]
+        command += ["--manager-metrics-address", node.manager_metrics_address]
+    return command
 
 
 def log_tails(node: NodeLayout) -> list[str]:
@@ -75,7 +81,7 @@ def start_error(node: NodeLayout, why: str) -> FailedPrecondition:
 
 
 async def wait_until_responsive(node: NodeLayout, identity: ProcessId) -> None:
-    """Waits until the daemon responds on its socket.
+    """Waits until the daemon responds on its socket, or a member of etcd listens.
 
     Raises:
         FailedPrecondition: The daemon exited or timed out.
@@ -84,6 +90,8 @@ async def wait_until_responsive(node: NodeLayout, identity: ProcessId) -> None:
     while True:
         if not identity.is_alive():
             raise start_error(node, "its daemon exited")
+        if node.is_etcd and await asyncio.to_thread(etcd.is_listening, node):
+            return
         if node.daemon_socket.exists() and await info(node) is not None:
             return
         if time.monotonic() > deadline:

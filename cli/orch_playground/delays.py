@@ -47,7 +47,7 @@ def apply(layout: Layout, delays: Mapping[str, Delay]) -> None:
         OrchError: The kernel rejected a change.
     """
     kill_until_gone(lambda: in_network_namespace(layout.switch_path), _KILL_TIMEOUT_S)
-    running = [node for node in layout.nodes if node.namespace_path.exists()]
+    running = [node for node in layout.hosts if node.namespace_path.exists()]
     slow = {node.hostname: delays[node.hostname] for node in running if node.hostname in delays}
     if slow:
         _start(layout, slow)

@@ -19,6 +19,9 @@ NAME_VARIABLE: Final = "ORCH_PLAYGROUND"
 DEFAULT_SUBNET: Final = IPv4Network("172.31.250.0/24")
 #: Nodes are numbered from 1 and take the addresses after this one.
 _FIRST_NODE_OFFSET: Final = 10
+#: The same for the members of etcd, which follow the host.
+_FIRST_ETCD_OFFSET: Final = 1
+_ETCD_MEMBERS: Final = 3
 #: Keeps socket paths such as "/run/orch-NAME/node-100/manager.sock" within the 108-byte limit for Unix sockets.
 _NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9-]{0,19}")
 _SMALLEST_PREFIX: Final = 26
@@ -31,7 +34,7 @@ def selected_name() -> str:
 
 @dataclass(frozen=True)
 class NodeLayout:
-    """One node's names, paths and address."""
+    """The names, paths and address of a node, or of a member of etcd."""
 
     number: int
     hostname: str
@@ -41,6 +44,12 @@ class NodeLayout:
     state_dir: Path
     run_dir: Path
     cgroup_parent: str
+    is_etcd: bool
+
+    @property
+    def daemon_name(self) -> str:
+        """The program that the node starts when it is powered on."""
+        return "etcd" if self.is_etcd else "orchd"
 
     @property
     def hardware_address(self) -> str:
@@ -65,7 +74,7 @@ class NodeLayout:
     @property
     def log_file(self) -> Path:
         """The daemon's log."""
-        return self.state_dir / "orchd.log"
+        return self.state_dir / f"{self.daemon_name}.log"
 
     @property
     def daemon_socket(self) -> Path:
@@ -109,11 +118,13 @@ class Layout:
         name: The playground's name, from which paths, links and cgroups are derived.
         subnet: The nodes' subnet. The host takes its first address.
         node_count: The number of nodes.
+        has_etcd: Whether members of etcd run next to the nodes.
     """
 
     name: str
     subnet: IPv4Network
     node_count: int
+    has_etcd: bool = False
 
     def __post_init__(self) -> None:
         if not _NAME_PATTERN.fullmatch(self.name):
@@ -148,6 +159,11 @@ class Layout:
     def images(self) -> Path:
         """The shared image store."""
         return self.state_root / "images"
+
+    @property
+    def etcd_certificates(self) -> Path:
+        """The certificates and keys of etcd and its clients."""
+        return self.state_root / "etcd-tls"
 
     @property
     def scrape_file(self) -> Path:
@@ -197,32 +213,43 @@ class Layout:
     @property
     def nodes(self) -> tuple[NodeLayout, ...]:
         """Every node, in order."""
-        return tuple(self._node(number) for number in range(1, self.node_count + 1))
+        return tuple(self._host(number, is_etcd=False) for number in range(1, self.node_count + 1))
 
-    def _node(self, number: int) -> NodeLayout:
-        hostname = f"node-{number}"
+    @property
+    def etcd_members(self) -> tuple[NodeLayout, ...]:
+        """Every member of etcd, in order."""
+        return tuple(self._host(number, is_etcd=True) for number in range(1, _ETCD_MEMBERS + 1) if self.has_etcd)
+
+    @property
+    def hosts(self) -> tuple[NodeLayout, ...]:
+        """Everything that is connected to the switch: the nodes, then the members of etcd."""
+        return self.nodes + self.etcd_members
+
+    def _host(self, number: int, *, is_etcd: bool) -> NodeLayout:
+        hostname = f"etcd{number}" if is_etcd else f"node-{number}"
         return NodeLayout(
             number=number,
             hostname=hostname,
-            address=self.subnet[_FIRST_NODE_OFFSET + number],
+            address=self.subnet[(_FIRST_ETCD_OFFSET if is_etcd else _FIRST_NODE_OFFSET) + number],
             namespace=f"orch-{self.name}-{hostname}",
             port=hostname,
             state_dir=self.state_root / hostname,
             run_dir=self.run_root / hostname,
             cgroup_parent=f"{self.cgroup_root}/{hostname}",
+            is_etcd=is_etcd,
         )
 
     def node(self, reference: str) -> NodeLayout:
-        """Looks up a node by name (``node-1``) or number (``1``).
+        """Looks up a node by name (``node-1``) or number (``1``), or a member of etcd by name (``etcd1``).
 
         Raises:
             NotFound: There is no such node.
         """
-        for node in self.nodes:
+        for node in self.hosts:
             if reference in {node.hostname, str(node.number)}:
                 return node
         raise NotFound(
             f"cannot find node {reference} in playground {self.name}",
-            f"it has {', '.join(node.hostname for node in self.nodes)}",
+            f"it has {', '.join(node.hostname for node in self.hosts)}",
             "use one of these",
         )

@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Final
 
 from orch import Internal, OrchError
-from orch_playground import cleanup, cluster, daemon, disk, network, power, record
+from orch_playground import cleanup, cluster, daemon, disk, etcd, network, power, record, tools
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import in_network_namespace, kill_until_gone
 from orch_playground.record import PlaygroundRecord
@@ -16,18 +16,21 @@ from orch_playground.record import PlaygroundRecord
 _KILL_TIMEOUT_S: Final = 20.0
 
 
-def up(playground: PlaygroundRecord, *, make_cluster: bool, make_disks: bool) -> None:
+def up(playground: PlaygroundRecord, *, make_cluster: bool, make_disks: bool, on_etcd: bool) -> None:
     """Creates a playground and waits until it is ready. Removes it again if any step fails.
 
     Args:
         playground: The playground to create.
         make_cluster: Whether to form a cluster after starting the daemons.
         make_disks: Whether each node gets its own file system, if the host supports that.
+        on_etcd: Whether the cluster keeps its state in the playground's etcd.
 
     Raises:
         OrchError: A name or address is in use, a tool is missing, or a daemon failed to start.
     """
     layout = playground.layout
+    if layout.has_etcd:
+        tools.find("etcd")
     playground.create()
     try:
         network.check_free(layout)
@@ -37,18 +40,22 @@ def up(playground: PlaygroundRecord, *, make_cluster: bool, make_disks: bool) ->
         raise
     try:
         network.create_switch(layout)
-        for node in layout.nodes:
+        if layout.has_etcd:
+            etcd.create_certificates(layout)
+        for node in layout.hosts:
             network.create_node(layout, node)
             make_disks = make_disks and _try_create_disk(node)
             daemon.start(playground, node)
-        asyncio.run(
-            cluster.bootstrap(playground) if make_cluster else cluster.wait_for_daemons(playground, layout.nodes)
-        )
+        asyncio.run(cluster.wait_for_etcd(playground))
+        if make_cluster:
+            asyncio.run(cluster.bootstrap(playground, on_etcd=on_etcd))
+        else:
+            asyncio.run(cluster.wait_for_daemons(playground, layout.nodes))
         if playground.show_metrics:
             layout.scrape_file.write_text(scrape_configuration(playground), encoding="utf-8")
     except BaseException as error:
         print(f"playground: failed to start, cleaning up: {type(error).__name__}", file=sys.stderr)
-        for line in chain.from_iterable(daemon.log_tails(node) for node in layout.nodes):
+        for line in chain.from_iterable(daemon.log_tails(node) for node in layout.hosts):
             print(f"  {line}", file=sys.stderr)
         down(layout.name)
         raise
@@ -94,16 +101,16 @@ def down(name: str) -> bool:
         OrchError: Something could not be removed.
     """
     layout = record.load_or_guess(name).layout
-    handles = (layout.switch_path, *(node.namespace_path for node in layout.nodes))
+    handles = (layout.switch_path, *(node.namespace_path for node in layout.hosts))
     existed = (
         layout.record.exists()
         or layout.run_root.exists()
         or bool(cleanup.cgroup_directories(layout.cgroup_root))
         or any(handle.exists() for handle in handles)
     )
-    power.kill_processes(layout.nodes)
+    power.kill_processes(layout.hosts)
     kill_until_gone(lambda: in_network_namespace(layout.switch_path), _KILL_TIMEOUT_S)
-    for node in layout.nodes:
+    for node in layout.hosts:
         disk.drop_unsynced_data(node)  # avoids flushing data that is about to be deleted
     stuck = [str(path) for path in cleanup.remove_cgroups(layout.cgroup_root)]
     network.remove(layout)

@@ -59,7 +59,7 @@ def check_free(layout: Layout) -> None:
         raise FailedPrecondition(
             f"cannot create interface {layout.host_link}", "it is left over from an earlier playground", remedy
         )
-    for namespace in (layout.switch_path, *(node.namespace_path for node in layout.nodes)):
+    for namespace in (layout.switch_path, *(node.namespace_path for node in layout.hosts)):
         if namespace.exists():
             raise FailedPrecondition(
                 f"cannot create network namespace {namespace.name}",
@@ -134,7 +134,7 @@ table ip {layout.table} {{
 
 def remove(layout: Layout) -> None:
     """Removes whatever remains of the network. The nodes' processes must have exited."""
-    for node in layout.nodes:
+    for node in layout.hosts:
         remove_node(node)
     if (_LINKS / layout.host_link).exists():
         tools.run("ip", "link", "delete", layout.host_link)

@@ -58,7 +58,7 @@ def parse(layout: Layout, expressions: Sequence[str]) -> Cuts:
         groups = [_group(layout, group, expression) for group in expression.split("|")]
         _refuse_overlap(groups, expression)
         if len(groups) == 1:
-            groups.append([node.hostname for node in layout.nodes if node.hostname not in groups[0]])
+            groups.append([node.hostname for node in layout.hosts if node.hostname not in groups[0]])
         for sources, targets in permutations(groups, 2):
             cuts.update(product(sources, targets))
     if not cuts:

@@ -30,6 +30,7 @@ _SETTLE_TIMEOUT_S: Final = 5.0
 
 WHOLE_NODE: Final = "all"
 DAEMON: Final = "orchd"
+ETCD: Final = "etcd"
 #: The Python module that each of the other components runs.
 MODULES: Final = {
     "gateway": "orch_gateway",
@@ -38,7 +39,7 @@ MODULES: Final = {
     "supervisor": "orch_runtime.supervisor.main",
     "network": "orch_network.netd",
 }
-PARTS: Final = (WHOLE_NODE, DAEMON, *MODULES)
+PARTS: Final = (WHOLE_NODE, DAEMON, *MODULES, ETCD)
 
 
 def signal_number(name: str) -> signal.Signals:
@@ -71,8 +72,8 @@ def processes_of_part(node: NodeLayout, part: str) -> list[ProcessId]:
     """Returns the running processes of a component, which must be one of `PARTS`."""
     if part == WHOLE_NODE:
         return processes_of([node])
-    if part == DAEMON:
-        identity = record.daemon_of(node)
+    if part in {DAEMON, ETCD}:
+        identity = record.daemon_of(node) if part == node.daemon_name else None
         return [identity] if identity is not None and identity.is_alive() else []
     candidates = with_directory_option(node.run_dir)
     return [identity for identity in candidates if _runs_module(identity.pid, MODULES[part])]
@@ -96,9 +97,12 @@ def send(playground: PlaygroundRecord, node: NodeLayout, part: str, number: sign
     node down gracefully first. SIGSTOP and SIGCONT take effect before this function returns.
 
     Raises:
+        InvalidArgument: The node has no such component.
         FailedPrecondition: The component is not running.
         Internal: Cleanup failed.
     """
+    if part != WHOLE_NODE and (part == ETCD) != node.is_etcd:
+        raise InvalidArgument(f"cannot signal {part} of {node.hostname}", "it has no such process", "omit --part")
     victims = processes_of_part(node, part)
     if not victims:
         what = node.hostname if part == WHOLE_NODE else f"{part} of {node.hostname}"

@@ -43,7 +43,7 @@ class PlaygroundRecord:
     @property
     def daemons(self) -> dict[str, ProcessId]:
         """The nodes' daemons by hostname, including those that have exited."""
-        identities = ((node.hostname, daemon_of(node)) for node in self.layout.nodes)
+        identities = ((node.hostname, daemon_of(node)) for node in self.layout.hosts)
         return {hostname: identity for hostname, identity in identities if identity is not None}
 
     def create(self) -> None:
@@ -71,6 +71,7 @@ class PlaygroundRecord:
                 "name": self.layout.name,
                 "subnet": str(self.layout.subnet),
                 "node_count": self.layout.node_count,
+                "has_etcd": self.layout.has_etcd,
                 "managers": self.managers,
                 "show_metrics": self.show_metrics,
                 "share_images": self.share_images,
@@ -141,9 +142,8 @@ def load_or_guess(name: str) -> PlaygroundRecord:
     try:
         return _parse(name, path)
     except (OSError, FailedPrecondition):
-        return PlaygroundRecord(
-            Layout(name, DEFAULT_SUBNET, _guess_node_count(name)), managers=1, show_metrics=False, share_images=False
-        )
+        layout = Layout(name, DEFAULT_SUBNET, _guess_node_count(name), has_etcd=True)
+        return PlaygroundRecord(layout, managers=1, show_metrics=False, share_images=False)
 
 
 def _guess_node_count(name: str) -> int:
@@ -163,7 +163,7 @@ def _parse(name: str, path: Path) -> PlaygroundRecord:
     try:
         content = json.loads(text)
         return PlaygroundRecord(
-            Layout(name, IPv4Network(content["subnet"]), int(content["node_count"])),
+            Layout(name, IPv4Network(content["subnet"]), int(content["node_count"]), bool(content["has_etcd"])),
             managers=int(content["managers"]),
             show_metrics=bool(content["show_metrics"]),
             share_images=bool(content["share_images"]),

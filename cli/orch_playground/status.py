@@ -7,8 +7,8 @@ from typing import Final
 
 from orch_model.enums import enum_word
 from orch_model.nodes import node_status
-from orch_playground import cluster, daemon, delays, faults, partition, record
-from orch_playground.layout import NodeLayout
+from orch_playground import cluster, daemon, delays, etcd, faults, partition, record
+from orch_playground.layout import Layout, NodeLayout
 from orch_playground.record import PlaygroundRecord
 from orch_proto import daemon_pb2, objects_pb2
 
@@ -17,7 +17,7 @@ _NOTHING: Final = "-"
 
 
 async def rows(playground: PlaygroundRecord) -> list[tuple[str, ...]]:
-    """Returns one row per node, using short timeouts for unresponsive daemons."""
+    """Returns one row per node and member of etcd, using short timeouts for unresponsive daemons."""
     nodes = playground.layout.nodes
     manager, *infos = await asyncio.gather(
         cluster.find_responsive_manager(playground), *(daemon.info(node) for node in nodes)
@@ -28,6 +28,12 @@ async def rows(playground: PlaygroundRecord) -> list[tuple[str, ...]]:
     delayed = {node: str(delay) for node, delay in active_faults.delays.items()}
     if delayed and not delays.is_delay_line_running(playground.layout):
         delayed = dict.fromkeys(delayed, "cut off because its delay line died; run heal")
+    etcd_rows = await asyncio.gather(
+        *(
+            asyncio.to_thread(_etcd_row, playground.layout, member, _network(member, active_faults.cuts, delayed))
+            for member in playground.layout.etcd_members
+        )
+    )
     return [
         _row(
             node,
@@ -36,7 +42,14 @@ async def rows(playground: PlaygroundRecord) -> list[tuple[str, ...]]:
             _network(node, active_faults.cuts, delayed),
         )
         for node, info in zip(nodes, infos, strict=True)
-    ]
+    ] + etcd_rows
+
+
+def _etcd_row(layout: Layout, member: NodeLayout, network_state: str) -> tuple[str, ...]:
+    identity = record.daemon_of(member)
+    is_running = identity is not None and identity.is_alive() and not identity.is_stopped()
+    state = etcd.state(layout, member) if is_running else _NOTHING
+    return (member.hostname, str(member.address), _daemon(member), _NOTHING, _NOTHING, state, network_state)
 
 
 def _row(

@@ -19,6 +19,7 @@ _PATH: Final = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin",
 #: Runs a module without importing from the current directory or PYTHONPATH.
 PYTHON_MODULE: Final = (sys.executable, "-EPs" if sys.flags.no_user_site else "-EP", "-m")
 _PACKAGES: Final = {
+    "etcd": "etcd-server",
     "ip": "iproute2",
     "mkfs.ext4": "e2fsprogs",
     "nft": "nftables",

@@ -17,6 +17,7 @@ from typing import TypeVar
 
 import grpc
 
+from orch_playground import etcd
 from orch_playground.cleanup import cgroup_directories
 from orch_playground.layout import Layout, NodeLayout
 from orch_playground.power import MODULES, processes_of, processes_of_part
@@ -28,6 +29,8 @@ ORCH = Path(sys.executable).with_name("orch")
 COMMAND_TIMEOUT_S = 50.0
 POLL_S = 0.02
 MAX_POLL_S = 0.1
+#: Where playgrounds keep their state unless a test chooses: embedded or etcd.
+DATASTORE = os.environ.get("ORCH_TEST_DATASTORE") or "embedded"
 
 __all__ = [
     "MODULES",
@@ -77,6 +80,7 @@ class Playground:
     """A playground, by default with a single manager.
 
     Nodes are numbered from 1, as in `playground.power_off(2)`. `allow` lists the privileges that nodes grant to tasks.
+    Members of etcd go by name, as in `playground.power_off("etcd2")`.
     """
 
     name: str
@@ -85,11 +89,20 @@ class Playground:
     managers: int = 1
     workers: int = 0
     allow: str = ""
+    datastore: str = DATASTORE
+    #: Starts the members of etcd even if the cluster does not use them.
+    with_etcd: bool = False
+    #: The quota of the members that are started from now on. 0 is etcd's default.
+    etcd_quota_bytes: int = 0
     _index: int = field(default=0)
 
     @property
     def layout(self) -> Layout:
-        return Layout(self.name, IPv4Network(self.subnet), self.managers + self.workers)
+        return Layout(self.name, IPv4Network(self.subnet), self.managers + self.workers, self.with_etcd or self.on_etcd)
+
+    @property
+    def on_etcd(self) -> bool:
+        return self.datastore == "etcd"
 
     @property
     def nodes(self) -> tuple[NodeLayout, ...]:
@@ -100,8 +113,8 @@ class Playground:
         """The first node."""
         return self.layout.nodes[0]
 
-    def node_layout(self, node: int) -> NodeLayout:
-        return self.layout.nodes[node - 1]
+    def node_layout(self, node: int | str) -> NodeLayout:
+        return self.layout.node(node) if isinstance(node, str) else self.layout.nodes[node - 1]
 
     # ---- the command line ------------------------------------------------------------------------
 
@@ -133,11 +146,13 @@ class Playground:
         """Runs `orch playground VERB` for this playground."""
         env = {"ORCHD_ALLOW": self.allow, "ORCHD_GENERIC_RESOURCES": "gpu=a gpu=b licence=4"}
         env["ORCHD_DOCKER_TLS"] = "0.0.0.0"
+        env["ETCD_QUOTA_BACKEND_BYTES"] = str(self.etcd_quota_bytes)
         return self.orch("playground", verb, "--name", self.name, *args, ok=ok, env=env)
 
     def up(self, *options: str) -> None:
         size = ("--managers", str(self.managers), "--workers", str(self.workers))
-        self.playground("up", "--subnet", self.subnet, "--metrics", *size, *options)
+        datastore = ("--datastore", self.datastore, *(["--etcd"] if self.with_etcd else []))
+        self.playground("up", "--subnet", self.subnet, "--metrics", *size, *datastore, *options)
 
     def prioritize_containers(self) -> None:
         """Gives the containers the highest CPU weight, for tests that need prompt answers on a busy machine.
@@ -173,6 +188,43 @@ class Playground:
             yield
         finally:
             self.orch("cluster", "update", "--no-strict-policy")
+
+    # ---- etcd ------------------------------------------------------------------------------------
+
+    @property
+    def datastore_options(self) -> tuple[str, ...]:
+        """The options that point `orch cluster init`, `restore` or `migrate` at the playground's etcd."""
+        spec = etcd.datastore_spec(self.layout)
+        return (
+            *("--datastore", ",".join(spec.endpoints), "--datastore-cafile", spec.ca_file),
+            *("--datastore-certfile", spec.cert_file, "--datastore-keyfile", spec.key_file),
+        )
+
+    def etcdctl(self, *args: str, member: str = "", ok: bool = True, stdin: str = "") -> Result:
+        """Runs etcdctl against one member or all. The command must succeed unless ``ok`` is False."""
+        env = {**os.environ, **etcd.environment(self.layout)}
+        if member:
+            env["ETCDCTL_ENDPOINTS"] = etcd.endpoint(self.node_layout(member))
+        process = subprocess.run(
+            ["etcdctl", *args],
+            capture_output=True,
+            input=stdin.encode(),
+            timeout=COMMAND_TIMEOUT_S,
+            check=False,
+            env=env,
+        )
+        result = Result(process.returncode, process.stdout.decode("latin-1"), process.stderr.decode())
+        assert not ok or result.status == 0, f"etcdctl {' '.join(args)}: {result}"
+        return result
+
+    def etcd_leader(self) -> str:
+        """Returns the name of the member that leads etcd."""
+
+        def find() -> str | None:
+            members = (member for member in self.layout.etcd_members if processes_of_part(member, "etcd"))
+            return next((item.hostname for item in members if etcd.state(self.layout, item) == etcd.LEADER), None)
+
+        return wait_for(find, "a leader of etcd")
 
     # ---- the control API -------------------------------------------------------------------------
 
@@ -249,15 +301,15 @@ class Playground:
 
     # ---- failures --------------------------------------------------------------------------------
 
-    def process(self, part: str, node: int = 1) -> ProcessId:
-        """Returns one of a node's processes: orchd, manager, keeper, supervisor or network."""
+    def process(self, part: str, node: int | str = 1) -> ProcessId:
+        """Returns one of a node's processes: orchd, manager, keeper, supervisor, network or etcd."""
 
         def find() -> ProcessId | None:
             return next(iter(processes_of_part(self.node_layout(node), part)), None)
 
         return wait_for(find, f"a {part} process of node {node}")
 
-    def kill(self, part: str, node: int = 1) -> ProcessId:
+    def kill(self, part: str, node: int | str = 1) -> ProcessId:
         """Kills a component and waits for it to exit. If it is orchd, the test must restart it."""
         victim = self.process(part, node)
         victim.kill()
@@ -267,18 +319,18 @@ class Playground:
     def restart_daemon(self, node: int = 1) -> None:
         self.playground("start", self.node_layout(node).hostname)
 
-    def power_off(self, node: int) -> None:
+    def power_off(self, node: int | str) -> None:
         """Simulates a power loss on a node."""
         self.playground("kill", self.node_layout(node).hostname)
 
-    def freeze(self, node: int, part: str = "all") -> None:
+    def freeze(self, node: int | str, part: str = "all") -> None:
         """Sends SIGSTOP to a node's processes."""
         self.playground("kill", self.node_layout(node).hostname, "--signal", "STOP", "--part", part)
 
-    def thaw(self, node: int, part: str = "all") -> None:
+    def thaw(self, node: int | str, part: str = "all") -> None:
         self.playground("kill", self.node_layout(node).hostname, "--signal", "CONT", "--part", part)
 
-    def start(self, *nodes: int) -> None:
+    def start(self, *nodes: int | str) -> None:
         """Starts the given nodes, or all stopped nodes by default."""
         self.playground("start", *(self.node_layout(node).hostname for node in nodes))
 
@@ -310,7 +362,7 @@ class Playground:
     def recover(self, limit_s: float = 40.0) -> None:
         """Clears all faults, starts stopped nodes, and waits until every node is ready."""
         self.heal()
-        for node in self.nodes:
+        for node in self.layout.hosts:
             self.playground("kill", node.hostname, "--signal", "CONT", ok=False)
         self.start()
 

@@ -14,11 +14,11 @@ from orch import FailedPrecondition, InvalidArgument, PermissionDenied
 from orch_cli.errors import UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import table_lines
-from orch_playground import cluster, delays, faults, lifecycle, partition, power, record, status, tools
+from orch_playground import cluster, delays, etcd, faults, lifecycle, partition, power, record, status, tools
 from orch_playground.layout import DEFAULT_NAME, DEFAULT_SUBNET, NAME_VARIABLE, Layout, NodeLayout, selected_name
 from orch_playground.record import PlaygroundRecord
 
-_NODE_HELP: Final = "node-1, or 1"
+_NODE_HELP: Final = "node-1, or 1; etcd1 for a member of etcd"
 
 
 def _handler(
@@ -63,6 +63,15 @@ def _configure_up(parser: argparse.ArgumentParser) -> None:
         help="keep the nodes' state in plain directories; kill then keeps unsynced data",
     )
     parser.add_argument("--no-cluster", action="store_true", help="start the daemons without creating a cluster")
+    parser.add_argument(
+        "--datastore",
+        choices=("embedded", "etcd"),
+        default="embedded",
+        help="where the cluster keeps its state; etcd starts the members etcd1 to etcd3 (default: embedded)",
+    )
+    parser.add_argument(
+        "--etcd", action="store_true", help="start the members of etcd even if the cluster does not use them"
+    )
 
 
 def _configure_kill(parser: argparse.ArgumentParser) -> None:
@@ -123,8 +132,9 @@ def _up(options: argparse.Namespace) -> int:
     playground = PlaygroundRecord(
         _layout(options), managers=options.managers, show_metrics=options.metrics, share_images=not options.own_images
     )
-    lifecycle.up(playground, make_cluster=not options.no_cluster, make_disks=not options.no_disks)
-    print(_welcome(playground, in_cluster=not options.no_cluster))
+    on_etcd = options.datastore == "etcd"
+    lifecycle.up(playground, make_cluster=not options.no_cluster, make_disks=not options.no_disks, on_etcd=on_etcd)
+    print(_welcome(playground, in_cluster=not options.no_cluster, on_etcd=on_etcd))
     return 0
 
 
@@ -146,22 +156,30 @@ def _layout(options: argparse.Namespace) -> Layout:
         raise InvalidArgument(
             f"cannot start {count} nodes", f"{subnet} has room for {subnet.num_addresses // 4}", "use --subnet"
         )
-    return Layout(options.name, subnet, count)
+    return Layout(options.name, subnet, count, has_etcd=options.etcd or options.datastore == "etcd")
 
 
-def _welcome(playground: PlaygroundRecord, *, in_cluster: bool) -> str:
+def _welcome(playground: PlaygroundRecord, *, in_cluster: bool, on_etcd: bool) -> str:
     layout = playground.layout
     option = record.name_option(layout.name)
-    nodes = ", ".join(f"{node.hostname} at {node.address}" for node in layout.nodes)
+    nodes = ", ".join(f"{node.hostname} at {node.address}" for node in layout.hosts)
     lines = [f"Playground {layout.name} is up: {nodes}.", ""]
+    spec = etcd.datastore_spec(layout)
+    datastore = (
+        f" --datastore {','.join(spec.endpoints)} --datastore-cafile {spec.ca_file}"
+        f" --datastore-certfile {spec.cert_file} --datastore-keyfile {spec.key_file}"
+    )
     if in_cluster:
         lines += [
             "  Point the other commands at it:  " + f'eval "$(orch playground env{option})"',
             "  Deploy a stack:                  orch deploy compose-examples/hello/stack.yml",
             f"  Reach published ports at:        http://{layout.nodes[0].address}:PORT",
         ]
+        if layout.has_etcd and not on_etcd:
+            lines += [f"  Move the state to etcd:          orch cluster migrate{datastore}"]
     else:
-        lines += [f"  Create a cluster on node-1:      orch playground exec{option} node-1 -- orch cluster init"]
+        init = f"orch cluster init{datastore if on_etcd else ''}"
+        lines += [f"  Create a cluster on node-1:      orch playground exec{option} node-1 -- {init}"]
     if playground.show_metrics:
         lines += [f"  Watch it with Prometheus:        prometheus --config.file={layout.scrape_file}"]
     return "\n".join([*lines, f"  Remove it all:                   orch playground down{option}"])
@@ -184,6 +202,9 @@ def _status(options: argparse.Namespace) -> int:
 
 def _env(options: argparse.Namespace) -> int:
     playground = record.load(options.name)
+    # These come first, because they are useful even if no manager responds.
+    for name, value in etcd.environment(playground.layout).items():
+        print(f"export {name}={value}")
     response = asyncio.run(cluster.find_responsive_manager(playground))
     if response is None:
         raise FailedPrecondition(
@@ -216,15 +237,16 @@ def _exec(options: argparse.Namespace) -> int:
     identity = record.daemon_of(node)
     if identity is not None and identity.is_alive():
         enter.append(f"--uts=/proc/{identity.pid}/ns/uts")
-    os.execve(enter[0], [*enter, "--", *command], _environment(node))  # noqa: S606 - runs the user's command
+    os.execve(enter[0], [*enter, "--", *command], _environment(playground.layout, node))  # noqa: S606 - runs the user's command
 
 
-def _environment(node: NodeLayout) -> dict[str, str]:
+def _environment(layout: Layout, node: NodeLayout) -> dict[str, str]:
     """Returns an environment in which `orch` is this installation and connects to ``node``."""
     own_directory = str(tools.scripts_directory())
     path = os.pathsep.join([own_directory, os.environ.get("PATH", os.defpath)])
     return {
         **os.environ,
+        **etcd.environment(layout),
         "PATH": path,
         "ORCH_HOST": f"unix://{node.manager_socket}",
         "DOCKER_HOST": f"unix://{node.docker_socket}",
@@ -252,7 +274,7 @@ def _kill(options: argparse.Namespace) -> int:
 def _start(options: argparse.Namespace) -> int:
     playground = record.load(options.name)
     nodes = [playground.layout.node(name) for name in options.nodes]
-    started = {node: power.start(playground, node) for node in nodes or playground.layout.nodes}
+    started = {node: power.start(playground, node) for node in nodes or playground.layout.hosts}
     asyncio.run(
         cluster.wait_for_daemons(playground, [node for node, identity in started.items() if identity is not None])
     )
@@ -272,7 +294,7 @@ def _partition(options: argparse.Namespace) -> int:
     with record.lock(playground.layout):
         partition.apply(playground.layout, cuts)
         faults.save(playground.layout, replace(faults.load(playground.layout), cuts=cuts))
-    for node in playground.layout.nodes:
+    for node in playground.layout.hosts:
         words = partition.describe(cuts, node.hostname)
         if words:
             print(f"{node.hostname}: {words}")
@@ -282,7 +304,7 @@ def _partition(options: argparse.Namespace) -> int:
 def _delay(options: argparse.Namespace) -> int:
     playground = record.load(options.name)
     *names, time = options.words
-    nodes = [playground.layout.node(name) for name in names] or playground.layout.nodes
+    nodes = [playground.layout.node(name) for name in names] or playground.layout.hosts
     delay = faults.Delay(delays.parse_milliseconds(time), delays.parse_milliseconds(options.jitter))
     with record.lock(playground.layout):
         before = faults.load(playground.layout)

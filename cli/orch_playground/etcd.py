@@ -1,0 +1,122 @@
+"""A playground's etcd: its certificates, the command line of a member, and a member's state."""
+
+from __future__ import annotations
+
+import http.client
+import os
+import socket
+import ssl
+import time
+from pathlib import Path
+from typing import Final
+
+from orch_playground import tools
+from orch_playground.layout import Layout, NodeLayout
+from orch_proto import defaults
+from orch_proto.datastore_pb2 import DatastoreSpec
+from orch_rpc import certificates
+
+CLIENT_PORT: Final = 2379
+_PEER_PORT: Final = 2380
+_CALL_TIMEOUT_S: Final = 2.0
+
+LEADER: Final = "leader"
+FOLLOWER: Final = "follower"
+
+
+def endpoint(member: NodeLayout) -> str:
+    """Returns the URL at which a member serves clients."""
+    return f"https://{member.address}:{CLIENT_PORT}"
+
+
+def datastore_spec(layout: Layout) -> DatastoreSpec:
+    """Returns the endpoints and the client's files, which are valid on the host and on every node."""
+    return DatastoreSpec(
+        endpoints=[endpoint(member) for member in layout.etcd_members],
+        ca_file=str(layout.etcd_certificates / "ca.pem"),
+        cert_file=str(layout.etcd_certificates / "client.pem"),
+        key_file=str(layout.etcd_certificates / "client-key.pem"),
+    )
+
+
+def environment(layout: Layout) -> dict[str, str]:
+    """Returns the variables that point etcdctl at the playground's etcd, if it has one."""
+    if not layout.has_etcd:
+        return {}
+    spec = datastore_spec(layout)
+    return {
+        "ETCDCTL_ENDPOINTS": ",".join(spec.endpoints),
+        "ETCDCTL_CACERT": spec.ca_file,
+        "ETCDCTL_CERT": spec.cert_file,
+        "ETCDCTL_KEY": spec.key_file,
+    }
+
+
+def create_certificates(layout: Layout) -> None:
+    """Creates a CA, and a certificate for the members and one for their clients. The CA's key is discarded."""
+    now_ms = time.time_ns() // 1_000_000
+    validity = {"now_unix_ms": now_ms, "lifetime_ms": defaults.ROOT_CERTIFICATE_LIFETIME_MS}
+    authority = certificates.new_authority("etcd", **validity)
+    server_key, client_key = certificates.new_key(), certificates.new_key()
+    addresses = [str(member.address) for member in layout.etcd_members]
+    client = certificates.Subject("orch", certificates.CertificateRole.WORKER, "etcd")
+    files = {
+        "ca.pem": authority.certificate_pem,
+        "server.pem": authority.issue_server(certificates.new_request(server_key), addresses, **validity),
+        "server-key.pem": server_key,
+        "client.pem": authority.issue(certificates.new_request(client_key), client, **validity),
+        "client-key.pem": client_key,
+    }
+    layout.etcd_certificates.mkdir(mode=0o700)
+    for name, content in files.items():
+        _write_private(layout.etcd_certificates / name, content)
+
+
+def _write_private(path: Path, content: bytes) -> None:
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        file.write(content)
+
+
+def command(layout: Layout, member: NodeLayout) -> list[str]:
+    """Returns a member's command line. etcd reads all other settings from ``ETCD_*`` variables.
+
+    Raises:
+        FailedPrecondition: etcd is not installed.
+    """
+    peers = {other.hostname: f"https://{other.address}:{_PEER_PORT}" for other in layout.etcd_members}
+    files = layout.etcd_certificates
+    return [
+        *(tools.find("etcd"), "--name", member.hostname, "--data-dir", str(member.state_dir / "data")),
+        *("--listen-client-urls", endpoint(member), "--advertise-client-urls", endpoint(member)),
+        *("--cert-file", str(files / "server.pem"), "--key-file", str(files / "server-key.pem")),
+        *("--client-cert-auth", "--trusted-ca-file", str(files / "ca.pem")),
+        *("--listen-peer-urls", peers[member.hostname], "--initial-advertise-peer-urls", peers[member.hostname]),
+        *("--peer-auto-tls", "--initial-cluster", ",".join(f"{name}={url}" for name, url in peers.items())),
+        # The JSON gateway would present the server's certificate as a client, and be refused for ever.
+        *("--enable-grpc-gateway=false", "--logger", "zap"),
+    ]
+
+
+def is_listening(member: NodeLayout) -> bool:
+    """Returns whether a member has opened its port. It responds only once it has been part of a quorum."""
+    with socket.socket() as connection:
+        connection.settimeout(_CALL_TIMEOUT_S)
+        return connection.connect_ex((str(member.address), CLIENT_PORT)) == 0
+
+
+def state(layout: Layout, member: NodeLayout) -> str:
+    """Returns `LEADER`, `FOLLOWER`, or why the member is neither."""
+    spec = datastore_spec(layout)
+    context = ssl.create_default_context(cafile=spec.ca_file)
+    context.load_cert_chain(spec.cert_file, spec.key_file)
+    connection = http.client.HTTPSConnection(str(member.address), CLIENT_PORT, timeout=_CALL_TIMEOUT_S, context=context)
+    try:
+        connection.request("GET", "/metrics")
+        metrics = connection.getresponse().read().splitlines()
+    except (OSError, http.client.HTTPException):
+        return "does not respond"
+    finally:
+        connection.close()
+    if b"etcd_server_is_leader 1" in metrics:
+        return LEADER
+    return FOLLOWER if b"etcd_server_has_leader 1" in metrics else "no quorum"
