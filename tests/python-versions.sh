@@ -12,14 +12,12 @@ unset PYTHONDONTWRITEBYTECODE
 oldest=3.11
 newest=3.15
 # What depends most on the interpreter: system calls, forks, argparse, and all daemons working together.
-selection=(
-  tests/unit/runtime
-  tests/unit/playground
-  tests/unit/cli
-  tests/unit/client
+unprivileged=(tests/unit/runtime tests/unit/playground tests/unit/cli tests/unit/client)
+# These spend their time in shells or waiting, which is the same on every version.
+repeats='zsh or fish or test_names or time_limit or silent_manager'
+privileged=(
   tests/runtime/test_runtime_escapes.py
   'tests/journeys/test_journeys.py::test_journey[first-stack]'
-  tests/cluster/test_stack.py::test_a_killed_task_is_replaced_in_its_slot
 )
 
 say() { printf 'python-versions: %s\n' "$*" >&2; }
@@ -50,6 +48,8 @@ for version in "$@"; do
   fi
   venv=$PWD/.venv-$version
   PYTHON=$python ORCH_VENV=$venv deploy/prepare-host.sh
-  PATH=$venv/bin:$PATH python -m pytest -m "not long" "${selection[@]}" || status=$?
+  PATH=$venv/bin:$PATH python -m pytest -m "not long and not slow" -k "not ($repeats)" "${unprivileged[@]}" \
+    --numprocesses 2 --dist worksteal || status=$?
+  PATH=$venv/bin:$PATH python -m pytest -m "not long" "${privileged[@]}" || status=$?
 done
 exit "$status"

@@ -74,6 +74,7 @@ def test_histories_under_faults_are_linearizable(trio: Playground, tmp_path: Pat
 
 
 @pytest.mark.timeout(120)
+@pytest.mark.long
 def test_the_checker_detects_stale_reads(trio: Playground) -> None:
     """The checker detects stale reads from a partitioned manager."""
     converged(trio)

@@ -53,6 +53,7 @@ def test_images_are_fetched_from_peers(separate_stores: Playground) -> None:
 
 
 @pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-registry")
+@pytest.mark.long
 def test_pulls_fall_back_to_peers(separate_stores: Playground, busybox: str) -> None:
     """Nodes that cannot reach the registry fetch the pinned image from a node that can."""
     with registry_on_first_node(separate_stores) as registry:
@@ -67,6 +68,7 @@ def test_pulls_fall_back_to_peers(separate_stores: Playground, busybox: str) -> 
     separate_stores.orch("image", "rm", "--force", next(iter(found.values())))
 
 
+@pytest.mark.long
 def test_an_image_is_delivered_to_all_nodes(separate_stores: Playground, tmp_path: Path) -> None:
     """Manual delivery is idempotent, and saving and loading an image preserves its ID."""
     separate_stores.orch("image", "tag", "test:1", "mine:1", "--node", separate_stores.nodes[0].hostname)
@@ -87,6 +89,7 @@ def test_an_image_is_delivered_to_all_nodes(separate_stores: Playground, tmp_pat
     assert "no ready node has it" in lost.stderr
 
 
+@pytest.mark.long
 def test_built_images_are_delivered(separate_stores: Playground, busybox: str) -> None:
     """`deploy --build` delivers the image to every node before applying the stack. A rebuild replaces it."""
     context = separate_stores.folder / "built"

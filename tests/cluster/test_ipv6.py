@@ -15,6 +15,8 @@ from network.netlab import addresses, resolve, tool
 from orch_proto.objects_pb2 import Task
 from process_state import in_network_namespace
 
+pytestmark = pytest.mark.long  # tests/network/test_ipv6.py runs by default
+
 AAAA = 28
 STACK = """
 services:

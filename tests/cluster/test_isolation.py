@@ -15,6 +15,8 @@ from cluster.talk import talk, tasks_by_node
 from network.netlab import addresses, resolve
 from process_state import in_network_namespace
 
+pytestmark = pytest.mark.long  # test_overlay.py checks reachability and isolation by default
+
 SERVICES = ("web", "db")
 STACK = "services:" + "".join(
     f"""

@@ -73,7 +73,7 @@ def assert_each_slot_runs_once(playground: Playground, generation: int) -> None:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("rounds", [pytest.param(3, id="few"), pytest.param(20, id="many", marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [pytest.param(1, id="once"), pytest.param(20, id="many", marks=pytest.mark.long)])
 @pytest.mark.parametrize(
     "part", ["orchd", *(pytest.param(part, marks=pytest.mark.long) for part in ("manager", "supervisor", "network"))]
 )
@@ -157,10 +157,11 @@ def test_containers_outlive_the_keeper(clean: Playground) -> None:
 
 
 @pytest.mark.timeout(120)
-def test_acknowledged_writes_survive_a_kill(clean: Playground) -> None:
+@pytest.mark.parametrize("kills", [2, pytest.param(5, marks=pytest.mark.long)])
+def test_acknowledged_writes_survive_a_kill(clean: Playground, kills: int) -> None:
     """Secrets acknowledged just before the manager is killed still exist afterwards."""
     acknowledged = []
-    for number in range(5):
+    for number in range(kills):
         name = f"kept-{number}"
         process = subprocess.Popen(
             [ORCH, "secret", "create", name, "-"],

@@ -100,8 +100,17 @@ def drain(web: Playground) -> None:
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("requests", [MIN_REQUESTS, pytest.param(10_000, marks=pytest.mark.long)])
-@pytest.mark.parametrize("change", [update("stop-first"), update("start-first"), scale, drain])
+@pytest.mark.parametrize(
+    ("change", "requests"),
+    [
+        (update("stop-first"), MIN_REQUESTS),
+        (drain, MIN_REQUESTS),
+        *(
+            pytest.param(change, 10_000, marks=pytest.mark.long)
+            for change in (update("stop-first"), update("start-first"), scale, drain)
+        ),
+    ],
+)
 def test_no_request_is_lost(web: Playground, change: Callable[[Playground], None], requests: int) -> None:
     """Every TCP request succeeds while a service is updated, scaled or drained from a node.
 

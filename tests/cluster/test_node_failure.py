@@ -1,4 +1,4 @@
-"""A worker that is cut off from the managers for half a minute, on the real kernel."""
+"""A worker that is cut off from the managers or loses power, on the real kernel."""
 
 from __future__ import annotations
 
@@ -60,3 +60,27 @@ def _cut_off_and_back(healthy_cluster: Playground) -> None:
 
     wait_for(stopped, "the stale task to exit")
     assert task_processes(healthy_cluster.wait_running("cut_kept", 2)) == before
+
+
+EVERYWHERE = """\
+services:
+  web:
+    image: test:1
+    stop_signal: KILL
+    deploy: {replicas: 5, placement: {max_replicas_per_node: 1}}
+"""
+
+
+def test_a_node_keeps_its_identity_after_a_power_loss(healthy_cluster: Playground) -> None:
+    """After a power loss, a worker keeps its identity and becomes ready, and its tasks are replaced."""
+    healthy_cluster.deploy("back", EVERYWHERE)
+    before = {task.id: task.node_id for task in healthy_cluster.wait_running("back_web", 5)}
+    healthy_cluster.power_off(5)
+    healthy_cluster.start(5)
+    healthy_cluster.recover()
+
+    def replaced() -> bool:
+        now = {task.id: task.node_id for task in healthy_cluster.running("back_web")}
+        return len(now) == 5 and len(now.keys() & before.keys()) == 4 and set(now.values()) == set(before.values())
+
+    wait_for(replaced, "the fifth task on the fifth node again", 30)

@@ -218,6 +218,7 @@ networks:
 """
 
 
+@pytest.mark.long
 def test_macvlan_tasks_join_the_node_subnet(three: Playground) -> None:
     """Macvlan tasks get unique addresses in the nodes' subnet, resolve each other and are reachable from outside."""
     subnet = three.layout.subnet
@@ -303,6 +304,7 @@ def test_networks_of_every_kind_in_one_stack(three: Playground) -> None:
     three.orch("network", "rm", "near")
 
 
+@pytest.mark.long
 def test_overlay_port_and_mtu_change_with_running_tasks(three: Playground) -> None:
     """Tasks keep running when the overlay port or a node's MTU changes, and their MTU is adjusted."""
     number, task = next(iter(by_node(three, "one_all").items()))

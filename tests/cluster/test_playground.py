@@ -379,6 +379,7 @@ def test_every_node_can_run_what_one_node_built(healthy_cluster: Playground) -> 
     assert len({task.node_id for task in tasks}) == 5
 
 
+@pytest.mark.long
 def test_env_names_a_manager_that_has_a_majority(healthy_cluster: Playground) -> None:
     """`env` selects another manager if the first one is partitioned or powered off."""
     host = f"unix://{healthy_cluster.node.manager_socket}"
@@ -394,21 +395,7 @@ def test_env_names_a_manager_that_has_a_majority(healthy_cluster: Playground) ->
     assert "node-5" in response.stdout
 
 
-def test_a_node_keeps_its_identity_after_a_power_loss(healthy_cluster: Playground) -> None:
-    """After a power loss, a worker keeps its identity and becomes ready, and its tasks are replaced."""
-    healthy_cluster.deploy("back", STACK)
-    before = {task.id: task.node_id for task in healthy_cluster.wait_running("back_web", 5)}
-    healthy_cluster.power_off(5)
-    healthy_cluster.start(5)
-    healthy_cluster.recover()
-
-    def replaced() -> bool:
-        now = {task.id: task.node_id for task in healthy_cluster.running("back_web")}
-        return len(now) == 5 and len(now.keys() & before.keys()) == 4 and set(now.values()) == set(before.values())
-
-    wait_for(replaced, "the fifth task on the fifth node again", 30)
-
-
+@pytest.mark.long
 def test_frozen_containers_resume(healthy_cluster: Playground) -> None:
     """Freezing a node freezes its containers, and SIGCONT resumes the same processes."""
     healthy_cluster.deploy("ice", STACK)

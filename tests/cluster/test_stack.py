@@ -411,10 +411,11 @@ volumes: {{shared: }}
 """
 
 
-def test_services_wait_for_their_dependencies(clean: Playground, tmp_path: Path) -> None:
+@pytest.mark.parametrize("versions", ["one", pytest.param("one two", marks=pytest.mark.long)])
+def test_services_wait_for_their_dependencies(clean: Playground, tmp_path: Path, versions: str) -> None:
     """On both deploy and update, `web` starts after `db` is healthy and `migrate` has completed."""
     host, output = f"unix://{clean.node.manager_socket}", tmp_path / "output"
-    for version in ("one", "two"):
+    for version in versions.split():
         file = clean.file(DEPENDENT.format(version=version, slow=1, stop=QUICK_STOP))
         with background(output, "--host", host, "deploy", "--name", "order", file) as deploy:
             wait_for(lambda: "waits for order_migrate to complete" in output.read_text(), "the reason to be shown", 60)

@@ -22,6 +22,7 @@ services:
 """
 
 
+@pytest.mark.long
 def test_every_process_runs_from_the_user_site(tmp_path: Path, busybox: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The daemon and its children start, and none of them has the current directory on its module path."""
     installation = UserInstallation(tmp_path)

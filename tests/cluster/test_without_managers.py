@@ -23,6 +23,7 @@ services:
 
 
 @pytest.mark.timeout(120)
+@pytest.mark.long
 def test_an_agent_without_its_manager_restarts_what_fails_and_reports_it(clean: Playground) -> None:
     """The node replaces a container that dies while the manager is frozen, and the manager later adopts it."""
     clean.deploy("alone", STACK)

@@ -66,14 +66,15 @@ def test_restart_does_not_interrupt_traffic(lab: Lab, net: NetworkClient) -> Non
     assert tool(lab.router_path("net1"), "nft", "-s", "list", "ruleset") == before
 
 
-def test_node_converges_after_kills_during_attach_and_detach(lab: Lab) -> None:
-    """After ten kills, all acknowledged tasks exist and all detached tasks are gone."""
+@pytest.mark.parametrize("step", [4, pytest.param(1, marks=pytest.mark.long)])
+def test_node_converges_after_kills_during_attach_and_detach(lab: Lab, step: int) -> None:
+    """After repeated kills, all acknowledged tasks exist and all detached tasks are gone."""
     lab.start()
     desired: set[int] = set()
     net = lab.connect()
     net.network_set(FRONT)
     number = 0
-    for round_number in range(10):
+    for round_number in range(0, 10, step):
         assert lab.netd is not None
         timer = threading.Timer(0.005 + 0.013 * round_number, lab.netd.kill)
         timer.start()

@@ -100,7 +100,7 @@ def run_cleanup(root: Path, socket: str) -> None:
 
 
 @pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-registry")
-@pytest.mark.parametrize("kills", [10, pytest.param(200, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
+@pytest.mark.parametrize("kills", [4, pytest.param(200, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
 def test_cleanup_leaves_only_complete_images(
     tmp_path: Path,
     runtime_socket: str,

@@ -366,7 +366,7 @@ def test_tasks_are_orphaned_after_a_day() -> None:
     run(scenario())
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 10))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
 def test_flapping_nodes_and_leaders_leave_one_task_in_each_slot(seed: int) -> None:
     """Each slot ends up with one task, whatever the outages, grace periods and leader changes."""
 

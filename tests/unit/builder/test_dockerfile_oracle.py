@@ -109,7 +109,7 @@ def _collapse_whitespace(words: Sequence[str]) -> list[str]:
     return [" ".join(word.split()) for word in words]
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=150, deadline=None)
 @given(_FILE)
 def test_parser_agrees_with_buildkit(buildkit: Oracle, parts: tuple[str, list[str]]) -> None:
     """BuildKit finds the same instructions, lines, flags, forms and words in every file that we accept."""

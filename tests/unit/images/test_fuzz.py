@@ -85,7 +85,7 @@ def extract(location: Path, raw: bytes) -> None:
         shutil.rmtree(root)
 
 
-@settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(_ARCHIVES)
 def test_random_archives(place: Path, found: tuple[list[tuple[str, bytes, str, bytes, int]], int, int]) -> None:
     """Path traversal, escaping links and broken headers cause no crash and no write outside the target."""

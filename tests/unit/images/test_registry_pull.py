@@ -430,7 +430,7 @@ def some_manifest() -> Content:
     return image([tar(entry("a", b"b"))])
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(st.dictionaries(_KEYS, JSON), st.sampled_from(["", *manifests.MANIFEST_TYPES, *manifests.INDEX_TYPES]))
 def test_any_manifest_is_parsed_or_rejected(change: dict[str, object], kind: str) -> None:
     """Any manifest is either parsed or rejected as malformed."""

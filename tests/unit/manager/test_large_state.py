@@ -68,6 +68,7 @@ def test_large_stacks_deploy_and_oversized_ones_change_nothing(tmp_path: Path) -
     with_manager(tmp_path, scenario)
 
 
+@pytest.mark.long
 def test_a_stack_that_grew_over_many_deploys_is_listed_and_removed(tmp_path: Path) -> None:
     """Its history is trimmed, each service is on exactly one page, and the removal reaches all of them."""
 

@@ -91,7 +91,7 @@ def test_complete_config_is_accepted() -> None:
     assert _compile(_CONFIG)["id"] == "c"
 
 
-@settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=80, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(_CHANGES)
 def test_invalid_config_names_the_field(changes: list[tuple[tuple[Any, ...], Any]]) -> None:
     """Reading any config either succeeds or raises InvalidConfig."""

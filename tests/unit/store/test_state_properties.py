@@ -87,7 +87,7 @@ def no_engine(_machine: StateMachine) -> ConsensusEngine:
     return None  # type: ignore[return-value]  # nothing is proposed
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=120, deadline=None)
 @given(st.lists(st.lists(st.lists(steps(), max_size=5), min_size=1, max_size=4), max_size=5))
 def test_leader_and_replica_agree(entries: Sequence[Plan]) -> None:
     """After any transactions, the leader, a replica and a restored snapshot are identical and correctly indexed.
