@@ -253,7 +253,7 @@ class Orchd:
         except Unavailable as error:
             if manager.locked:
                 reason = "the key does not unlock this manager's state"
-                advice = "if the other managers have a quorum, `orch cluster lock --show` prints the key there"
+                advice = "if the cluster has a leader, `orch cluster lock --show` on another manager prints the key"
                 raise InvalidArgument("cannot unlock", reason, advice) from error
             raise
 

@@ -19,6 +19,13 @@ log = loggers.get("gateway")
 _ELECTION_WAIT_S: Final = 3.0
 
 
+class NoLeader(Unavailable):
+    """Raised for a request that needs the leader while there is none."""
+
+    def __init__(self, why: str = "", advice: str = "") -> None:
+        super().__init__("the cluster has no leader", why, advice or "find the cause with `orch --stale cluster info`")
+
+
 class Upstreams:
     """The channels to this node's daemon and manager. All requests share them."""
 
@@ -65,7 +72,15 @@ class Backend:
     def require_leader(self) -> None:
         """Raises `Unavailable` if this node is a manager that is bypassed because it reaches no leader."""
         if self._bypasses_manager:
-            raise Unavailable("the cluster has no leader", "", "bring more than half of the managers online")
+            raise NoLeader
+
+    async def explain_no_leader(self) -> NoLeader:
+        """Returns the error with the cause, which only the manager knows."""
+        try:
+            info = await self.client.cluster.info()
+        except OrchError:
+            return NoLeader()
+        return NoLeader(info.no_leader_reason, info.no_leader_advice)
 
     def require_manager(self, advice: str = "Run this command on a manager") -> None:
         """Raises `Unavailable` unless this node is a manager, with the sentence that Docker's clients look for."""

@@ -14,6 +14,7 @@ from enum import Enum
 from typing import BinaryIO, Protocol
 
 from orch_consensus.errors import DatastoreError
+from orch_consensus.quorum import Quorum
 
 #: Writes a consistent view of the state to a stream. Called once, in a worker thread.
 SnapshotWriter = Callable[[BinaryIO], None]
@@ -239,6 +240,11 @@ class Observer:
 
 class ConsensusEngine(Protocol):
     """A replicated log with one writer at a time."""
+
+    @property
+    def quorum(self) -> Quorum:
+        """The rules about the number of managers."""
+        ...
 
     async def start(self) -> None:
         """Recovers the state and starts participating in the cluster.

@@ -94,6 +94,10 @@ class DatastoreFull(DatastoreError):
     """The datastore has reached its quota."""
 
 
+#: The errors after which a leader is still the leader, and tries its write again later.
+TRANSIENT_ERRORS = (ProposalOutcomeUnknown, ProposalQueueFull, DatastoreError)
+
+
 class MembershipError(ConsensusError):
     """A membership change or leadership transfer was refused."""
 

@@ -1,4 +1,4 @@
-"""Translates store and Raft errors into API errors."""
+"""Translates store and consensus errors into API errors."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ from contextlib import contextmanager
 from orch_consensus import errors as consensus_errors
 from orch_manager.store import errors as store_errors
 from orch_rpc import errors
+from orch_rpc.access import is_admin
+from orch_rpc.authorization import current_call
+from orch_rpc.callers import Caller, CallerKind
 
 
 class LeaderRequired(errors.Unavailable):
@@ -15,6 +18,19 @@ class LeaderRequired(errors.Unavailable):
 
     def __init__(self, what: str) -> None:
         super().__init__(what, "this manager is not the leader", "contact the leader, or try again soon")
+
+
+def sees_datastore(caller: Caller) -> bool:
+    """Returns whether a caller may learn the datastore's addresses, files and health."""
+    return caller.kind is CallerKind.MANAGER or is_admin(caller)
+
+
+def explain(problem: consensus_errors.DatastoreError, caller: Caller) -> tuple[str, str]:
+    """Returns the reason and the advice that a caller may see."""
+    if sees_datastore(caller):
+        return problem.reason, problem.advice
+    reason = "etcd is full" if isinstance(problem, consensus_errors.DatastoreFull) else "the managers cannot use etcd"
+    return reason, "ask an administrator to run `orch doctor etcd`"
 
 
 @contextmanager
@@ -43,6 +59,12 @@ def translate_errors(what: str) -> Iterator[None]:
         raise errors.Unavailable(what, "the manager's write queue is full", "try again") from error
     except consensus_errors.ProposalOutcomeUnknown as error:
         raise errors.OutcomeUnknown(what, str(error), "check the state before retrying") from error
+    except consensus_errors.DatastoreError as error:
+        call = current_call()
+        reason, advice = explain(error, call.caller) if call.method else (error.reason, error.advice)
+        # Clients retry while the cluster is unavailable, but a full datastore waits for an operator.
+        kind = errors.ResourceExhausted if isinstance(error, consensus_errors.DatastoreFull) else errors.Unavailable
+        raise kind(what, f"{reason}; nothing was changed", advice) from error
     except consensus_errors.NotLeader as error:
         raise LeaderRequired(what) from error
     except consensus_errors.ReadUnconfirmed as error:

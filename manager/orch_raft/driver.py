@@ -39,6 +39,7 @@ from orch_raft.core.ready import Recovered, RefusalReason, Refused
 from orch_raft.event_loop import RaftLoop
 from orch_raft.limits import TICKS_PER_HEARTBEAT, EngineOptions
 from orch_raft.log_worker import LogWorker
+from orch_raft.quorum import MajorityQuorum
 from orch_raft.storage import RecoveredState, Storage, open_storage
 from orch_raft.transport.interface import Transport
 from orch_support import loggers
@@ -62,6 +63,8 @@ class ReplicatedEngine:
         unlock_key: Unseals the data keys.
         rng: Randomises the election timeout.
     """
+
+    quorum = MajorityQuorum()
 
     def __init__(
         self,

@@ -677,8 +677,11 @@ class HeartbeatAck(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     PERIOD_MS_FIELD_NUMBER: _builtins.int
     MANAGERS_FIELD_NUMBER: _builtins.int
+    CANNOT_WRITE_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     period_ms: _builtins.int
+    cannot_write: _builtins.bool
+    """The leader cannot store this node's statuses, because etcd is full. The node restarts its tasks as if offline."""
     @_builtins.property
     def managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The addresses of all managers. Empty if they have not changed."""
@@ -689,10 +692,11 @@ class HeartbeatAck(_message.Message):
         sequence: _builtins.int = ...,
         period_ms: _builtins.int = ...,
         managers: _abc.Iterable[_builtins.str] | None = ...,
+        cannot_write: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["managers", b"managers", "period_ms", b"period_ms", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_write", b"cannot_write", "managers", b"managers", "period_ms", b"period_ms", "sequence", b"sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,7 +7,8 @@ import random
 from collections.abc import AsyncIterator
 
 from orch_consensus.engine import Applied, EngineStatus, LeadershipChange, Member, MembershipChange, Role, StateMachine
-from orch_consensus.errors import EngineStopped, MembershipError, ProposalOutcomeUnknown
+from orch_consensus.errors import DatastoreError, EngineStopped, MembershipError, ProposalOutcomeUnknown
+from orch_raft.quorum import MajorityQuorum
 
 
 class SharedLog:
@@ -28,6 +29,8 @@ class MemoryEngine:
         lost_outcomes: the fraction of writes that raise ProposalOutcomeUnknown, whether or not they were applied.
     """
 
+    quorum = MajorityQuorum()
+
     def __init__(
         self, log: SharedLog, machine: StateMachine, rng: random.Random, *, lost_outcomes: float = 0.0
     ) -> None:
@@ -35,6 +38,9 @@ class MemoryEngine:
         self._machine = machine
         self._rng = rng
         self.lost_outcomes = lost_outcomes
+        #: While this is set, every write fails with it.
+        self.problem: DatastoreError | None = None
+        self.refused_writes = 0
         self._running = False
         self._stopped = asyncio.Event()
 
@@ -61,6 +67,9 @@ class MemoryEngine:
         await asyncio.sleep(self._rng.uniform(0.0005, 0.004))
         if not self._running:
             raise EngineStopped("the simulation stopped it")
+        if self.problem is not None:
+            self.refused_writes += 1
+            raise self.problem
         lost = bool(data) and self._rng.random() < self.lost_outcomes
         if lost and self._rng.random() < 0.5:
             raise ProposalOutcomeUnknown("the simulation says so, and it was not written")
@@ -78,7 +87,8 @@ class MemoryEngine:
     def status(self) -> EngineStatus:
         """Returns the status of a single-member leader."""
         index = len(self._log.entries) + 1
-        return EngineStatus(1, Role.LEADER, self._log.term, 1, index, index, index, 1, 0, (Member(1, "node"),))
+        members = (Member(1, "node"),)
+        return EngineStatus(1, Role.LEADER, self._log.term, 1, index, index, index, 1, 0, members, problem=self.problem)
 
     async def leadership(self) -> AsyncIterator[LeadershipChange]:
         """Reports leadership until the engine stops."""

@@ -68,7 +68,9 @@ def test_reported_problems_are_short_and_printable(problems: list[str]) -> None:
 
     async def scenario() -> None:
         cluster = await running_cluster()
-        await cluster.manager.registry.describe("node0", NodeDescription(problems=problems))
+        await cluster.manager.registry.describe(
+            cluster.manager.registry.sessions["node0"], NodeDescription(problems=problems)
+        )
         await cluster.scale("shop_web", 2)
         await asyncio.sleep(2)
         (pending,) = (task for task in cluster.store.all(Task) if task.status.state == task_states.PENDING)
@@ -88,7 +90,7 @@ def test_huge_node_names_are_refused(template: str) -> None:
         cluster = await running_cluster()
         description = text_format.Parse(template % ("x" * 10_000), NodeDescription())
         with pytest.raises(FailedPrecondition, match="host name or platform"):
-            await cluster.manager.registry.describe("node0", description)
+            await cluster.manager.registry.describe(cluster.manager.registry.sessions["node0"], description)
         await cluster.finish()
 
     run(scenario())

@@ -275,6 +275,7 @@ class SessionClient:
                     case "heartbeat":
                         self._period_ms = message.heartbeat.period_ms or self._period_ms
                         self._period_received.set()
+                        self._worker.leader_reports(cannot_write=message.heartbeat.cannot_write)
                         self._handler.managers_changed(message.heartbeat.managers)
                     case "call":
                         group.create_task(self._handle_call(message.call, outgoing))

@@ -151,6 +151,10 @@ class Worker:
         if self._lost_at_s is None:
             self._lost_at_s = asyncio.get_running_loop().time()
 
+    def leader_reports(self, *, cannot_write: bool) -> None:
+        """Treats a leader that cannot write as absent, because it cannot replace tasks either."""
+        self._lost_at_s = (self._lost_at_s or asyncio.get_running_loop().time()) if cannot_write else None
+
     def _start_or_update(self, task_ids: Iterable[str]) -> None:
         for task_id in task_ids:
             task = self.assigned.tasks[task_id]

@@ -135,7 +135,7 @@ class _Watchdog:
 
     @property
     def _symptom(self) -> str:
-        return "is not responding" if self._stale else "is not responding or has no quorum"
+        return "is not responding" if self._stale else "is not responding or has no leader"
 
     async def _cancel_when_silent(self, call: Any) -> None:
         misses = 0

@@ -21,7 +21,7 @@ from orch import (
     UserRole,
 )
 from orch_docker.documents import InvalidDocumentError
-from orch_gateway.backend import Backend
+from orch_gateway.backend import Backend, NoLeader
 from orch_gateway.docker import events, system, unsupported
 from orch_gateway.docker.engine import disk_usage, image_transfers, images, volumes
 from orch_gateway.docker.engine.containers.routes import CONTAINER_ROUTES
@@ -83,6 +83,8 @@ async def _serve(route: ApiRoute, authenticate: Authenticate, http: web.Request)
         return await route.handler(request)
     except (web.HTTPException, ConnectionError):
         raise
+    except NoLeader:
+        failure: OrchError = await backend.explain_no_leader()
     except Exception as error:
         failure = _as_orch_error(error, route)
     finally:

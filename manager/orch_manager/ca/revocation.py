@@ -80,6 +80,8 @@ class CertificateCheck:
                 await self._store.read_barrier()
         except (TimeoutError, ConsensusError) as error:
             reason = "this manager does not know its certificate, and cannot reach a leader"
+            if self._store.engine.status().problem is not None:
+                reason = "this manager does not know its certificate, and cannot use etcd"
             raise Unavailable(f"cannot accept calls from {caller}", reason, "try another manager") from error
         self.check(caller)
 

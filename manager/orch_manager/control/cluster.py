@@ -16,7 +16,6 @@ from orch_manager.authorization.ownership import is_visible
 from orch_manager.clock import Clock
 from orch_manager.control.autolock import UnlockKeys
 from orch_manager.forwarding.leader import LeaderTracker
-from orch_manager.members import quorum
 from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
 from orch_manager.state import task_states
@@ -106,11 +105,12 @@ class ClusterApi:
             version=self._version,
             raft_term=status.term,
             raft_index=status.applied_index,
-            tolerates=quorum.failure_tolerance(member.quorum_status for member in members),
+            tolerates=self._store.engine.quorum.failure_tolerance(member.quorum_status for member in members),
             quota_usage=quota_usage(self._store, current_call().caller.stack_prefix),
             stacks=len(self._store.all(Stack)),
             services=sum(not is_standalone(service) for service in self._store.all(Service)),
             node_id=self._node_id,
+            managers_needed=self._store.engine.quorum.needed(sum(member.votes for member in members)),
         )
         for cluster in self._store.all(Cluster)[:1]:
             response.cluster.CopyFrom(redacted(cluster).cluster)
@@ -131,6 +131,7 @@ class ClusterApi:
                 response.leader_node_id = member.node_id
         if not response.leader_node_id:
             response.no_leader_for_ms = max(1, int(self._leader.missing_for_s() * 1000))
+            response.no_leader_reason, response.no_leader_advice = self._leader.no_leader_reason(current_call().caller)
             response.tolerates = 0
         response.warnings.extend(self._warnings(response))
         faulted = [item for item in faulted_objects(self._store) if is_visible(self._store, item)]
@@ -148,16 +149,12 @@ class ClusterApi:
         )
         return response
 
-    @staticmethod
-    def _warnings(response: control.ClusterInfoResponse) -> list[str]:
+    def _warnings(self, response: control.ClusterInfoResponse) -> list[str]:
         voters = [member for member in response.members if not member.learner]
         warnings = []
         if not response.leader_node_id:
-            needed = quorum.quorum(len(voters))
-            warnings.append(
-                f"there is no leader: {needed} of {len(voters)} managers must reach each other. Tasks keep "
-                "running, but nothing can be changed"
-            )
+            reason = response.no_leader_reason
+            warnings.append(f"there is no leader: {reason}. Tasks keep running, but nothing can be changed")
             warnings.append("the counts of nodes and tasks may be out of date")
             if response.cluster.spec.autolock:
                 warnings.append("a restarted manager stays unreachable until you run `orch cluster unlock` on its host")
@@ -167,7 +164,7 @@ class ClusterApi:
                 warnings.append(
                     f"{', '.join(lost)} cannot be reached; the cluster cannot tolerate another manager failure"
                 )
-        if len(voters) > 1 and (warning := quorum.size_warning(len(voters))):
+        if len(voters) > 1 and (warning := self._store.engine.quorum.size_warning(len(voters))):
             warnings.append(warning)
         return warnings
 

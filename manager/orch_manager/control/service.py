@@ -3,11 +3,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from orch_manager.audit.reader import AuditReader
 from orch_manager.authorization.lookup import resolve
@@ -34,7 +33,6 @@ from orch_manager.store.store import Store
 from orch_model.event_history import EventHistory
 from orch_model.nodes import READ_ONLY_CALLS, REPEATABLE_CALLS
 from orch_proto import control_pb2 as control
-from orch_proto import defaults
 from orch_proto.control_pb2_grpc import ControlServicer
 from orch_proto.node_pb2 import LogLines, NodeCall, RelayOutput
 from orch_proto.objects_pb2 import Node
@@ -43,10 +41,9 @@ from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
 from orch_rpc.authorization import current_call
 from orch_rpc.channels import STALE_METADATA
-from orch_rpc.errors import Denial, Unavailable
+from orch_rpc.errors import Denial
 
 _Context = Any
-_BARRIER_S: Final = defaults.LEADER_WAIT_MS / 1000
 
 
 class ControlService(ControlServicer):
@@ -90,16 +87,9 @@ class ControlService(ControlServicer):
 
     async def _barrier(self, *, stale: bool) -> None:
         """Makes subsequent reads linearizable, unless the client accepts stale data."""
-        if stale:
-            return
-        what = "cannot read the cluster's state"
-        try:
-            async with asyncio.timeout(_BARRIER_S):
-                with translate_errors(what):
-                    await self._store.read_barrier()
-        except TimeoutError as error:
-            advice = "try again soon; `orch --stale ...` shows what this manager knows, which may be out of date"
-            raise Unavailable(what, "no leader confirmed that the state is current", advice) from error
+        if not stale:
+            with translate_errors("cannot read the cluster's state"):
+                await self._store.read_barrier()
 
     # ---- stacks --------------------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
-from orch_consensus.errors import ProposalOutcomeUnknown, ProposalQueueFull
+from orch_consensus.errors import TRANSIENT_ERRORS
 from orch_manager.clock import Clock
 from orch_manager.state.faults import Faults, Work, attempt
 from orch_manager.store.errors import StoreBusy, TransactionError, TransactionTooLarge
@@ -43,7 +43,7 @@ _LONGEST_RETRY_S: Final = 2.0
 _STEP_INTERVAL_S: Final = 0.02
 #: A task whose mounts are full of placeholders takes 2 ms to observe.
 _EVENTS_PER_TURN: Final = 20
-_WRITE_ERRORS: Final = (TransactionError, StoreBusy, ProposalOutcomeUnknown, ProposalQueueFull)
+_WRITE_ERRORS: Final = (TransactionError, StoreBusy, *TRANSIENT_ERRORS)
 
 
 class ControlLoop(Protocol):

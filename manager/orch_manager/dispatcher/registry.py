@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from orch_consensus.errors import ProposalOutcomeUnknown, ProposalQueueFull
+from orch_consensus.errors import TRANSIENT_ERRORS, DatastoreError, ProposalOutcomeUnknown
 from orch_manager.clock import Clock, IdSource
 from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_manager.dispatcher.connection_draining import DrainTracker
@@ -294,12 +294,19 @@ class SessionRegistry:
             conflict = self._write_ready(transaction, node_id, description, address)
             return conflict, () if conflict else keep_tasks(transaction, node_id, running)
 
-        while True:
-            reason, running = await self.store.update(write, reason="node attached")
-            self._raise_on_conflict(node_id, reason)
-            if not running:
-                break
+        unwritten = None
+        try:
+            while True:
+                reason, running = await self.store.update(write, reason="node attached")
+                self._raise_on_conflict(node_id, reason)
+                if not running:
+                    break
+        except DatastoreError:
+            if node.status.state != NodeState.NODE_STATE_READY:
+                raise
+            unwritten = description, address
         session = AgentSession(self.ids.new(), node_id, NodeAssignments(node_id, self.store, self.endpoints))
+        session.unwritten = unwritten
         session.assignments.mark_everything()
         self.sessions[node_id] = session
         self.on_attach(node_id)
@@ -350,12 +357,19 @@ class SessionRegistry:
             transaction.update(node)
         return ""
 
-    async def describe(self, node_id: str, description: NodeDescription) -> None:
-        """Stores an updated description from an agent."""
-        reason = await self.store.update(
-            lambda transaction: self._write_ready(transaction, node_id, description, ""), reason="node described"
-        )
-        self._raise_on_conflict(node_id, reason)
+    async def describe(self, session: AgentSession, description: NodeDescription | None = None) -> None:
+        """Stores a new description from an agent, or else the one that the datastore could not take earlier."""
+        unwritten, address = session.unwritten or (None, "")
+        if (description := description or unwritten) is None:
+            return
+        write = partial(self._write_ready, node_id=session.node_id, description=description, address=address)
+        try:
+            reason = await self.store.update(write, reason="node described")
+        except DatastoreError:
+            session.unwritten = description, address
+        else:
+            session.unwritten = None
+            self._raise_on_conflict(session.node_id, reason)
 
     def unregister(self, session: AgentSession) -> None:
         """Closes a session. The node stays READY during the grace period, so that its agent can restart."""
@@ -419,7 +433,7 @@ class SessionRegistry:
 
         try:
             down = await self.store.update(write, reason="nodes down")
-        except (StoreError, ProposalOutcomeUnknown, ProposalQueueFull) as error:
+        except (StoreError, *TRANSIENT_ERRORS) as error:
             _log.warning("node.mark_down_failed", nodes=list(node_ids), error=error)
             for node_id in node_ids:
                 self.liveness.try_again(node_id, self.clock.monotonic_s())

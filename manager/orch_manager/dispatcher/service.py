@@ -4,12 +4,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
 import grpc.aio
 
-from orch_consensus.errors import ConsensusError
+from orch_consensus.errors import ConsensusError, DatastoreError
 from orch_manager.dispatcher import statuses
 from orch_manager.dispatcher.assignments import split_into_messages
 from orch_manager.dispatcher.registry import SessionRegistry
@@ -17,6 +18,8 @@ from orch_manager.dispatcher.session import END_OF_STREAM, AgentSession, ended_e
 from orch_manager.errors import translate_errors
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.store.errors import StoreBusy
+from orch_manager.store.store import DATASTORE_RETRY_S
+from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import (
     AssignmentChange,
@@ -62,6 +65,7 @@ class _Stream:
         self._batches: asyncio.Queue[StatusBatch] = asyncio.Queue(maxsize=_WAITING_BATCHES)
         self._last_set_id = ""
         self._number = 0
+        self._cannot_write = False
         self._services_due_s = 0.0
         self._services_timer: asyncio.TimerHandle | None = None
 
@@ -112,12 +116,14 @@ class _Stream:
             kind = message.WhichOneof("message")
             if kind == "heartbeat":
                 self._session.send(ManagerMessage(heartbeat=self._heartbeat_ack(message.heartbeat.sequence)))
+                with translate_errors("cannot write the node's description"):
+                    await self._registry.describe(self._session)
             elif kind == "statuses":
                 await self._batches.put(message.statuses)
             elif kind == "description":
                 await self._registry.budget.admit_description(node_id, message.description)
                 with translate_errors("cannot write the node's description"):
-                    await self._registry.describe(node_id, message.description)
+                    await self._registry.describe(self._session, message.description)
             elif kind == "call_result":
                 self._session.set_result(message.call_result)
             elif kind == "applied":
@@ -134,7 +140,9 @@ class _Stream:
         return int(number) if session_id == self._session.session_id and number.isdecimal() else 0
 
     def _heartbeat_ack(self, sequence: int) -> HeartbeatAck:
-        ack = HeartbeatAck(sequence=sequence, period_ms=self._registry.liveness.next_period_ms())
+        ack = HeartbeatAck(
+            sequence=sequence, period_ms=self._registry.liveness.next_period_ms(), cannot_write=self._cannot_write
+        )
         managers = self._leader.addresses()
         if managers != self._sent_managers:
             ack.managers.extend(managers)
@@ -164,7 +172,7 @@ class _Stream:
                 statuses.apply_report, node_id=node_id, replacements=replacements, updates=updates, term=store.term
             )
             try:
-                result = await store.update(write, reason="task statuses", in_thread=len(updates) > _STATUSES_PER_TURN)
+                result = await self._commit(write, in_thread=len(updates) > _STATUSES_PER_TURN)
             except (StoreBusy, ConsensusError):
                 raise
             except Exception as error:
@@ -176,6 +184,25 @@ class _Stream:
         if replacements:
             _log.info("task.replacements_reported", node=node_id, count=len(replacements), refused=len(result.refused))
             self._session.refuse_tasks(result.refused)
+
+    async def _commit(
+        self, write: Callable[[Transaction], statuses.ReportResult], *, in_thread: bool
+    ) -> statuses.ReportResult:
+        """Waits for the datastore to take a report. The session stays open, so the node stays up and serves calls."""
+        while True:
+            try:
+                result = await self._registry.store.update(write, reason="task statuses", in_thread=in_thread)
+            except DatastoreError:
+                self._tell_agent(cannot_write=True)
+                await asyncio.sleep(DATASTORE_RETRY_S)
+            else:
+                self._tell_agent(cannot_write=False)
+                return result
+
+    def _tell_agent(self, *, cannot_write: bool) -> None:
+        if cannot_write != self._cannot_write:
+            self._cannot_write = cannot_write
+            self._session.mark_heartbeat_ack()
 
     async def _commit_separately(
         self, replacements: list[Replacement], updates: list[TaskStatusUpdate], error: Exception

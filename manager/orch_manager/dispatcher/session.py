@@ -12,6 +12,7 @@ import grpc
 from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_proto.dispatcher_pb2 import ManagerMessage, SessionEnd
 from orch_proto.node_pb2 import NodeCall, NodeCallResult
+from orch_proto.objects_pb2 import NodeDescription
 from orch_rpc.errors import Cancelled, ResourceExhausted, Unavailable
 
 #: The value that `context.read()` returns once the peer has closed its side of a stream.
@@ -40,6 +41,8 @@ class AgentSession:
         self.wake.set()
         self.assignments_dirty = True
         self.heartbeat_ack_dirty = False
+        #: The description and address that the datastore could not take. Each heartbeat tries again.
+        self.unwritten: tuple[NodeDescription, str] | None = None
         self.end_reason: SessionEnd | None = None
         self._outbox: deque[ManagerMessage] = deque()
         self._calls: dict[str, asyncio.Future[NodeCallResult]] = {}

@@ -85,7 +85,7 @@ class Forwarder:
         while True:
             found = await self._leader.wait(until_s)
             if found is None:
-                raise self._leader.no_leader_error(_failure_summary(method), last_failure)
+                raise self._leader.no_leader_error(_failure_summary(method), caller_of(context), last_failure)
             try:
                 if found.here:
                     return await local(request, context)
@@ -96,7 +96,9 @@ class Forwarder:
                 last_failure = " ".join(str(error).split())
                 # Always try a new leader once, even if the deadline expired while waiting for the old one.
                 if asyncio.get_running_loop().time() >= until_s and self._leader.locate() == found:
-                    raise self._leader.no_leader_error(_failure_summary(method), last_failure) from error
+                    raise self._leader.no_leader_error(
+                        _failure_summary(method), caller_of(context), last_failure
+                    ) from error
                 await asyncio.sleep(pause_s)
                 pause_s = min(pause_s * 2, _MAX_BACKOFF_S)
 
@@ -133,7 +135,7 @@ class Forwarder:
         until_s = asyncio.get_running_loop().time() + _bounded(self._wait_s, context.time_remaining())
         found = await self._leader.wait(until_s)
         if found is None:
-            raise self._leader.no_leader_error(_failure_summary(method))
+            raise self._leader.no_leader_error(_failure_summary(method), caller_of(context))
         if found.here:
             raise Unavailable(_failure_summary(method), "this manager has just become the leader", "try again")
         self._on_call(method.path)

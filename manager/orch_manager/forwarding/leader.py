@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from orch_consensus.engine import EngineStatus, Role
+from orch_consensus.engine import ConsensusEngine, Role, Suffrage
 from orch_manager.clock import Clock
+from orch_manager.errors import explain
+from orch_rpc.callers import Caller
 from orch_rpc.errors import Unavailable
 
 #: A leader's address can arrive in a later log entry without a leadership event, so waiters also poll.
@@ -29,12 +30,13 @@ class LeaderTracker:
     """This manager's view of the current leader.
 
     Args:
-        status: returns the status of the consensus engine.
+        engine: the consensus engine.
         clock: the time source.
     """
 
-    def __init__(self, status: Callable[[], EngineStatus], *, clock: Clock) -> None:
-        self._status = status
+    def __init__(self, engine: ConsensusEngine, *, clock: Clock) -> None:
+        self._engine = engine
+        self._status = engine.status
         self._clock = clock
         self._is_local = False
         self._lost_at_s: float | None = clock.monotonic_s()
@@ -105,26 +107,30 @@ class LeaderTracker:
         except TimeoutError:
             pass
 
-    def no_leader_error(self, what: str, last_failure: str = "") -> Unavailable:
+    def no_leader_reason(self, caller: Caller) -> tuple[str, str]:
+        """Returns why there is no leader, and what to do about it."""
+        status = self._status()
+        if status.problem is not None:
+            return explain(status.problem, caller)
+        return self._engine.quorum.no_leader(sum(member.suffrage is Suffrage.VOTER for member in status.members))
+
+    def no_leader_error(self, what: str, caller: Caller, last_failure: str = "") -> Unavailable:
         """Returns the error for a call that could not reach a leader.
 
         Args:
             what: the first part of the message.
+            caller: who will read it.
             last_failure: why the last attempt failed.
         """
         if failure := self._status().failure:
             problem = f"this manager is shutting down ({failure}); nothing was changed"
             return Unavailable(what, problem, "repeat the command on another manager")
         found = self.locate()
-        if found is not None:
+        if found is not None and self._status().problem is None:
             reason = f" ({last_failure})" if last_failure else ""
             problem = f"the leader ({found.address or 'this manager'}) does not answer{reason}; nothing was changed"
             return Unavailable(what, problem, "try again soon, and check the managers with orch cluster info")
-        voters = len(self._status().members)
-        needed = f"more than half of the {voters} managers must reach each other" if voters > 1 else "it is starting"
-        return Unavailable(
-            what,
-            f"there has been no leader for {self.missing_for_s():.0f} s ({needed}); nothing was changed",
-            "try again soon, and check the managers with `orch --stale cluster info`; tasks keep running. If "
-            "most managers are permanently lost, run `orch cluster recover` on a surviving one",
-        )
+        reason, advice = self.no_leader_reason(caller)
+        if found is None:
+            reason = f"there has been no leader for {self.missing_for_s():.0f} s ({reason})"
+        return Unavailable(what, f"{reason}; tasks keep running, but nothing was changed", advice)

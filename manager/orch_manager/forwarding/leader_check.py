@@ -7,7 +7,6 @@ same term. This is the ReadIndex rule (Raft thesis, section 6.4).
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
@@ -15,10 +14,8 @@ from orch_consensus.engine import EngineStatus, Role
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.forwarding.methods import Method
 from orch_manager.store.writes import observed_writes
-from orch_proto import defaults
 from orch_rpc.errors import OrchError, OutcomeUnknown, Unauthenticated, Unavailable
 
-_LIMIT_S: Final = defaults.LEADER_WAIT_MS / 1000
 _Handler = Callable[[Any, Any], Awaitable[Any]]
 #: Errors that do not depend on the stored state.
 _STATELESS_ERRORS: Final = (Unavailable, OutcomeUnknown, Unauthenticated)
@@ -64,13 +61,8 @@ class LeaderCheck:
             Unavailable: no quorum responded.
         """
         what = f"cannot serve {method.path.rpartition('/')[2]}"
-        try:
-            async with asyncio.timeout(_LIMIT_S):
-                with translate_errors(what):
-                    await self._read_barrier()
-        except TimeoutError as error:
-            reason = "this manager could not confirm its leadership with a quorum; nothing was changed"
-            raise Unavailable(what, reason, "try again soon, and check the managers with orch cluster info") from error
+        with translate_errors(what):
+            await self._read_barrier()
         status = self._status()
         if status.role is not Role.LEADER or status.term != term:
             raise LeaderRequired(what)

@@ -1,5 +1,5 @@
 """Manages Raft membership and keeps it in line with the desired node roles.
 
-`quorum` does the arithmetic, and `view` reads the members from the engine. `handler` serves Join and Leave, `joining`
-is the client side, and `reconciler` is the leader's loop.
+`view` reads the members from the engine. `handler` serves Join and Leave, `joining` is the client side, and
+`reconciler` is the leader's loop.
 """

@@ -9,7 +9,6 @@ from orch_consensus.engine import Member, MembershipAction, Suffrage
 from orch_consensus.errors import MembershipError
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.forwarding.leader import LeaderTracker
-from orch_manager.members import quorum
 from orch_manager.members.changes import MembershipChanger
 from orch_manager.members.roles import Roles, should_be_manager
 from orch_manager.store.store import Store
@@ -132,7 +131,7 @@ class MembershipHandler:
 
     def _joined(self, raft_id: int) -> raft.RaftJoinResponse:
         members = self._store.engine.status().members
-        response = raft.RaftJoinResponse(raft_id=raft_id, advice=quorum.size_warning(len(members)))
+        response = raft.RaftJoinResponse(raft_id=raft_id, advice=self._store.engine.quorum.size_warning(len(members)))
         for member in members:
             response.membership.members.add(
                 raft_id=member.raft_id,

@@ -8,15 +8,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
 from orch_consensus.engine import MembershipAction
-from orch_consensus.errors import MembershipError, ProposalOutcomeUnknown, ProposalQueueFull
+from orch_consensus.errors import TRANSIENT_ERRORS, DatastoreError, MembershipError
 from orch_manager.members.changes import MembershipChanger
 from orch_manager.members.roles import Roles, should_be_manager
 from orch_manager.members.view import MemberView, members_of
 from orch_manager.store.errors import StoreError
-from orch_manager.store.store import Store
+from orch_manager.store.store import DATASTORE_RETRY_S, Store
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Cluster, ManagerStatus, Node, Reachability
 from orch_proto.specs_pb2 import NodeRole
@@ -54,8 +55,10 @@ class MembershipReconciler:
             while True:
                 try:
                     await self._reconcile()
-                except (MembershipError, ProposalOutcomeUnknown, ProposalQueueFull, StoreError) as error:
+                except (MembershipError, StoreError, *TRANSIENT_ERRORS) as error:
                     _log.warning("membership.reconcile_failed", reason=error)
+                    if isinstance(error, DatastoreError):
+                        await asyncio.sleep(DATASTORE_RETRY_S)
                 has_learners = any(not member.votes for member in members_of(self._store.engine))
                 await signal.wait(_SHORT_PERIOD_S if has_learners else _PERIOD_S)
         finally:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from orch_consensus.engine import ConsensusEngine
-from orch_manager.members import quorum
 from orch_manager.members.view import MemberView, members_of
 from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Node
@@ -40,10 +39,9 @@ class Roles:
             for member in members_of(self._engine)
             if member.member.node_id == node_id or should_be_manager(reader.get(Node, member.member.node_id))
         ]
-        return quorum.removal_problem(remaining, member.member.raft_id)
+        return self._engine.quorum.removal_problem(remaining, member.member.raft_id)
 
-    @staticmethod
-    def advice(reader: StoreReader) -> list[str]:
+    def advice(self, reader: StoreReader) -> list[str]:
         """Returns warnings about the desired number of managers."""
-        warning = quorum.size_warning(sum(1 for node in reader.all(Node) if should_be_manager(node)))
+        warning = self._engine.quorum.size_warning(sum(1 for node in reader.all(Node) if should_be_manager(node)))
         return [warning] if warning else []

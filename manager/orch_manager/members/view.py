@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from orch_consensus.engine import ConsensusEngine, EngineStatus, Member, Role, Suffrage
-from orch_manager.members.quorum import MemberStatus
+from orch_consensus.quorum import MemberStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +21,7 @@ class MemberView:
 
     @property
     def votes(self) -> bool:
-        """Whether it counts towards the quorum."""
+        """Whether it is a voter."""
         return self.member.suffrage is Suffrage.VOTER
 
     @property

@@ -15,7 +15,6 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from orch_consensus.engine import Observer, Role, Suffrage
 from orch_manager.clock import Clock
-from orch_manager.members import quorum
 from orch_manager.members.view import members_of
 from orch_manager.state import task_states
 from orch_manager.state.faults import faulted_objects
@@ -363,4 +362,4 @@ class StateCollector:
 
 
 def _failure_tolerance(store: Store) -> int:
-    return quorum.failure_tolerance(member.quorum_status for member in members_of(store.engine))
+    return store.engine.quorum.failure_tolerance(member.quorum_status for member in members_of(store.engine))

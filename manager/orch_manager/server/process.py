@@ -135,7 +135,7 @@ class Manager:
         observer = RaftObserver(self.metrics)
         self.store = Store(lambda machine: make_engine(machine, observer), clock_unix_ms=self._clock.unix_ms)
         self.registry = SessionRegistry(self.store, clock=self._clock, ids=self._ids)
-        self.leader = LeaderTracker(self.store.engine.status, clock=self._clock)
+        self.leader = LeaderTracker(self.store.engine, clock=self._clock)
         self._health = Health(self.leader)
         self._changes = MembershipChanger(self.store.engine)
         self._roles = Roles(self.store.engine)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from orch_manager.errors import translate_errors
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.access.image_scope import ImageScope, repository_of
@@ -37,7 +38,8 @@ async def record_source(store: Store, node_id: str, call: RelayCall) -> None:
         edited.image_sources[:] = [*edited.image_sources, entry][-_ENTRIES_MAX:]
         transaction.update(edited)
 
-    await store.update(write, reason="record image source")
+    with translate_errors("cannot record where the image comes from"):
+        await store.update(write, reason="record image source")
 
 
 def mark_unconfirmed(node: Node, reference: str, image: ImageSummary) -> None:

@@ -1,7 +1,7 @@
 """The errors of the store.
 
-`Store.update` also raises the consensus engine's proposal errors. After NotLeader, EngineStopped or ProposalQueueFull,
-nothing was written. After ProposalOutcomeUnknown, the write may have been applied.
+`Store.update` also raises the consensus engine's proposal errors. After ProposalOutcomeUnknown, the write may have
+been applied. After any other, nothing was written.
 """
 
 

@@ -18,7 +18,14 @@ from functools import partial
 from typing import Any, BinaryIO, TypeVar
 
 from orch_consensus.engine import ConsensusEngine, StateMachine
-from orch_consensus.errors import EngineStopped, NotLeader, ProposalError, ProposalOutcomeUnknown
+from orch_consensus.errors import (
+    DatastoreError,
+    EngineStopped,
+    NotLeader,
+    ProposalError,
+    ProposalOutcomeUnknown,
+    ReadUnconfirmed,
+)
 from orch_manager.store import fragments
 from orch_manager.store.changes import FRAME_BYTES, Event, apply_transaction, decode_entry, encode_entry
 from orch_manager.store.errors import StoreBusy, TransactionError, TransactionTooLarge
@@ -31,6 +38,7 @@ from orch_manager.store.watch import ChangeFeed, ChangeSignal, Watch
 from orch_manager.store.writes import record_write
 from orch_proto.defaults import (
     ENTRY_BYTES,
+    LEADER_WAIT_MS,
     PROPOSAL_TIMEOUT_MS,
     TRANSACTION_BYTES,
     TRANSACTION_CHANGES,
@@ -48,6 +56,8 @@ MAX_WAITING_UPDATES = 10_000
 _BATCH_BUDGET_S = 0.01
 #: The delay between attempts to resolve a write with an unknown outcome.
 _SETTLE_RETRY_S = 0.1
+#: The delay before the leader repeats a write that the datastore could not take.
+DATASTORE_RETRY_S = 2.0
 
 
 @dataclass(slots=True, eq=False)
@@ -190,8 +200,17 @@ class Store:
         return self._state.counts()
 
     async def read_barrier(self) -> int:
-        """Waits until reads are linearizable. Raises ProposalError if that cannot be confirmed."""
-        return await self.engine.read_barrier()
+        """Waits until reads are linearizable. Raises ProposalError if that cannot be confirmed in time."""
+        try:
+            async with asyncio.timeout(LEADER_WAIT_MS / 1000):
+                return await self.engine.read_barrier()
+        except (TimeoutError, ReadUnconfirmed) as error:
+            raise self._problem() or ReadUnconfirmed(self.engine.status().leader_id) from error
+
+    def _problem(self) -> DatastoreError | None:
+        """Returns a copy of the engine's problem, because an exception's traceback grows each time it is raised."""
+        problem = self.engine.status().problem
+        return problem and type(problem)(problem.reason, problem.advice)
 
     async def read_in_thread(self, owner: str, function: Callable[[], R]) -> R:
         """Runs a function in another thread, where `get`, `find`, `all` and `index` show a state that does not change.
@@ -287,7 +306,7 @@ class Store:
 
         Raises:
             TransactionError: the transaction was rejected.
-            StoreBusy, NotLeader, EngineStopped, ProposalQueueFull: nothing was written.
+            StoreBusy, NotLeader, EngineStopped, ProposalQueueFull, DatastoreError: nothing was written.
             ProposalOutcomeUnknown: the changes may have been written.
             Exception: anything that the function raises. Nothing was written.
         """
@@ -312,7 +331,7 @@ class Store:
         if update.is_running:  # its caller may share data with the thread, and must not go on
             update.timer = asyncio.get_running_loop().call_later(timeout_s, self._expire, update, timeout_s)
         elif update in self._waiting:
-            _fail(update, StoreBusy(f"the write was still queued after {timeout_s:g} s"))
+            _fail(update, self._problem() or StoreBusy(f"the write was still queued after {timeout_s:g} s"))
         else:
             _fail(update, ProposalOutcomeUnknown(f"it was not committed within {timeout_s:g} s"))
 
@@ -423,7 +442,7 @@ class Store:
                 _log.warning("store.write_outcome_unknown", error=error)
                 while self._waiting:
                     _fail(self._waiting.popleft(), error)
-                await asyncio.sleep(_SETTLE_RETRY_S)
+                await asyncio.sleep(DATASTORE_RETRY_S if isinstance(error, DatastoreError) else _SETTLE_RETRY_S)
             else:
                 return
 

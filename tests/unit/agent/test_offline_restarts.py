@@ -165,7 +165,8 @@ async def crash(node: Node, task_id: str) -> None:
     await node.until(task_id, FAILED)
 
 
-def test_offline_worker_replaces_a_failed_task_and_reports_it(tmp_path: Path) -> None:
+@pytest.mark.parametrize("cause", ["no session", "etcd is full"])
+def test_offline_worker_replaces_a_failed_task_and_reports_it(tmp_path: Path, cause: str) -> None:
     """The replacement runs without a leader and is reported together with the old task's final status."""
 
     async def scenario() -> None:
@@ -176,7 +177,10 @@ def test_offline_worker_replaces_a_failed_task_and_reports_it(tmp_path: Path) ->
             node.worker.apply_assignments(assigned(on_this_node()))
             await node.until("t1", RUNNING)
             node.reporter.acknowledged((await node.reporter.next_batch()).batch)
-            node.worker.session_lost()
+            if cause == "no session":
+                node.worker.session_lost()
+            else:
+                node.worker.leader_reports(cannot_write=True)
             await crash(node, "t1")
             created = await wait_for_replacement(node, "t1")
             batch = await node.reporter.next_batch()
@@ -186,6 +190,8 @@ def test_offline_worker_replaces_a_failed_task_and_reports_it(tmp_path: Path) ->
             ] == [(created, "t1", 1)]
             assert batch.updates[0].task_id == "t1"
             assert batch.updates[0].status.state == FAILED
+            node.worker.leader_reports(cannot_write=False)
+            assert not node.worker.is_offline
             restarting.cancel()
             cancel_controllers(node.worker)
 

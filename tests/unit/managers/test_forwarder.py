@@ -11,11 +11,15 @@ import grpc.aio
 import pytest
 
 from orch_consensus.engine import EngineStatus, Member, Role
+from orch_consensus.errors import DatastoreError
+from orch_consensus.quorum import Quorum
+from orch_etcd.quorum import EtcdQuorum
 from orch_manager.clock import SystemClock
 from orch_manager.errors import LeaderRequired
 from orch_manager.forwarding.forwarder import NOT_LEADER_KEY, Forwarder
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.forwarding.methods import METHODS
+from orch_raft.quorum import MajorityQuorum
 from orch_rpc.addresses import Address
 from orch_rpc.errors import NotFound, OrchError, OutcomeUnknown, Unavailable
 
@@ -31,6 +35,8 @@ class Engine:
         self.members = (Member(1, "self", "127.0.0.1:1"), *(Member(n, "", a) for n, a in enumerate(addresses, 2)))
         self.leader_id: int | None = None
         self.failure = ""
+        self.problem: DatastoreError | None = None
+        self.quorum: Quorum = MajorityQuorum()
 
     def add_member(self, address: str) -> None:
         """Adds a member, as a log entry would."""
@@ -38,7 +44,9 @@ class Engine:
 
     def status(self) -> EngineStatus:
         role = Role.LEADER if self.leader_id == 1 else Role.FOLLOWER
-        return EngineStatus(1, role, 5, self.leader_id, 0, 0, 0, 0, 0, self.members, failure=self.failure)
+        return EngineStatus(
+            1, role, 5, self.leader_id, 0, 0, 0, 0, 0, self.members, failure=self.failure, problem=self.problem
+        )
 
 
 class Channels:
@@ -82,7 +90,7 @@ class ForwardingSetup:
 
     def __init__(self, *addresses: str, wait_s: float = 20.0) -> None:
         self.engine = Engine(*addresses)
-        self.leader = LeaderTracker(self.engine.status, clock=SystemClock())
+        self.leader = LeaderTracker(self.engine, clock=SystemClock())  # type: ignore[arg-type]
         self._forwarder = Forwarder(self.leader, Channels(), wait_s=wait_s)  # type: ignore[arg-type]
 
     def leads(self, raft_id: int | None) -> None:
@@ -210,6 +218,25 @@ def test_call_times_out_without_leader() -> None:
         with pytest.raises(Unavailable, match=r"no leader for \d+ s .*nothing was changed; .*orch --stale") as caught:
             await scene.ask()
         assert isinstance(caught.value, OrchError)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("leader_id", [None, 2])
+def test_error_on_etcd_names_its_problem(leader_id: int | None) -> None:
+    """The error gives etcd's problem and its advice, and sends nobody to the managers or to recovery."""
+
+    async def scenario() -> None:
+        scene = ForwardingSetup("127.0.0.1:1", wait_s=0.1)
+        scene.engine.quorum = EtcdQuorum()
+        scene.leads(None)
+        with pytest.raises(Unavailable, match="etcd") as caught:
+            await scene.ask()
+        assert not any(word in str(caught.value) for word in ("managers", "recover"))
+        scene.engine.problem = DatastoreError("etcd has lost its quorum", "start its members")
+        scene.leads(leader_id)
+        with pytest.raises(Unavailable, match=r"etcd has lost its quorum.*nothing was changed; start its members$"):
+            await scene.ask()
 
     run(scenario)
 

@@ -179,7 +179,7 @@ def _managers(info: ClusterInfoResponse) -> str:
     unreachable = sum(1 for member in voters if not member.reachable)
     if unreachable:
         text += f" ({unreachable} cannot be reached)"
-    if voters and (missing := unreachable - (len(voters) - 1) // 2) > 0:
+    if voters and (missing := info.managers_needed - (len(voters) - unreachable)) > 0:
         return f"{text}, no quorum: {missing} more must return"
     if info.no_leader_for_ms:
         return f"{text}, no leader elected"

@@ -1,0 +1,63 @@
+"""How many managers a cluster needs. The answer depends on its engine."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class MemberStatus:
+    """A member as the leader sees it."""
+
+    raft_id: int
+    #: Whether it is a voter.
+    votes: bool = True
+    #: Whether it is known to be alive. Always true for the leader.
+    reachable: bool = True
+
+
+def majority(voters: int) -> int:
+    """Returns the smallest number that is more than half of the voters."""
+    return voters // 2 + 1
+
+
+class Quorum(ABC):
+    """An engine's rules about the number of managers."""
+
+    @abstractmethod
+    def needed(self, voters: int) -> int:
+        """Returns how many of the voters must be alive for the cluster to have a leader."""
+
+    @abstractmethod
+    def size_warning(self, voters: int) -> str:
+        """Returns a warning if this number of managers is a poor choice, or an empty string."""
+
+    @abstractmethod
+    def no_leader(self, voters: int) -> tuple[str, str]:
+        """Returns what an election is waiting for, and what to do if that never happens."""
+
+    def failure_tolerance(self, members: Iterable[MemberStatus]) -> int:
+        """Returns how many more managers can fail, counting unreachable ones as failed. Never negative."""
+        voters = [member for member in members if member.votes]
+        return max(0, sum(voter.reachable for voter in voters) - self.needed(len(voters)))
+
+    def removal_problem(self, members: Iterable[MemberStatus], raft_id: int) -> str:
+        """Returns why a manager cannot be removed or demoted, or an empty string.
+
+        Enough of the remaining managers must be reachable (SwarmKit: CanRemoveMember).
+        """
+        voters = [member for member in members if member.votes]
+        remaining = [voter for voter in voters if voter.raft_id != raft_id]
+        if len(remaining) == len(voters):
+            return ""
+        if not remaining:
+            return "it is the last manager"
+        reachable, needed = sum(voter.reachable for voter in remaining), self.needed(len(remaining))
+        if reachable >= needed:
+            return ""
+        if needed == 1:
+            return "no other manager can be reached"
+        return (
+            f"the quorum would be lost: of the {len(remaining)} remaining managers, {reachable} can be reached, "
+            f"and {needed} are needed"
+        )

@@ -1,0 +1,36 @@
+"""The managers hold the log, so a majority of them must be alive."""
+
+from typing import Final
+
+from orch_consensus.quorum import Quorum, majority
+
+#: More managers slow down every write for little extra safety (CIS benchmark 7.1).
+MAX_RECOMMENDED: Final = 7
+
+
+class MajorityQuorum(Quorum):
+    """The rules of the embedded engine."""
+
+    def needed(self, voters: int) -> int:
+        """Returns a majority."""
+        return majority(voters)
+
+    def size_warning(self, voters: int) -> str:
+        """Returns a warning if the number of managers is even or too high, or an empty string."""
+        if voters > MAX_RECOMMENDED:
+            return f"{voters} managers: every write waits for {majority(voters)} of them; use at most {MAX_RECOMMENDED}"
+        if voters % 2:
+            return ""
+        lost = voters - majority(voters)
+        few = f"{voters} managers tolerate the loss of {lost or 'none'}, as {voters - 1} would"
+        return f"{few}; an odd number is better: add one, or demote one"
+
+    def no_leader(self, voters: int) -> tuple[str, str]:
+        """Points to the other managers, and to recovery."""
+        advice = (
+            "try again soon, and check the managers with `orch --stale cluster info`. If most managers are "
+            "permanently lost, run `orch cluster recover` on a surviving one"
+        )
+        if voters > 1:
+            return f"{majority(voters)} of {voters} managers must reach each other", advice
+        return "this manager is starting", advice
