@@ -92,7 +92,7 @@ class EtcdServer:
         tls: Whether to use TLS, and to require client certificates.
         quota_bytes: The size at which etcd refuses writes, or 0 for its default.
         election_ms: etcd's election timeout. The shortest lease is 1.5 times as long, rounded up to a second.
-        flags: More arguments for each member.
+        flags: More arguments for each member. They override the others.
     """
 
     def __init__(
@@ -119,7 +119,6 @@ class EtcdServer:
             f"--quota-backend-bytes={quota_bytes}",
             "--pre-vote=true",
             "--logger=zap",
-            *flags,
         ]
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         #: With TLS: the CA of the members and their clients, and the files of a client named "root".
@@ -131,6 +130,7 @@ class EtcdServer:
             cert_file, key_file = self.authority.issue("member", addresses=[self.host, "127.0.0.1"])
             options = [f"cert-file={cert_file}", f"key-file={key_file}", f"trusted-ca-file={self.ca_file}"]
             self._flags += [f"--{side}{option}" for side in ("", "peer-") for option in (*options, "client-cert-auth")]
+        self._flags += flags
 
     def __enter__(self) -> Self:
         try:

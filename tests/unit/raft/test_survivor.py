@@ -11,8 +11,9 @@ from orch_consensus.errors import DirectoryInUse, Removed
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.recovery import force_new_cluster
 from orch_raft.storage import bootstrap_cluster
+from unit.consensus.clusters import TIMEOUT_S
 from unit.raft.counting_machine import CountingMachine
-from unit.raft.test_replicated_engine import OPTIONS, TIMEOUT_S, Cluster
+from unit.raft.raft_cluster import RaftCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("steady_leader")]
 
@@ -31,7 +32,9 @@ def test_survivor_forms_new_cluster(tmp_path: Path) -> None:
     """A survivor keeps its state, becomes the leader and notifies old members of their removal."""
 
     async def body() -> None:
-        cluster = Cluster(tmp_path)
+        cluster = RaftCluster(tmp_path)
+        cluster.configure(snapshot_every_entries=200, keep_entries=20)
+        cluster.detect_failures_quickly()
         await cluster.grow(3)
         leader = await cluster.leader()
         for number in range(300):
@@ -40,7 +43,7 @@ def test_survivor_forms_new_cluster(tmp_path: Path) -> None:
         with pytest.raises(DirectoryInUse):
             force_new_cluster(cluster.path(2))
         await cluster.stop()
-        removed = await asyncio.to_thread(force_new_cluster, cluster.path(2), options=OPTIONS)
+        removed = await asyncio.to_thread(force_new_cluster, cluster.path(2), options=cluster.options)
         assert {member.raft_id for member in removed} == {1, 3}
         cluster.engines.clear()
         survivor = cluster.create(2)
