@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15orch_proto/etcd.proto\x12\x0c\x65tcdserverpb\"\t\n\x07Request\"8\n\x08Response\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\"I\n\x0eResponseHeader\x12\x12\n\ncluster_id\x18\x01 \x01(\x04\x12\x11\n\tmember_id\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x03\"\\\n\x08KeyValue\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x14\n\x0cmod_revision\x18\x03 \x01(\x03\x12\x0f\n\x07version\x18\x04 \x01(\x03\x12\r\n\x05value\x18\x05 \x01(\x0c\x12\r\n\x05lease\x18\x06 \x01(\x03\"=\n\x0cRangeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\r\n\x05limit\x18\x03 \x01(\x03\"b\n\rRangeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12#\n\x03kvs\x18\x02 \x03(\x0b\x32\x16.etcdserverpb.KeyValue\"7\n\nPutRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\r\n\x05lease\x18\x03 \x01(\x03\"4\n\x12\x44\x65leteRangeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\"\xa4\x01\n\x07\x43ompare\x12,\n\x06target\x18\x02 \x01(\x0e\x32\x1c.etcdserverpb.Compare.Target\x12\x0b\n\x03key\x18\x03 \x01(\x0c\x12\x16\n\x0cmod_revision\x18\x06 \x01(\x03H\x00\x12\x0f\n\x05value\x18\x07 \x01(\x0cH\x00\")\n\x06Target\x12\x0b\n\x07VERSION\x10\x00\x12\x07\n\x03MOD\x10\x02\x12\t\n\x05VALUE\x10\x03\x42\n\n\x08\x65xpected\"s\n\tRequestOp\x12\'\n\x03put\x18\x02 \x01(\x0b\x32\x18.etcdserverpb.PutRequestH\x00\x12\x32\n\x06\x64\x65lete\x18\x03 \x01(\x0b\x32 .etcdserverpb.DeleteRangeRequestH\x00\x42\t\n\x07request\"^\n\nTxnRequest\x12&\n\x07\x63ompare\x18\x01 \x03(\x0b\x32\x15.etcdserverpb.Compare\x12(\n\x07success\x18\x02 \x03(\x0b\x32\x17.etcdserverpb.RequestOp\" \n\x0bTxnResponse\x12\x11\n\tsucceeded\x18\x02 \x01(\x08\"%\n\x11\x43ompactionRequest\x12\x10\n\x08revision\x18\x01 \x01(\x03\"\x83\x01\n\x0cWatchRequest\x12\x31\n\x06\x63reate\x18\x01 \x01(\x0b\x32!.etcdserverpb.WatchRequest.Create\x1a@\n\x06\x43reate\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\x16\n\x0estart_revision\x18\x03 \x01(\x03\"\x81\x01\n\rWatchResponse\x12\x10\n\x08\x63\x61nceled\x18\x04 \x01(\x08\x12\x31\n\x06\x65vents\x18\x0b \x03(\x0b\x32!.etcdserverpb.WatchResponse.Event\x1a+\n\x05\x45vent\x12\"\n\x02kv\x18\x02 \x01(\x0b\x32\x16.etcdserverpb.KeyValue\"\"\n\x11LeaseGrantRequest\x12\r\n\x05ttl_s\x18\x01 \x01(\x03\"\x1a\n\x0cLeaseRequest\x12\n\n\x02id\x18\x01 \x01(\x03\"*\n\rLeaseResponse\x12\n\n\x02id\x18\x02 \x01(\x03\x12\r\n\x05ttl_s\x18\x03 \x01(\x03\"l\n\x12MemberListResponse\x12\x38\n\x07members\x18\x02 \x03(\x0b\x32\'.etcdserverpb.MemberListResponse.Member\x1a\x1c\n\x06Member\x12\x12\n\nis_learner\x18\x05 \x01(\x08\"\x99\x01\n\x0eStatusResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x12\n\nsize_bytes\x18\x03 \x01(\x03\x12\x0e\n\x06leader\x18\x04 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x08 \x03(\t\x12\x14\n\x0cin_use_bytes\x18\t \x01(\x03\x32\x8f\x02\n\x02KV\x12@\n\x05Range\x12\x1a.etcdserverpb.RangeRequest\x1a\x1b.etcdserverpb.RangeResponse\x12G\n\x0b\x44\x65leteRange\x12 .etcdserverpb.DeleteRangeRequest\x1a\x16.etcdserverpb.Response\x12:\n\x03Txn\x12\x18.etcdserverpb.TxnRequest\x1a\x19.etcdserverpb.TxnResponse\x12\x42\n\x07\x43ompact\x12\x1f.etcdserverpb.CompactionRequest\x1a\x16.etcdserverpb.Response2M\n\x05Watch\x12\x44\n\x05Watch\x12\x1a.etcdserverpb.WatchRequest\x1a\x1b.etcdserverpb.WatchResponse(\x01\x30\x01\x32\xe5\x01\n\x05Lease\x12J\n\nLeaseGrant\x12\x1f.etcdserverpb.LeaseGrantRequest\x1a\x1b.etcdserverpb.LeaseResponse\x12\x41\n\x0bLeaseRevoke\x12\x1a.etcdserverpb.LeaseRequest\x1a\x16.etcdserverpb.Response\x12M\n\x0eLeaseKeepAlive\x12\x1a.etcdserverpb.LeaseRequest\x1a\x1b.etcdserverpb.LeaseResponse(\x01\x30\x01\x32P\n\x07\x43luster\x12\x45\n\nMemberList\x12\x15.etcdserverpb.Request\x1a .etcdserverpb.MemberListResponse2L\n\x0bMaintenance\x12=\n\x06Status\x12\x15.etcdserverpb.Request\x1a\x1c.etcdserverpb.StatusResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15orch_proto/etcd.proto\x12\x0c\x65tcdserverpb\"\t\n\x07Request\"8\n\x08Response\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\"I\n\x0eResponseHeader\x12\x12\n\ncluster_id\x18\x01 \x01(\x04\x12\x11\n\tmember_id\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x03\"\\\n\x08KeyValue\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x14\n\x0cmod_revision\x18\x03 \x01(\x03\x12\x0f\n\x07version\x18\x04 \x01(\x03\x12\r\n\x05value\x18\x05 \x01(\x0c\x12\r\n\x05lease\x18\x06 \x01(\x03\"=\n\x0cRangeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\r\n\x05limit\x18\x03 \x01(\x03\"b\n\rRangeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12#\n\x03kvs\x18\x02 \x03(\x0b\x32\x16.etcdserverpb.KeyValue\"7\n\nPutRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\r\n\x05lease\x18\x03 \x01(\x03\"4\n\x12\x44\x65leteRangeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\"\xa4\x01\n\x07\x43ompare\x12,\n\x06target\x18\x02 \x01(\x0e\x32\x1c.etcdserverpb.Compare.Target\x12\x0b\n\x03key\x18\x03 \x01(\x0c\x12\x16\n\x0cmod_revision\x18\x06 \x01(\x03H\x00\x12\x0f\n\x05value\x18\x07 \x01(\x0cH\x00\")\n\x06Target\x12\x0b\n\x07VERSION\x10\x00\x12\x07\n\x03MOD\x10\x02\x12\t\n\x05VALUE\x10\x03\x42\n\n\x08\x65xpected\"s\n\tRequestOp\x12\'\n\x03put\x18\x02 \x01(\x0b\x32\x18.etcdserverpb.PutRequestH\x00\x12\x32\n\x06\x64\x65lete\x18\x03 \x01(\x0b\x32 .etcdserverpb.DeleteRangeRequestH\x00\x42\t\n\x07request\"^\n\nTxnRequest\x12&\n\x07\x63ompare\x18\x01 \x03(\x0b\x32\x15.etcdserverpb.Compare\x12(\n\x07success\x18\x02 \x03(\x0b\x32\x17.etcdserverpb.RequestOp\" \n\x0bTxnResponse\x12\x11\n\tsucceeded\x18\x02 \x01(\x08\"%\n\x11\x43ompactionRequest\x12\x10\n\x08revision\x18\x01 \x01(\x03\"k\n\x0cWatchRequest\x12\x31\n\x06\x63reate\x18\x01 \x01(\x0b\x32!.etcdserverpb.WatchRequest.Create\x1a(\n\x06\x43reate\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\"\x81\x01\n\rWatchResponse\x12\x10\n\x08\x63\x61nceled\x18\x04 \x01(\x08\x12\x31\n\x06\x65vents\x18\x0b \x03(\x0b\x32!.etcdserverpb.WatchResponse.Event\x1a+\n\x05\x45vent\x12\"\n\x02kv\x18\x02 \x01(\x0b\x32\x16.etcdserverpb.KeyValue\"\"\n\x11LeaseGrantRequest\x12\r\n\x05ttl_s\x18\x01 \x01(\x03\"\x1a\n\x0cLeaseRequest\x12\n\n\x02id\x18\x01 \x01(\x03\"*\n\rLeaseResponse\x12\n\n\x02id\x18\x02 \x01(\x03\x12\r\n\x05ttl_s\x18\x03 \x01(\x03\"l\n\x12MemberListResponse\x12\x38\n\x07members\x18\x02 \x03(\x0b\x32\'.etcdserverpb.MemberListResponse.Member\x1a\x1c\n\x06Member\x12\x12\n\nis_learner\x18\x05 \x01(\x08\"\x99\x01\n\x0eStatusResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x12\n\nsize_bytes\x18\x03 \x01(\x03\x12\x0e\n\x06leader\x18\x04 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x08 \x03(\t\x12\x14\n\x0cin_use_bytes\x18\t \x01(\x03\x32\x8f\x02\n\x02KV\x12@\n\x05Range\x12\x1a.etcdserverpb.RangeRequest\x1a\x1b.etcdserverpb.RangeResponse\x12G\n\x0b\x44\x65leteRange\x12 .etcdserverpb.DeleteRangeRequest\x1a\x16.etcdserverpb.Response\x12:\n\x03Txn\x12\x18.etcdserverpb.TxnRequest\x1a\x19.etcdserverpb.TxnResponse\x12\x42\n\x07\x43ompact\x12\x1f.etcdserverpb.CompactionRequest\x1a\x16.etcdserverpb.Response2M\n\x05Watch\x12\x44\n\x05Watch\x12\x1a.etcdserverpb.WatchRequest\x1a\x1b.etcdserverpb.WatchResponse(\x01\x30\x01\x32\xe5\x01\n\x05Lease\x12J\n\nLeaseGrant\x12\x1f.etcdserverpb.LeaseGrantRequest\x1a\x1b.etcdserverpb.LeaseResponse\x12\x41\n\x0bLeaseRevoke\x12\x1a.etcdserverpb.LeaseRequest\x1a\x16.etcdserverpb.Response\x12M\n\x0eLeaseKeepAlive\x12\x1a.etcdserverpb.LeaseRequest\x1a\x1b.etcdserverpb.LeaseResponse(\x01\x30\x01\x32P\n\x07\x43luster\x12\x45\n\nMemberList\x12\x15.etcdserverpb.Request\x1a .etcdserverpb.MemberListResponse2L\n\x0bMaintenance\x12=\n\x06Status\x12\x15.etcdserverpb.Request\x1a\x1c.etcdserverpb.StatusResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -59,34 +59,34 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TXNRESPONSE']._serialized_end=963
   _globals['_COMPACTIONREQUEST']._serialized_start=965
   _globals['_COMPACTIONREQUEST']._serialized_end=1002
-  _globals['_WATCHREQUEST']._serialized_start=1005
-  _globals['_WATCHREQUEST']._serialized_end=1136
-  _globals['_WATCHREQUEST_CREATE']._serialized_start=1072
-  _globals['_WATCHREQUEST_CREATE']._serialized_end=1136
-  _globals['_WATCHRESPONSE']._serialized_start=1139
-  _globals['_WATCHRESPONSE']._serialized_end=1268
-  _globals['_WATCHRESPONSE_EVENT']._serialized_start=1225
-  _globals['_WATCHRESPONSE_EVENT']._serialized_end=1268
-  _globals['_LEASEGRANTREQUEST']._serialized_start=1270
-  _globals['_LEASEGRANTREQUEST']._serialized_end=1304
-  _globals['_LEASEREQUEST']._serialized_start=1306
-  _globals['_LEASEREQUEST']._serialized_end=1332
-  _globals['_LEASERESPONSE']._serialized_start=1334
-  _globals['_LEASERESPONSE']._serialized_end=1376
-  _globals['_MEMBERLISTRESPONSE']._serialized_start=1378
-  _globals['_MEMBERLISTRESPONSE']._serialized_end=1486
-  _globals['_MEMBERLISTRESPONSE_MEMBER']._serialized_start=1458
-  _globals['_MEMBERLISTRESPONSE_MEMBER']._serialized_end=1486
-  _globals['_STATUSRESPONSE']._serialized_start=1489
-  _globals['_STATUSRESPONSE']._serialized_end=1642
-  _globals['_KV']._serialized_start=1645
-  _globals['_KV']._serialized_end=1916
-  _globals['_WATCH']._serialized_start=1918
-  _globals['_WATCH']._serialized_end=1995
-  _globals['_LEASE']._serialized_start=1998
-  _globals['_LEASE']._serialized_end=2227
-  _globals['_CLUSTER']._serialized_start=2229
-  _globals['_CLUSTER']._serialized_end=2309
-  _globals['_MAINTENANCE']._serialized_start=2311
-  _globals['_MAINTENANCE']._serialized_end=2387
+  _globals['_WATCHREQUEST']._serialized_start=1004
+  _globals['_WATCHREQUEST']._serialized_end=1111
+  _globals['_WATCHREQUEST_CREATE']._serialized_start=1071
+  _globals['_WATCHREQUEST_CREATE']._serialized_end=1111
+  _globals['_WATCHRESPONSE']._serialized_start=1114
+  _globals['_WATCHRESPONSE']._serialized_end=1243
+  _globals['_WATCHRESPONSE_EVENT']._serialized_start=1200
+  _globals['_WATCHRESPONSE_EVENT']._serialized_end=1243
+  _globals['_LEASEGRANTREQUEST']._serialized_start=1245
+  _globals['_LEASEGRANTREQUEST']._serialized_end=1279
+  _globals['_LEASEREQUEST']._serialized_start=1281
+  _globals['_LEASEREQUEST']._serialized_end=1307
+  _globals['_LEASERESPONSE']._serialized_start=1309
+  _globals['_LEASERESPONSE']._serialized_end=1351
+  _globals['_MEMBERLISTRESPONSE']._serialized_start=1353
+  _globals['_MEMBERLISTRESPONSE']._serialized_end=1461
+  _globals['_MEMBERLISTRESPONSE_MEMBER']._serialized_start=1433
+  _globals['_MEMBERLISTRESPONSE_MEMBER']._serialized_end=1461
+  _globals['_STATUSRESPONSE']._serialized_start=1464
+  _globals['_STATUSRESPONSE']._serialized_end=1617
+  _globals['_KV']._serialized_start=1620
+  _globals['_KV']._serialized_end=1891
+  _globals['_WATCH']._serialized_start=1893
+  _globals['_WATCH']._serialized_end=1970
+  _globals['_LEASE']._serialized_start=1973
+  _globals['_LEASE']._serialized_end=2202
+  _globals['_CLUSTER']._serialized_start=2204
+  _globals['_CLUSTER']._serialized_end=2284
+  _globals['_MAINTENANCE']._serialized_start=2286
+  _globals['_MAINTENANCE']._serialized_end=2362
 # @@protoc_insertion_point(module_scope)

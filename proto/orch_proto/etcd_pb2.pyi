@@ -353,20 +353,17 @@ class WatchRequest(_message.Message):
 
         KEY_FIELD_NUMBER: _builtins.int
         RANGE_END_FIELD_NUMBER: _builtins.int
-        START_REVISION_FIELD_NUMBER: _builtins.int
         key: _builtins.bytes
         range_end: _builtins.bytes
-        start_revision: _builtins.int
         def __init__(
             self,
             *,
             key: _builtins.bytes = ...,
             range_end: _builtins.bytes = ...,
-            start_revision: _builtins.int = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "range_end", b"range_end", "start_revision", b"start_revision"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "range_end", b"range_end"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

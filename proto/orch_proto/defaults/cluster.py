@@ -162,6 +162,11 @@ RAFT_QUEUE_MESSAGES: Final = _group.add(
     "messages queued for one manager", 4096, "count", "limit", "as in Swarm; the excess is dropped and resent"
 )
 RAFT_QUEUE_BYTES: Final = _group.add("data queued for one manager", 64 * MIB, "bytes", "limit", "bounds memory")
+ETCD_PORT: Final = _group.add("etcd's client port", 2379, "port", "default", "as in etcd")
+ETCD_LEASE_MS: Final = _group.add(
+    "lease of a manager in etcd", 4000, "ms", "default", "outlasts an election in etcd, which takes up to 2 s"
+)
+ETCD_ENDPOINTS: Final = _group.add("endpoints of etcd", 9, "count", "limit", "etcd recommends at most 7 members")
 PROPOSAL_TIMEOUT_MS: Final = _group.add(
     "proposal",
     10_000,

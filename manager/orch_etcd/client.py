@@ -1,0 +1,187 @@
+"""Calls etcd through one endpoint at a time, and moves on to the next when it fails.
+
+A call without an answer is sent again, so every request must be safe to repeat, and to arrive late.
+"""
+
+import asyncio
+import contextlib
+import itertools
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+import grpc
+import grpc.aio
+
+from orch_consensus.errors import DatastoreError
+from orch_etcd.endpoints import Credentials, Endpoint
+from orch_etcd.errors import Obsolete, QuotaExceeded
+from orch_proto import etcd_pb2 as etcd
+from orch_proto.datastore_pb2 import DatastoreSpec
+from orch_proto.etcd_pb2_grpc import KVStub, LeaseStub, WatchStub
+
+R = TypeVar("R")
+#: Makes a member without a quorum refuse calls and end watches, instead of leaving them waiting.
+REQUIRE_LEADER = (("hasleader", "true"),)
+#: The time limit at one endpoint. A sick member may still accept connections.
+ATTEMPT_S = 1.5
+#: The time limit for a request or response of megabytes.
+BULK_ATTEMPT_S = 10.0
+#: How long a call is repeated. An election in etcd takes up to 2 s.
+_RETRY_FOR_S = 3.0
+_PAUSE_S = 0.05
+_DENIED = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
+
+
+class EtcdClient:
+    """A client for one etcd cluster. It must be used from a single event loop.
+
+    All calls raise `DatastoreError` if etcd refuses them or no endpoint answers in time.
+    """
+
+    def __init__(self) -> None:
+        self.endpoints: tuple[Endpoint, ...] = ()
+        self.credentials: Credentials | None = None
+        self._current = 0
+        self._watches: set[asyncio.Timeout] = set()
+        self._closing: set[asyncio.Task[None]] = set()
+
+    def configure(self, spec: DatastoreSpec, credentials: Credentials) -> None:
+        """Sets the endpoints and credentials. Calls in progress may finish on the old connections."""
+        if credentials == self.credentials and list(spec.endpoints) == [each.url for each in self.endpoints]:
+            return
+        for old in self.endpoints:
+            # Closing a channel at once would cancel the tasks that wait for its calls.
+            task = asyncio.create_task(old.channel.close(grace=BULK_ATTEMPT_S + 1))
+            self._closing.add(task)
+            task.add_done_callback(self._closing.discard)
+        self.endpoints = tuple(Endpoint(url, credentials) for url in spec.endpoints)
+        self.credentials = credentials
+        self._use(0)
+
+    async def close(self) -> None:
+        """Closes all connections. No call may be in progress."""
+        await asyncio.gather(*self._closing, *(endpoint.channel.close(None) for endpoint in self.endpoints))
+
+    async def get(
+        self, key: bytes, end: bytes = b"", *, limit: int = 0, attempt_s: float = ATTEMPT_S
+    ) -> etcd.RangeResponse:
+        """Reads a key, or the keys from `key` up to but excluding `end`. The read is linearizable."""
+        request = etcd.RangeRequest(key=key, range_end=end, limit=limit)
+        response: etcd.RangeResponse = await self._call(lambda channel: KVStub(channel).Range, request, attempt_s)
+        return response
+
+    async def transact(
+        self, conditions: Sequence[etcd.Compare], operations: Sequence[etcd.RequestOp], *, attempt_s: float = ATTEMPT_S
+    ) -> bool:
+        """Performs the operations atomically if all conditions hold. Returns whether the last attempt did."""
+        request = etcd.TxnRequest(compare=conditions, success=operations)
+        return bool((await self._call(lambda channel: KVStub(channel).Txn, request, attempt_s)).succeeded)
+
+    async def delete(self, key: bytes, end: bytes = b"") -> None:
+        """Deletes a key or a range. Unlike a transaction, this works when etcd is full."""
+        await self._call(lambda channel: KVStub(channel).DeleteRange, etcd.DeleteRangeRequest(key=key, range_end=end))
+
+    async def compact(self, revision: int) -> None:
+        """Discards the history of all keys before a revision."""
+        with contextlib.suppress(Obsolete):
+            await self._call(lambda channel: KVStub(channel).Compact, etcd.CompactionRequest(revision=revision))
+
+    async def grant_lease(self, ttl_s: int) -> etcd.LeaseResponse:
+        """Returns a new lease. etcd raises a time to live that is below its minimum."""
+        request = etcd.LeaseGrantRequest(ttl_s=ttl_s)
+        response: etcd.LeaseResponse = await self._call(lambda channel: LeaseStub(channel).LeaseGrant, request)
+        return response
+
+    async def renew_lease(self, lease_id: int) -> int:
+        """Renews a lease, and returns its time to live in seconds, which is 0 if it has expired."""
+
+        def method(channel: grpc.aio.Channel) -> Any:
+            # Each renewal has a stream of its own, so that it has a time limit.
+            async def renew(request: etcd.LeaseRequest, **options: Any) -> list[int]:
+                return [each.ttl_s async for each in LeaseStub(channel).LeaseKeepAlive(iter([request]), **options)]
+
+            return renew
+
+        return int(max([0, *await self._call(method, etcd.LeaseRequest(id=lease_id), ATTEMPT_S / 2)]))
+
+    async def revoke_lease(self, lease_id: int) -> None:
+        """Ends a lease and deletes its keys."""
+        with contextlib.suppress(Obsolete):
+            await self._call(lambda channel: LeaseStub(channel).LeaseRevoke, etcd.LeaseRequest(id=lease_id))
+
+    async def watch(self, key: bytes, end: bytes, notify: Callable[[list[etcd.KeyValue]], None]) -> None:
+        """Reports changes of a range until cancelled.
+
+        A watch starts at the present, so compaction cannot affect it. It reports an empty list each time it starts,
+        because changes may have been missed.
+        """
+        request = etcd.WatchRequest(create=etcd.WatchRequest.Create(key=key, range_end=end))
+        while True:
+            stub: Any = WatchStub(self.endpoints[self._current].channel)
+            stream = stub.Watch(metadata=REQUIRE_LEADER)
+            with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError):
+                async with asyncio.timeout(None) as limit:
+                    self._watches.add(limit)
+                    try:
+                        await stream.write(request)
+                        async for response in stream:
+                            if response.canceled:
+                                break
+                            notify([event.kv for event in response.events])
+                    finally:
+                        self._watches.discard(limit)
+                        stream.cancel()
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _call(self, method: Callable[[Any], Any], request: object, attempt_s: float = ATTEMPT_S) -> Any:
+        loop = asyncio.get_running_loop()
+        until_s = loop.time() + _RETRY_FOR_S
+        failures: dict[Endpoint, grpc.aio.AioRpcError] = {}
+        for attempt in itertools.count(1):
+            endpoint = self.endpoints[self._current]
+            try:
+                return await method(endpoint.channel)(request, timeout=attempt_s, metadata=REQUIRE_LEADER)
+            except grpc.aio.AioRpcError as error:
+                if refusal := refusal_of(error, was_repeated=attempt > 1):
+                    raise refusal from None
+                failures[endpoint] = error
+            if endpoint is self.endpoints[self._current]:
+                self._use((self._current + 1) % len(self.endpoints))
+            if attempt >= len(self.endpoints):
+                if loop.time() >= until_s:
+                    break
+                await asyncio.sleep(_PAUSE_S)
+        raise await _explain(failures)
+
+    def _use(self, position: int) -> None:
+        """Changes the endpoint, also that of the watches."""
+        self._current = position
+        while self._watches:
+            self._watches.pop().reschedule(0)
+
+
+def refusal_of(error: grpc.aio.AioRpcError, *, was_repeated: bool = False) -> DatastoreError | None:
+    """Returns the error for a call that every member would refuse, or None if another attempt may succeed."""
+    details = error.details() or ""
+    if "space exceeded" in details:
+        return QuotaExceeded(was_repeated=was_repeated)
+    if error.code() in (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.OUT_OF_RANGE):
+        return Obsolete(f"etcd reports {details!r}", "try again")
+    if error.code() in _DENIED or "user name is empty" in details:
+        advice = "grant the user that the client certificate names (its CN) read and write access to the prefix"
+        return DatastoreError("etcd denies access", advice)
+    if "request is too large" in details or "larger than max" in details:
+        return DatastoreError("etcd refuses a request as too large", "set its --max-request-bytes to 1572864 or more")
+    return None
+
+
+async def _explain(failures: dict[Endpoint, grpc.aio.AioRpcError]) -> DatastoreError:
+    """Returns one error that names the cause at each endpoint."""
+    causes = await asyncio.gather(*(asyncio.to_thread(each.explain, failure) for each, failure in failures.items()))
+    urls: dict[str, list[str]] = {}
+    for endpoint, cause in sorted(zip(failures, causes, strict=True), key=lambda pair: pair[0].url):
+        urls.setdefault(cause.reason, []).append(endpoint.url)
+    reason = ", and ".join(f"etcd at {', '.join(group)} {reason}" for reason, group in urls.items())
+    # A member that has answered knows more than one that has not.
+    best = min(causes, key=lambda cause: "quorum" not in cause.reason)
+    return DatastoreError(reason, best.advice)

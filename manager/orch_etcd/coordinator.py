@@ -1,0 +1,345 @@
+"""Follows the log, stands for election and leads, in one task.
+
+That task either follows or leads, and stops the writer before it follows again. An entry is therefore applied by
+exactly one of the two, however late etcd answers. Watches only wake the task; it decides on linearizable reads.
+"""
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Coroutine
+from typing import Any
+
+from orch_consensus.engine import TERMS_AHEAD, LeadershipChange, Observer, Suffrage
+from orch_consensus.errors import DatastoreError, DatastoreFull, FatalError, NotLeader, Removed
+from orch_consensus.exit_watch import wait_for_exit
+from orch_consensus.leadership import LeadershipFeed
+from orch_etcd.errors import LeadershipLost, LogRewound
+from orch_etcd.keyspace import end_of
+from orch_etcd.lease import Lease
+from orch_etcd.replica import Replica
+from orch_etcd.session import Session
+from orch_etcd.shared_state import Leader, View
+from orch_etcd.writer import EtcdOptions, Writer
+from orch_proto import etcd_pb2 as etcd
+from orch_rpc.addresses import parse_address
+from orch_support import loggers
+
+_log = loggers.get("etcd")
+#: How often the meta keys are read although no watch reported a change.
+_POLL_S = 1.0
+_RETRY_S = 0.25
+#: How long a leader that refuses connections has to show that it is running.
+_PROBE_S = 0.06
+_SNAPSHOT_RETRY_S = 10.0
+#: The share of etcd's quota that the entries between two snapshots may take.
+_QUOTA_SHARE = 8
+#: Records from the watch that may wait. If there are more, they are read from etcd instead.
+_WATCHED_RECORDS = 64
+
+
+class Coordinator:
+    """This manager's part in the cluster."""
+
+    def __init__(
+        self, session: Session, replica: Replica, feed: LeadershipFeed, options: EtcdOptions, observer: Observer
+    ) -> None:
+        self._session = session
+        self._replica = replica
+        self._options = options
+        self._observer = observer
+        self.lease = Lease(session.client, options.lease_s)
+        self._feed = feed
+        self.leadership = LeadershipChange(0, is_leader=False, leader_id=None)
+        feed.publish(self.leadership)
+        #: The latest meta keys, or None while etcd cannot be read.
+        self.view: View | None = None
+        self.problem: DatastoreError | None = None
+        #: Set while this manager leads.
+        self.writer: Writer | None = None
+        #: Set once this manager leads, follows or knows why it cannot.
+        self.has_started = asyncio.Event()
+        self._wake = asyncio.Event()
+        self._applied = asyncio.Event()
+        self._refresh_at_s = 0.0
+        self._readers: list[asyncio.Future[int]] = []
+        self._is_first_view = True
+        self._led_term = 0
+        self._snapshot_index = 0
+
+    async def run(self) -> None:
+        """Runs until cancelled. Raises `FatalError` if the process must exit."""
+        while True:
+            try:
+                keys = (await self._session.open()).keys
+                watch = self._session.client.watch(keys.meta, keys.written, lambda _: self.refresh())
+                await run_together(watch, self._follow_and_lead())
+            except DatastoreError as error:
+                if self.problem is None or self.problem.reason != error.reason:
+                    _log.error("etcd.unusable", reason=error)
+                self.problem, self.view = error, None
+                self._announce(None)
+                self.fail_readers(error)
+                self.has_started.set()
+                await asyncio.sleep(_RETRY_S)
+
+    def refresh(self) -> None:
+        """Has the meta keys read again now."""
+        self._refresh_at_s = 0.0
+        self._wake.set()
+
+    def request_read(self) -> asyncio.Future[int]:
+        """Returns a future for the applied index, once it covers all that has been committed so far."""
+        self._readers.append(asyncio.get_running_loop().create_future())
+        self.refresh()
+        return self._readers[-1]
+
+    def fail_readers(self, error: Exception) -> None:
+        """Fails all read barriers."""
+        readers, self._readers = self._readers, []
+        for reader in readers:
+            if not reader.done():
+                reader.set_exception(error)
+
+    async def _follow_and_lead(self) -> None:
+        while True:
+            leader = await self._follow()
+            with contextlib.suppress(LeadershipLost):
+                await self._lead(leader)
+
+    # ---- following -------------------------------------------------------------------------------
+
+    async def _follow(self) -> Leader:
+        """Applies the log until this manager is elected and has applied all of it."""
+        state, records = self._session.state, deque[etcd.KeyValue](maxlen=_WATCHED_RECORDS)
+
+        def watched(items: list[etcd.KeyValue]) -> None:
+            records.extend(item for item in items if item.value)
+            self._wake.set()
+
+        async def follow() -> Leader:
+            self.refresh()
+            while True:
+                await self._wait_for_work()
+                items = [records.popleft() for _ in range(len(records))]
+                await self._replica.apply_sealed(state, items)
+                self._check_membership()
+                has_gap = bool(items) and items[-1].key > state.keys.record(self._replica.applied.index)
+                if (has_gap or self._is_refresh_due()) and (leader := await self._follow_once()):
+                    return leader
+
+        watch = state.client.watch(state.keys.log, end_of(state.keys.log), watched)
+        leader: Leader = await run_together(watch, self._watch_leader(), follow())
+        return leader
+
+    async def _follow_once(self) -> Leader | None:
+        """Catches up with etcd, and stands for election if necessary. Returns the leader if it is this manager."""
+        readers = len(self._readers)
+        view = await self._read_view()
+        await self._replica.catch_up(self._session.state, view)
+        self._check_membership()
+        former_lease_id = view.alive.get(self._session.member.raft_id) if self._is_first_view else None
+        self._is_first_view = False
+        if former_lease_id:
+            # The lock on the directory proves that the process which held this lease has ended.
+            await self._session.client.revoke_lease(former_lease_id)
+            self.refresh()
+            return None
+        await self._register(view)
+        self.problem, leader = None, view.leader
+        is_own = leader is not None and leader.raft_id == self._session.member.raft_id
+        is_rewound = view.term < self._session.member.term
+        holds_lease = leader is not None and leader.lease_id == self.lease.id
+        if holds_lease and self._may_lead() and not is_rewound and view.term > self._led_term:
+            return leader
+        self._announce(None if is_own else leader)
+        self._release_readers(readers)
+        # A term is led only once, because a write from the first time may still arrive.
+        if self._may_lead() and (leader is None or holds_lease or is_rewound):
+            with contextlib.suppress(DatastoreFull):
+                await self.elect(view, self._session.member.raft_id, self.lease.id)
+                return None
+        self.has_started.set()
+        return None
+
+    async def _register(self, view: View) -> None:
+        """Makes sure that this manager has a lease and is listed as alive, unless etcd is full."""
+        raft_id = self._session.member.raft_id
+        with contextlib.suppress(DatastoreFull):
+            if not self.lease.id:
+                await self.lease.grant()
+            if raft_id not in view.alive:
+                await self._session.state.register(raft_id, self.lease.id)
+
+    async def elect(self, view: View, raft_id: int, lease_id: int, *conditions: etcd.Compare) -> None:
+        """Makes a manager the leader, unless there has been an election since `view`."""
+        seen = self._session.member.term
+        term = view.term + 1 if view.term >= seen else seen + TERMS_AHEAD
+        self._observer.election_started()
+        await self._session.state.elect(view, Leader(raft_id, term, lease_id), *conditions)
+        self.refresh()
+
+    async def _watch_leader(self) -> None:
+        """Takes over as soon as the leader's process has ended."""
+        while True:
+            announced = self.leadership
+            leader = self.view.leader if self.view is not None and announced.leader_id else None
+            member = self._replica.membership.find(leader.raft_id) if leader is not None else None
+            changed = self._wait_for_change(announced)
+            if leader is None or member is None or not member.address:
+                await changed
+            else:
+                await run_together(changed, self._replace_after_exit(leader, member.address))
+
+    async def _wait_for_change(self, announced: LeadershipChange) -> None:
+        async for change in self._feed.watch():
+            if change is not announced:
+                return
+
+    async def _replace_after_exit(self, leader: Leader, address: str) -> None:
+        location = parse_address(address)
+        await wait_for_exit(location.host, location.port)
+        view, raft_id = self.view, self._session.member.raft_id
+        if view is not None and view.leader == leader and self._may_lead():
+            with contextlib.suppress(DatastoreError):
+                # A firewall can refuse connections too, so the leader gets a chance to object.
+                is_unanswered = await self._session.state.probe(leader, raft_id)
+                await asyncio.sleep(_PROBE_S)
+                await self.elect(view, raft_id, self.lease.id, is_unanswered)
+
+    # ---- leading ---------------------------------------------------------------------------------
+
+    async def _lead(self, leader: Leader) -> None:
+        """Leads for one term. Raises `LeadershipLost` or `DatastoreError` at its end."""
+        self._led_term = leader.term
+        writer = self.writer = Writer(self._session.state, self._replica, leader, self._observer, self._on_applied)
+        self._announce(leader)
+        self.has_started.set()
+        reason = "this manager lost its leadership"
+        try:
+            await run_together(
+                writer.run(self._options.max_proposal_bytes),
+                self._confirm_leadership(writer),
+                self._save_snapshots(writer),
+                self._wait_for_lease_end(),
+            )
+        except DatastoreError as error:
+            reason = error.reason
+            raise
+        finally:
+            self.writer = None
+            self._announce(None)
+            self._replica.proposals.drop_in_flight(reason)
+            self._replica.proposals.refuse_waiting(NotLeader(None, leader.raft_id))
+
+    async def _confirm_leadership(self, writer: Writer) -> None:
+        """Answers probes and read barriers for as long as etcd names this leader."""
+        state, leader = self._session.state, writer.leader
+        if self._readers:
+            self.refresh()
+        while True:
+            await self._wait_for_work()
+            readers = len(self._readers)
+            view = await self._read_view()
+            if view.leader != leader:
+                await writer.wait_idle()
+                raise LeadershipLost
+            if view.is_probed:
+                await state.client.delete(state.keys.probe)
+            if not self._is_voter():
+                await self.lease.revoke()
+                raise LeadershipLost
+            await self._register(view)
+            while readers and self._replica.applied.index < view.last_index:
+                self._applied.clear()  # the answer to the last write is on its way
+                await self._applied.wait()
+            self._release_readers(readers)
+
+    async def _wait_for_lease_end(self) -> None:
+        while remaining_s := self.lease.remaining_s:  # noqa: ASYNC110  # each renewal moves the deadline
+            await asyncio.sleep(remaining_s)
+        raise LeadershipLost
+
+    async def _save_snapshots(self, writer: Writer) -> None:
+        applied, options = self._replica.applied, self._options
+        while True:
+            self._applied.clear()
+            await self._applied.wait()
+            quota_share = self._session.monitor.quota_bytes // _QUOTA_SHARE or options.snapshot_every_bytes
+            is_due = applied.bytes_since_snapshot >= min(options.snapshot_every_bytes, quota_share)
+            if is_due or applied.index - self._snapshot_index >= options.snapshot_every_entries:
+                self._snapshot_index, applied.bytes_since_snapshot = applied.index, 0
+                if not await writer.save_snapshot(compact=not self._session.access.spec.skip_compaction):
+                    self._snapshot_index = -options.snapshot_every_entries
+                    await asyncio.sleep(_SNAPSHOT_RETRY_S)
+
+    def _on_applied(self) -> None:
+        self._applied.set()
+        self._check_membership()
+
+    # ---- both roles ------------------------------------------------------------------------------
+
+    async def _wait_for_work(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(self._refresh_at_s):
+                await self._wake.wait()
+        self._wake.clear()
+
+    def _is_refresh_due(self) -> bool:
+        return asyncio.get_running_loop().time() >= self._refresh_at_s
+
+    async def _read_view(self) -> View:
+        self._refresh_at_s = asyncio.get_running_loop().time() + _POLL_S
+        applied = self._replica.applied
+        applied_before = applied.index
+        view = await self._session.state.view()
+        if view.last_index < applied_before:
+            raise LogRewound
+        if self.view is not None and self.writer is None and view.snapshot != self.view.snapshot:
+            applied.bytes_since_snapshot = 0
+        if self.writer is None:
+            self._snapshot_index = view.snapshot.meta.index
+        self.view = view
+        self._session.saw_term(view.term)
+        return view
+
+    def _release_readers(self, count: int) -> None:
+        """Resolves the first read barriers, which were requested before the last view was read."""
+        for reader in self._readers[:count]:
+            if not reader.done():
+                reader.set_result(self._replica.applied.index)
+        del self._readers[:count]
+
+    def _check_membership(self) -> None:
+        if self._session.member.raft_id in self._replica.membership.removed_ids:
+            raise Removed(self._session.member.raft_id)
+
+    def _is_voter(self) -> bool:
+        member = self._replica.membership.find(self._session.member.raft_id)
+        return member is not None and member.suffrage is Suffrage.VOTER
+
+    def _may_lead(self) -> bool:
+        return self._is_voter() and bool(self.lease.remaining_s)
+
+    def _announce(self, leader: Leader | None) -> None:
+        term = self.view.term if self.view is not None else self.leadership.term
+        change = LeadershipChange(term, is_leader=self.writer is not None, leader_id=leader.raft_id if leader else None)
+        if change != self.leadership:
+            _log.info("etcd.leader_changed", term=term, leader=f"{leader.raft_id:x}" if leader else "none")
+            self.leadership = change
+            self._feed.publish(change)
+
+
+async def run_together(*coroutines: Coroutine[Any, Any, Any]) -> Any:
+    """Runs coroutines until one ends, stops the others, and returns its result or raises its exception."""
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+    for outcome in outcomes:
+        if isinstance(outcome, FatalError):
+            raise outcome
+    return done.pop().result()

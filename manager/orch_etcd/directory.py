@@ -1,0 +1,115 @@
+"""The state directory of a manager whose state is in etcd.
+
+lock            held by the process that uses the directory
+datastore.json  the endpoints, prefix and TLS files; an operator may edit it
+data.key        the sealing key; mode 0600; sealed if autolock is on
+member.json     the Raft ID, the ID of the state, and the highest term that the manager has seen
+"""
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from google.protobuf import json_format
+
+from orch_consensus.errors import DataKeyError, DatastoreError, DurabilityLost, MemberFileCorrupt, StateLocked
+from orch_consensus.files import OsFiles
+from orch_consensus.key_file import read_key_file, write_key_file
+from orch_consensus.keys import Keyring
+from orch_model.datastore import InvalidDatastore, checked_spec
+from orch_proto.datastore_pb2 import DatastoreAccess, DatastoreSpec
+from orch_support.state_files import write_file
+
+LOCK = "lock"
+_SPEC = "datastore.json"
+_KEY = "data.key"
+_MEMBER = "member.json"
+
+
+@dataclass(frozen=True, slots=True)
+class MemberFile:
+    """The contents of member.json."""
+
+    raft_id: int
+    state_id: str
+    #: A lower term in etcd shows that etcd was restored from a backup.
+    term: int = 0
+
+
+def is_initialised(directory: Path) -> bool:
+    """Returns whether the directory belongs to a manager whose state is in etcd."""
+    return (directory / _MEMBER).exists()
+
+
+def write_directory(directory: Path, access: DatastoreAccess, raft_id: int, unlock_key: bytes | None = None) -> None:
+    """Prepares the directory of a new manager. An interrupted attempt can be repeated.
+
+    Raises:
+        DurabilityLost: A disk operation failed.
+    """
+    try:
+        OsFiles().create_directory(directory)
+        write_spec(directory, access.spec)
+        write_key(directory, access, unlock_key)
+        write_member(directory, MemberFile(raft_id, access.state_id))
+    except OSError as error:
+        raise DurabilityLost(f"prepare {directory} for a manager", error) from error
+
+
+def write_spec(directory: Path, spec: DatastoreSpec) -> None:
+    """Replaces the settings. A running engine follows within seconds. Raises OSError on failure."""
+    write_file(directory / _SPEC, json_format.MessageToJson(spec, preserving_proto_field_name=True).encode() + b"\n")
+
+
+def write_key(directory: Path, access: DatastoreAccess, unlock_key: bytes | None) -> None:
+    """Writes the sealing key, itself sealed if there is an unlock key. Raises OSError on failure."""
+    write_key_file(OsFiles(), directory / _KEY, Keyring.parse(access.sealing_key, directory / _KEY), unlock_key)
+
+
+def write_member(directory: Path, member: MemberFile) -> None:
+    """Replaces member.json. Raises OSError on failure."""
+    write_file(directory / _MEMBER, json.dumps(asdict(member)).encode() + b"\n")
+
+
+def read_member(directory: Path) -> MemberFile:
+    """Reads member.json.
+
+    Raises:
+        MemberFileCorrupt: The file is unreadable or malformed.
+    """
+    try:
+        fields = json.loads((directory / _MEMBER).read_bytes())
+        return MemberFile(int(fields["raft_id"]), str(fields["state_id"]), int(fields["term"]))
+    except (OSError, ValueError, KeyError, TypeError):
+        raise MemberFileCorrupt(directory / _MEMBER) from None
+
+
+def read_spec(directory: Path) -> DatastoreSpec:
+    """Reads the settings.
+
+    Raises:
+        DatastoreError: The file is unreadable or not valid.
+    """
+    try:
+        return checked_spec(json_format.Parse((directory / _SPEC).read_bytes(), DatastoreSpec()))
+    except (OSError, ValueError, json_format.ParseError, InvalidDatastore) as error:
+        reason = f"{directory / _SPEC} cannot be used ({' '.join(str(error).split())})"
+        raise DatastoreError(reason, "correct it, or copy it from another manager") from error
+
+
+def read_access(directory: Path, unlock_key: bytes | None = None) -> DatastoreAccess:
+    """Reads the settings and the sealing key.
+
+    Raises:
+        StateLocked: The key file is sealed, and the unlock key is missing or wrong.
+        MemberFileCorrupt: See `read_member`.
+        DatastoreError: The settings or the key file cannot be used.
+    """
+    try:
+        key = read_key_file(OsFiles(), directory / _KEY, unlock_key).format()
+    except StateLocked:
+        raise
+    except DataKeyError as error:
+        reason = f"the sealing key, {directory / _KEY}, is missing, malformed or accessible to other users"
+        raise DatastoreError(reason, "copy it from another manager, with mode 600") from error
+    return DatastoreAccess(spec=read_spec(directory), state_id=read_member(directory).state_id, sealing_key=key)

@@ -1,0 +1,155 @@
+"""Connections to etcd's members, and explanations of why they fail."""
+
+import http.client
+import socket
+import ssl
+from contextlib import closing
+from dataclasses import dataclass, field
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import grpc
+import grpc.aio
+from cryptography import x509
+
+from orch_consensus.errors import DatastoreError
+from orch_proto.datastore_pb2 import DatastoreSpec
+from orch_rpc.channels import CLIENT_OPTIONS
+
+_OPTIONS = [
+    *(
+        option
+        for option in CLIENT_OPTIONS
+        if option[0] not in ("grpc.default_authority", "grpc.max_reconnect_backoff_ms")
+    ),
+    ("grpc.max_reconnect_backoff_ms", 500),
+    # The library would otherwise share a connection between the channels from before and after a change of files.
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.dns_min_time_between_resolutions_ms", 1000),
+]
+_HTTP_TIMEOUT_S = 1.0
+_FILE_BYTES = 1 << 20
+_METRICS_BYTES = 4 << 20
+_QUOTA_METRIC = b"etcd_server_quota_backend_bytes "
+CHECK_ETCD = "check etcd with `etcdctl endpoint health`"
+
+
+@dataclass(frozen=True, slots=True)
+class Credentials:
+    """The contents of the TLS files, in PEM. Each is empty if the file is not set."""
+
+    ca: bytes
+    certificate: bytes
+    key: bytes = field(repr=False)
+    expiry_unix_ms: int
+    #: The same for Python's TLS library, whose errors are more precise than gRPC's.
+    context: ssl.SSLContext = field(compare=False)
+
+
+def read_credentials(spec: DatastoreSpec) -> Credentials:
+    """Reads the TLS files.
+
+    Raises:
+        DatastoreError: A file is missing or malformed, or the key does not belong to the certificate.
+    """
+    has_ca_file = spec.ca_file and (not spec.ca_pem or Path(spec.ca_file).exists())
+    ca = _read(spec.ca_file, "CA certificate") if has_ca_file else spec.ca_pem.encode()
+    certificate, key = _read(spec.cert_file, "client certificate"), _read(spec.key_file, "client key")
+    try:
+        context = ssl.create_default_context(cadata=ca.decode("ascii") or None)
+    except (ssl.SSLError, UnicodeDecodeError):
+        reason = f"{spec.ca_file} is not a certificate in PEM format"
+        raise DatastoreError(reason, "use the certificate of the CA that signed etcd's") from None
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as in gRPC
+    context.minimum_version = ssl.TLSVersion.TLSv1_3  # see orch_rpc
+    expiry_unix_ms = 0
+    if certificate:
+        try:
+            context.load_cert_chain(spec.cert_file, spec.key_file, password="")
+            expiry_unix_ms = int(x509.load_pem_x509_certificate(certificate).not_valid_after_utc.timestamp() * 1000)
+        except (OSError, ValueError):
+            reason = f"{spec.cert_file} and {spec.key_file} are not a certificate and its key"
+            raise DatastoreError(reason, "use a matching pair in PEM format, without a passphrase") from None
+    return Credentials(ca, certificate, key, expiry_unix_ms, context)
+
+
+def _read(path: str, what: str) -> bytes:
+    if not path:
+        return b""
+    advice = "put the file there, on this manager's host"
+    try:
+        if Path(path).stat().st_size not in range(1, _FILE_BYTES):  # pipes and devices have no size
+            raise DatastoreError(f"the {what} for etcd, {path}, is empty or too large", advice)
+        return Path(path).read_bytes()
+    except OSError as error:
+        raise DatastoreError(f"the {what} for etcd, {path}, cannot be read ({error.strerror})", advice) from error
+
+
+class Endpoint:
+    """One client URL of etcd. The caller must close `channel`."""
+
+    def __init__(self, url: str, credentials: Credentials) -> None:
+        self.url = url
+        self._parts = urlsplit(url)
+        self._credentials = credentials
+        target = f"dns:///{self._parts.netloc}"
+        if self._parts.scheme == "https":
+            tls = grpc.ssl_channel_credentials(
+                credentials.ca or None, credentials.key or None, credentials.certificate or None
+            )
+            self.channel = grpc.aio.secure_channel(target, tls, options=_OPTIONS)
+        else:
+            self.channel = grpc.aio.insecure_channel(target, options=_OPTIONS)
+
+    def quota_bytes(self) -> int:
+        """Returns etcd's quota, which only its metrics reveal, or 0 if they are not served. Blocks."""
+        try:
+            lines = self._get("/metrics").splitlines()
+            return next((int(float(line.split()[1])) for line in lines if line.startswith(_QUOTA_METRIC)), 0)
+        except (OSError, http.client.HTTPException, ValueError, OverflowError):
+            return 0
+
+    def explain(self, failure: grpc.aio.AioRpcError) -> DatastoreError:
+        """Returns why a call failed. It connects again, because gRPC reports most causes alike. Blocks."""
+        if "no leader" in (failure.details() or ""):
+            return DatastoreError("has no quorum", "start or reconnect more than half of etcd's members")
+        try:
+            is_etcd = b"etcdserver" in self._get("/version")
+        except (OSError, http.client.HTTPException) as error:
+            return self._connection_error(error)
+        if not is_etcd or failure.code() is grpc.StatusCode.UNIMPLEMENTED:
+            return DatastoreError("does not serve etcd's API", "use etcd's client URL, not its peer URL")
+        if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+            return DatastoreError("is too slow or has no quorum", CHECK_ETCD)
+        return DatastoreError(f"fails with {(failure.details() or '')[:200]!r}", CHECK_ETCD)
+
+    def _connection_error(self, error: Exception) -> DatastoreError:  # noqa: PLR0911  # one for each cause
+        alert = str(getattr(error, "reason", ""))
+        if isinstance(error, ssl.SSLCertVerificationError):
+            advice = "use the CA that signed it (--datastore-cafile) and a host name or address that it lists"
+            return DatastoreError(f"has a certificate that is not trusted ({error.verify_message})", advice)
+        if "PROTOCOL_VERSION" in alert:
+            return DatastoreError("does not support TLS 1.3", "use Debian's etcd, or version 3.5.8 or later")
+        if "ALERT" in alert and not self._credentials.certificate:
+            return DatastoreError("requires a client certificate", "set --datastore-certfile and --datastore-keyfile")
+        if "ALERT" in alert:
+            advice = "use one that etcd's --trusted-ca-file signed for client authentication and that has not expired"
+            return DatastoreError("rejects the client certificate", advice)
+        if isinstance(error, ssl.SSLError | ConnectionResetError | BrokenPipeError | http.client.HTTPException):
+            advice = "check that it is etcd's client URL, whether it uses http or https, and the client certificate"
+            return DatastoreError("closes the connection", advice)
+        if isinstance(error, socket.gaierror):
+            return DatastoreError("has an unknown host name", "correct the URL, or the name's DNS record")
+        advice = "check the URL and the firewall, and that etcd runs and listens there (--listen-client-urls)"
+        is_refused = isinstance(error, ConnectionRefusedError)
+        return DatastoreError("refuses the connection" if is_refused else "does not answer", advice)
+
+    def _get(self, path: str) -> bytes:
+        connection = (
+            http.client.HTTPSConnection(self._parts.netloc, timeout=_HTTP_TIMEOUT_S, context=self._credentials.context)
+            if self._parts.scheme == "https"
+            else http.client.HTTPConnection(self._parts.netloc, timeout=_HTTP_TIMEOUT_S)
+        )
+        with closing(connection):
+            connection.request("GET", path)
+            return connection.getresponse().read(_METRICS_BYTES)

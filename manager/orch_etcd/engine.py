@@ -1,0 +1,278 @@
+"""The `ConsensusEngine` that keeps its log in etcd."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+from orch_consensus.engine import (
+    Applied,
+    EngineStatus,
+    LeadershipChange,
+    MembershipChange,
+    Observer,
+    PeerProgress,
+    Role,
+    StateMachine,
+)
+from orch_consensus.errors import (
+    DatastoreError,
+    EngineStopped,
+    FatalError,
+    InternalEngineError,
+    MembershipError,
+    NotLeader,
+    ProposalError,
+    ProposalOutcomeUnknown,
+    ProposalQueueFull,
+    ProposalTooLarge,
+    ReadUnconfirmed,
+)
+from orch_consensus.leadership import LeadershipFeed
+from orch_consensus.proposals import Proposal
+from orch_etcd.coordinator import Coordinator, run_together
+from orch_etcd.errors import QuotaExceeded
+from orch_etcd.quorum import EtcdQuorum
+from orch_etcd.records import encode_change
+from orch_etcd.replica import Replica
+from orch_etcd.session import Session
+from orch_etcd.writer import EtcdOptions, MembershipProposal, Writer
+from orch_proto.datastore_pb2 import DatastoreAccess
+from orch_support import loggers
+
+_log = loggers.get("etcd")
+_READ_TIMEOUT_S = 10.0
+#: How long a stopping engine waits for etcd to end its lease.
+_STOP_S = 1.0
+
+
+class EtcdEngine:
+    """A `ConsensusEngine` on etcd. It must be used from a single event loop.
+
+    Args:
+        directory: The state directory, set up by `directory.write_directory`.
+        state_machine: Receives the committed entries.
+        options: Limits and intervals.
+        observer: Receives metrics.
+        unlock_key: Unseals the key file.
+    """
+
+    quorum = EtcdQuorum()
+    _session: Session
+    _coordinator: Coordinator
+
+    def __init__(
+        self,
+        directory: Path,
+        state_machine: StateMachine,
+        *,
+        options: EtcdOptions | None = None,
+        observer: Observer | None = None,
+        unlock_key: bytes | None = None,
+    ) -> None:
+        self._directory = directory
+        self._options = options or EtcdOptions()
+        self._observer = observer or Observer()
+        self._unlock_key = unlock_key
+        self._replica = Replica(state_machine, self._observer)
+        self._feed = LeadershipFeed()
+        self._task: asyncio.Task[None] | None = None
+        self._stopping = asyncio.Event()
+        self._stopped = asyncio.Event()
+        self._failure: FatalError | None = None
+
+    @property
+    def access(self) -> DatastoreAccess:
+        """What another manager needs to use the same state. Only valid once the state has been read."""
+        return self._session.access
+
+    # ---- lifecycle -------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Reads the state, and becomes the leader if there is none.
+
+        If etcd cannot be used, the engine starts without the state, reports the cause in its status and keeps trying.
+        """
+        if self._task is not None or self._stopping.is_set():
+            raise EngineStopped("an engine can only be started once")
+        self._session = Session(self._directory, self._unlock_key)
+        self._coordinator = Coordinator(self._session, self._replica, self._feed, self._options, self._observer)
+        self._task = asyncio.create_task(self._run(), name="etcd")
+        await run_together(self._coordinator.has_started.wait(), self.wait_stopped())
+        status = self.status()
+        _log.info(
+            "etcd.started", member=f"{status.member_id:x}", role=status.role.value, applied_index=status.applied_index
+        )
+
+    async def stop(self) -> None:
+        """Finishes the current write and gives up the lease, so that another manager leads at once."""
+        self._stopping.set()
+        if self._task is None:
+            self._feed.close()
+            self._stopped.set()
+        await self._stopped.wait()
+
+    async def wait_stopped(self) -> None:
+        """Waits for the engine to stop, and raises the `FatalError` if it failed."""
+        await self._stopped.wait()
+        if self._failure is not None:
+            raise self._failure
+
+    async def _run(self) -> None:
+        session, coordinator = self._session, self._coordinator
+        try:
+            await run_together(
+                coordinator.run(),
+                coordinator.lease.keep_alive(coordinator.refresh),
+                session.maintain(),
+                session.save_terms(),
+                self._wait_for_stop(),
+            )
+        except Exception as error:
+            self._failure = error if isinstance(error, FatalError) else InternalEngineError(error)
+            _log.error("etcd.failed", error=self._failure)
+        finally:
+            self._stopping.set()
+            coordinator.fail_readers(self._stopped_error())
+            self._feed.close()
+            with contextlib.suppress(DatastoreError, TimeoutError):
+                async with asyncio.timeout(_STOP_S):
+                    await coordinator.lease.revoke()
+            await session.close()
+            self._stopped.set()
+
+    async def _wait_for_stop(self) -> None:
+        await self._stopping.wait()
+        self._replica.proposals.refuse_waiting(self._stopped_error())
+        if self._coordinator.writer is not None:
+            await self._coordinator.writer.wait_idle()
+
+    # ---- writing and reading ---------------------------------------------------------------------
+
+    async def propose(self, data: bytes, *, timeout_s: float) -> Applied:
+        """Proposes an entry and waits until it is applied. Raises as `ConsensusEngine.propose` does."""
+        proposal = Proposal(data, asyncio.get_running_loop().create_future(), timeout_s)
+        try:
+            applied = await self._submit(proposal)
+        except ProposalError as error:
+            self._observer.proposal_failed(type(error).__name__)
+            raise
+        self._observer.committed(time.monotonic() - proposal.started_s)
+        return applied
+
+    async def _submit(self, proposal: Proposal) -> Applied:
+        writer, proposals = self._require_leader(), self._replica.proposals
+        if len(proposal.data) > self._options.max_proposal_bytes:
+            raise ProposalTooLarge(len(proposal.data), self._options.max_proposal_bytes)
+        if len(proposals.waiting) >= self._options.max_waiting_proposals:
+            raise ProposalQueueFull(len(proposals.waiting))
+        proposals.add(proposal)
+        writer.work.set()
+        try:
+            async with asyncio.timeout(proposal.timeout_s):
+                return await proposal.outcome
+        except TimeoutError:
+            raise ProposalOutcomeUnknown(f"it was not committed within {proposal.timeout_s:g} s") from None
+
+    async def read_barrier(self, *, timeout_s: float = _READ_TIMEOUT_S) -> int:
+        """Waits up to `timeout_s` until a local read is linearizable, and returns the applied index."""
+        self._require_running()
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self._coordinator.request_read()
+        except TimeoutError:
+            raise ReadUnconfirmed(self._coordinator.leadership.leader_id) from None
+
+    def status(self) -> EngineStatus:
+        """Returns the current status."""
+        if self._task is None:
+            return EngineStatus(0, Role.STOPPED, 0, None, 0, 0, 0, 0, 0, ())
+        coordinator, membership, index = self._coordinator, self._replica.membership, self._replica.applied.index
+        own_id, view, datastore = self._session.member.raft_id, coordinator.view, self._session.monitor.status
+        role = Role.LEADER if coordinator.writer is not None else Role.FOLLOWER
+        if self._failure is not None or self._stopped.is_set():
+            role = Role.STOPPED if self._failure is None else Role.FAILED
+        alive = view.alive if view is not None else {}
+        last_index = max(index, view.last_index if view is not None else 0)
+        return EngineStatus(
+            member_id=own_id,
+            role=role,
+            term=coordinator.leadership.term,
+            leader_id=coordinator.leadership.leader_id,
+            commit_index=last_index,
+            applied_index=index,
+            last_index=last_index,
+            last_snapshot_index=view.snapshot.meta.index if view is not None else 0,
+            waiting_proposals=len(self._replica.proposals),
+            members=membership.members,
+            # A manager registers only after it has read the state.
+            peers=tuple(
+                PeerProgress(each.raft_id, 0, "replicate", each.raft_id in alive, each.raft_id in alive)
+                for each in membership.members
+                if each.raft_id != own_id
+            ),
+            removed_ids=membership.removed_ids,
+            failure=str(self._failure or ""),
+            problem=coordinator.problem or (QuotaExceeded() if datastore.is_full else None),
+            datastore=datastore,
+        )
+
+    def leadership(self) -> AsyncIterator[LeadershipChange]:
+        """Yields the current leadership and then every change."""
+        return self._feed.watch()
+
+    async def change_membership(self, change: MembershipChange, *, timeout_s: float) -> Applied:
+        """Proposes a membership change and waits until it is applied."""
+        self._require_leader()
+        if reason := self._replica.membership.refusal_reason(change):
+            what = f"{change.action.value} member {change.member.raft_id:x}"
+            raise MembershipError(f"cannot {what}: {reason}; nothing was changed")
+        outcome = asyncio.get_running_loop().create_future()
+        return await self._submit(MembershipProposal(encode_change(change), outcome, timeout_s))
+
+    async def transfer_leadership(self, to_raft_id: int, *, timeout_s: float) -> None:
+        """Makes another running voter the leader.
+
+        Raises:
+            MembershipError: The target cannot take over, or did not do so in time.
+            ProposalError: This member is not the leader, or etcd cannot be used.
+        """
+        leader, coordinator = self._require_leader().leader, self._coordinator
+        what = f"cannot transfer leadership to member {to_raft_id:x}"
+        if (
+            all(voter.raft_id != to_raft_id for voter in self._replica.membership.voters)
+            or to_raft_id == leader.raft_id
+        ):
+            raise MembershipError(f"{what}: it is not another voter; nothing was changed")
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                view = await self._session.state.view()
+                if view.leader == leader and to_raft_id in view.alive:
+                    await coordinator.elect(view, to_raft_id, view.alive[to_raft_id])
+                    async for change in self._feed.watch():
+                        if change.leader_id == to_raft_id:
+                            return
+        raise MembershipError(f"{what}: it did not take over; check its log and its connection to etcd")
+
+    async def set_unlock_key(self, unlock_key: bytes | None) -> None:
+        """Seals the key file with an unlock key (autolock), or unseals it if the key is None."""
+        self._require_running()
+        await self._session.set_unlock_key(unlock_key)
+
+    # ---- checks ----------------------------------------------------------------------------------
+
+    def _stopped_error(self) -> EngineStopped:
+        return EngineStopped("it was stopped" if self._failure is None else f"it failed ({self._failure})")
+
+    def _require_running(self) -> None:
+        if self._stopping.is_set():
+            raise self._stopped_error()
+        if self._task is None:
+            raise EngineStopped("it was not started")
+
+    def _require_leader(self) -> Writer:
+        self._require_running()
+        if self._coordinator.writer is None:
+            raise NotLeader(self._coordinator.leadership.leader_id, self._session.member.raft_id)
+        return self._coordinator.writer

@@ -1,0 +1,129 @@
+"""The names of a cluster's keys in etcd, and the sealing of their values.
+
+_meta/state          the format and the ID of this state; never changes
+_meta/term           the latest term
+_meta/leader         the leader's ID and term, under its lease; the fence of all that it writes
+_meta/alive/ID       one for each running manager, under its lease
+_meta/probe          asks the leader to show that it is running
+_meta/snapshot       the manifest of the latest snapshot; sealed
+_meta/written        the index and term of the last entry
+_log/INDEX           a record, under the index of its first entry; sealed
+_snapshot/INDEX/...  the parts of a snapshot; sealed
+"""
+
+from pathlib import Path
+
+from cryptography.exceptions import InvalidTag
+
+from orch_consensus.errors import DatastoreError
+from orch_consensus.keys import KEY_ID_BYTES, SALT_BYTES, Keyring, new_salt
+from orch_etcd.records import Manifest
+from orch_proto import etcd_pb2 as etcd
+from orch_proto.datastore_pb2 import DatastoreAccess
+
+#: Each value has a key of its own, derived from a random salt, so the nonce can be constant.
+_NONCE = bytes(12)
+_KEY_FILE = Path("data.key")
+RESTORE_ADVICE = "restore the cluster from a backup with `orch cluster restore`"
+
+
+class Keyspace:
+    """The keys below one prefix."""
+
+    def __init__(self, access: DatastoreAccess) -> None:
+        self.prefix = access.spec.prefix
+        self.state_id = access.state_id
+        self._keyring = Keyring.parse(access.sealing_key, _KEY_FILE)
+        #: What all keys start with.
+        self.root = f"{self.prefix}_".encode()
+        self.meta = self.root + b"meta/"
+        self.state = self.meta + b"state"
+        self.term = self.meta + b"term"
+        self.leader = self.meta + b"leader"
+        self.alive = self.meta + b"alive/"
+        self.probe = self.meta + b"probe"
+        self.manifest = self.meta + b"snapshot"
+        #: The last of the meta keys, so that a watch on the others can leave out the one that changes with each write.
+        self.written = self.meta + b"written"
+        self.log = self.root + b"log/"
+        self.snapshots = self.root + b"snapshot/"
+
+    def record(self, index: int) -> bytes:
+        """Returns the key of the record that starts at an index."""
+        return b"%s%016x" % (self.log, index)
+
+    def snapshots_at(self, index: int) -> bytes:
+        """Returns what the keys of all snapshots at an index start with."""
+        return b"%s%016x/" % (self.snapshots, index)
+
+    def parts(self, manifest: Manifest) -> bytes:
+        """Returns what the keys of a snapshot's parts start with."""
+        return b"%s%s/" % (self.snapshots_at(manifest.meta.index), manifest.name.encode())
+
+    def part(self, manifest: Manifest, number: int) -> bytes:
+        """Returns the key of one part of a snapshot."""
+        return b"%s%06x" % (self.parts(manifest), number)
+
+    def seal(self, key: bytes, value: bytes) -> bytes:
+        """Encrypts a value with AES-256-GCM. It can only be opened under the same key of the same state."""
+        key_id, salt = self._keyring.current_id, new_salt()
+        cipher = self._keyring.cipher(key_id, salt, self.state_id.encode(), _KEY_FILE)
+        return key_id + salt + cipher.encrypt(_NONCE, value, key.removeprefix(self.root))
+
+    def open(self, key: bytes, sealed: bytes) -> bytes:
+        """Decrypts a value.
+
+        Raises:
+            DatastoreError: The value was sealed with another key, or was altered.
+        """
+        start = KEY_ID_BYTES + SALT_BYTES
+        cipher = self._keyring.cipher(
+            self._keyring.current_id, sealed[KEY_ID_BYTES:start], self.state_id.encode(), _KEY_FILE
+        )
+        try:
+            return cipher.decrypt(_NONCE, sealed[start:], key.removeprefix(self.root))
+        except InvalidTag:
+            if key != self.manifest:  # which is opened first, so the sealing key is right
+                raise damaged(key) from None
+            raise DatastoreError(
+                f"this manager's sealing key does not open the state in etcd under {self.prefix}",
+                f"copy {_KEY_FILE} from another manager's state directory. If no manager can open it, {RESTORE_ADVICE}",
+            ) from None
+
+
+def damaged(key: bytes) -> DatastoreError:
+    """Returns the error for a key that is missing or was altered."""
+    name = key.decode(errors="replace")
+    return DatastoreError(
+        f"the key {name!r} in etcd is missing or was altered", f"undo the change, or {RESTORE_ADVICE}"
+    )
+
+
+def end_of(prefix: bytes) -> bytes:
+    """Returns the first key after all keys that have a prefix."""
+    return prefix[:-1] + bytes([prefix[-1] + 1])
+
+
+def pair(first: int, second: int) -> bytes:
+    """Encodes the value of the keys `leader` and `written`."""
+    return b"%d %d" % (first, second)
+
+
+def has_value(key: bytes, value: bytes) -> etcd.Compare:
+    """Returns the condition that a key exists with this value."""
+    return etcd.Compare(key=key, target=etcd.Compare.VALUE, value=value)
+
+
+def is_unchanged(key: bytes, revision: int) -> etcd.Compare:
+    """Returns the condition that a key was last written at a revision, or does not exist if the revision is 0."""
+    return etcd.Compare(key=key, target=etcd.Compare.MOD, mod_revision=revision)
+
+
+def put(key: bytes, value: bytes, lease_id: int = 0) -> etcd.RequestOp:
+    """Returns the operation that writes a key."""
+    return etcd.RequestOp(put=etcd.PutRequest(key=key, value=value, lease=lease_id))
+
+
+def delete(key: bytes, end: bytes = b"") -> etcd.RequestOp:
+    """Returns the operation that deletes a key or a range."""
+    return etcd.RequestOp(delete=etcd.DeleteRangeRequest(key=key, range_end=end))

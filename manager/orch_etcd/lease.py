@@ -1,0 +1,54 @@
+"""A manager's lease, which shows the others that it is running."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+
+from orch_consensus.errors import DatastoreError
+from orch_etcd.client import EtcdClient
+
+_RENEWALS_PER_TTL = 6
+
+
+class Lease:
+    """A lease that is renewed until it expires or is revoked, and can then be granted again."""
+
+    def __init__(self, client: EtcdClient, ttl_s: int) -> None:
+        self._client = client
+        self._ttl_s = ttl_s
+        #: 0 while there is no lease.
+        self.id = 0
+        #: Counted from before the request, so it comes no later than the expiry in etcd.
+        self._valid_until_s = 0.0
+
+    @property
+    def remaining_s(self) -> float:
+        """How long the lease is certain to last."""
+        return max(0.0, self._valid_until_s - asyncio.get_running_loop().time()) if self.id else 0.0
+
+    async def grant(self) -> None:
+        """Obtains a new lease. Raises `DatastoreError` on failure."""
+        asked_s = asyncio.get_running_loop().time()
+        granted = await self._client.grant_lease(self._ttl_s)
+        self.id, self._valid_until_s = granted.id, asked_s + granted.ttl_s
+
+    async def revoke(self) -> None:
+        """Ends the lease, so that nobody has to wait for it. Raises `DatastoreError` on failure."""
+        lease_id, self.id = self.id, 0
+        if lease_id:
+            await self._client.revoke_lease(lease_id)
+
+    async def keep_alive(self, on_change: Callable[[], None]) -> None:
+        """Renews the lease until cancelled, and reports when it has expired or is valid again."""
+        while True:
+            await asyncio.sleep(self._ttl_s / _RENEWALS_PER_TTL)
+            if not (lease_id := self.id):
+                continue
+            asked_s = asyncio.get_running_loop().time()
+            with contextlib.suppress(DatastoreError):  # the engine's own reads find and report the cause
+                ttl_s = await self._client.renew_lease(lease_id)
+                if self.id == lease_id:
+                    was_valid = bool(self.remaining_s)
+                    self.id, self._valid_until_s = lease_id if ttl_s else 0, asked_s + ttl_s
+                    if not (was_valid and ttl_s):
+                        on_change()

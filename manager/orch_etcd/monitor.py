@@ -1,0 +1,81 @@
+"""Measures the health of etcd's members."""
+
+import asyncio
+import contextlib
+import time
+from dataclasses import replace
+
+import grpc.aio
+
+from orch_consensus.engine import DatastoreStatus, EndpointStatus
+from orch_etcd.client import ATTEMPT_S, REQUIRE_LEADER, EtcdClient, refusal_of
+from orch_etcd.endpoints import Endpoint
+from orch_etcd.keyspace import Keyspace
+from orch_proto import etcd_pb2 as etcd
+from orch_proto.etcd_pb2_grpc import ClusterStub, KVStub, MaintenanceStub
+
+#: How long a quota is believed. Reading it means downloading all of a member's metrics.
+_QUOTA_S = 60.0
+
+
+class Monitor:
+    """The latest measurements of each endpoint."""
+
+    def __init__(self, client: EtcdClient) -> None:
+        self._client = client
+        self.status = DatastoreStatus("", ())
+        self._measured_quota_s = float("-inf")
+
+    @property
+    def quota_bytes(self) -> int:
+        """The lowest quota of any member, or 0 if none is known."""
+        return min((each.quota_bytes for each in self.status.endpoints if each.quota_bytes), default=0)
+
+    async def measure(self, keys: Keyspace) -> None:
+        """Asks all endpoints at once and updates `status`."""
+        client = self._client
+        quotas = {each.url: each.quota_bytes for each in self.status.endpoints if not each.problem}
+        if self.status.is_full or time.monotonic() > self._measured_quota_s + _QUOTA_S:
+            self._measured_quota_s, quotas = time.monotonic(), {}
+        reports = await asyncio.gather(*(_measure(each, keys, quotas.get(each.url)) for each in client.endpoints))
+        answered = [report for report in reports if report.voters] or [self.status]
+        self.status = DatastoreStatus(
+            keys.prefix,
+            tuple(report.endpoints[0] for report in reports),
+            voters=answered[0].voters,
+            is_full=any(report.is_full for report in reports),
+            certificate_expiry_unix_ms=client.credentials.expiry_unix_ms if client.credentials else 0,
+        )
+
+
+async def _measure(endpoint: Endpoint, keys: Keyspace, quota_bytes: int | None) -> DatastoreStatus:
+    """Returns what one endpoint knows. Its quota is read if none is given."""
+    channel = endpoint.channel
+    started_s = time.monotonic()
+    try:
+        request = etcd.RangeRequest(key=keys.term)
+        response = await KVStub(channel).Range(request, timeout=ATTEMPT_S, metadata=REQUIRE_LEADER)
+    except grpc.aio.AioRpcError as error:
+        cause = refusal_of(error)
+        if cause is None:
+            cause = await asyncio.to_thread(endpoint.explain, error)
+        return DatastoreStatus(keys.prefix, (EndpointStatus(endpoint.url, cause.reason.removeprefix("etcd ")),))
+    own = EndpointStatus(endpoint.url, member_id=response.header.member_id, latency_s=time.monotonic() - started_s)
+    status, members = etcd.StatusResponse(), etcd.MemberListResponse()
+    with contextlib.suppress(grpc.aio.AioRpcError):  # etcd may reserve these calls for its administrators
+        members = await ClusterStub(channel).MemberList(etcd.Request(), timeout=ATTEMPT_S)
+        status = await MaintenanceStub(channel).Status(etcd.Request(), timeout=ATTEMPT_S)
+    own = replace(
+        own,
+        is_leader=status.leader == own.member_id,
+        version=status.version,
+        size_bytes=status.size_bytes,
+        in_use_bytes=status.in_use_bytes,
+        quota_bytes=await asyncio.to_thread(endpoint.quota_bytes) if quota_bytes is None else quota_bytes,
+    )
+    return DatastoreStatus(
+        keys.prefix,
+        (own,),
+        voters=sum(not member.is_learner for member in members.members),
+        is_full=any("NOSPACE" in error for error in status.errors),
+    )

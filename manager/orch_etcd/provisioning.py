@@ -1,0 +1,135 @@
+"""Creates, checks and erases a cluster's state in etcd. All coroutines raise `DatastoreError`."""
+
+import asyncio
+import io
+import json
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from orch_consensus.engine import SnapshotWriter
+from orch_consensus.errors import DatastoreError
+from orch_consensus.keys import Keyring
+from orch_consensus.membership import Membership, SnapshotMeta
+from orch_etcd.client import EtcdClient
+from orch_etcd.endpoints import read_credentials
+from orch_etcd.keyspace import Keyspace, delete, end_of, is_unchanged, pair, put
+from orch_etcd.shared_state import FORMAT, SharedState, describe
+from orch_proto import defaults
+from orch_proto.datastore_pb2 import DatastoreAccess, DatastoreSpec
+
+_OTHER_PREFIX = "give this cluster a prefix of its own with --datastore-prefix"
+_POLL_S = 0.2
+
+
+def new_access(spec: DatastoreSpec) -> DatastoreAccess:
+    """Returns a new state ID and sealing key for checked settings.
+
+    Raises:
+        DatastoreError: The TLS files cannot be used.
+    """
+    access = DatastoreAccess(spec=spec, state_id=secrets.token_hex(16), sealing_key=Keyring.generate().format())
+    access.spec.ca_pem = read_credentials(spec).ca.decode()
+    return access
+
+
+@asynccontextmanager
+async def _connected(access: DatastoreAccess) -> AsyncIterator[SharedState]:
+    client = EtcdClient()
+    client.configure(access.spec, await asyncio.to_thread(read_credentials, access.spec))
+    try:
+        yield SharedState(client, Keyspace(access))
+    finally:
+        await client.close()
+
+
+async def check_spec(spec: DatastoreSpec) -> str:
+    """Checks that etcd answers, and returns the ID of the state under the prefix, or "" if there is none."""
+    async with _connected(new_access(spec)) as state:
+        found = (await state.client.get(state.keys.state)).kvs
+        return describe(found[0])["id"] if found else ""
+
+
+async def check_access(access: DatastoreAccess) -> None:
+    """Checks that this host can read a state."""
+    async with _connected(access) as state:
+        await state.view()
+
+
+async def create_state(
+    access: DatastoreAccess,
+    membership: Membership,
+    *,
+    write_state: SnapshotWriter | None = None,
+    index: int = 1,
+    term: int = 1,
+    cluster_id: str = "",
+    overwrite: bool = False,
+) -> None:
+    """Creates a state atomically.
+
+    Args:
+        access: The result of `new_access`.
+        membership: The first managers.
+        write_state: Writes the initial contents, like `StateMachine.snapshot`. A new cluster has none.
+        index: The index of those contents. The log continues from it.
+        term: The initial term. The first leader has a higher one.
+        cluster_id: The cluster that the contents belong to.
+        overwrite: Whether to replace another state whose managers have stopped. What an interrupted attempt of the
+            same cluster has left is always replaced.
+    """
+    stream = io.BytesIO()
+    if write_state is not None:
+        await asyncio.to_thread(write_state, stream)
+    async with _connected(access) as state:
+        keys = state.keys
+        term_revision = await _check_vacant(state, cluster_id, overwrite=overwrite)
+        manifest = await state.write_parts(SnapshotMeta(index, term, membership), stream.getvalue())
+        description = json.dumps({"format": FORMAT, "id": access.state_id, "cluster": cluster_id}).encode()
+        await state.client.transact(
+            [is_unchanged(keys.term, term_revision)],
+            [
+                put(keys.state, description),
+                put(keys.term, b"%d" % term),
+                put(keys.written, pair(index, term)),
+                delete(keys.leader),
+                delete(keys.log, end_of(keys.log)),
+                *state.switch_to(manifest),
+            ],
+        )
+        if [item.value for item in (await state.client.get(keys.state)).kvs] != [description]:
+            await state.discard_parts(manifest)
+            raise DatastoreError(f"another cluster has just taken the prefix {keys.prefix} in etcd", _OTHER_PREFIX)
+
+
+async def _check_vacant(state: SharedState, cluster_id: str, *, overwrite: bool) -> int:
+    """Checks that the prefix may be used, and returns the revision of its term, or 0 if it has none."""
+    keys = state.keys
+    loop = asyncio.get_running_loop()
+    until_s = loop.time() + 1.5 * defaults.ETCD_LEASE_MS / 1000  # a manager that was killed still has its lease
+    while True:
+        found = {item.key: item for item in (await state.client.get(keys.meta, end_of(keys.meta))).kvs}
+        term_revision = found[keys.term].mod_revision if keys.term in found else 0
+        if keys.state not in found:
+            return term_revision
+        has_had_leader = term_revision != found[keys.state].mod_revision
+        if not overwrite and (has_had_leader or describe(found[keys.state])["cluster"] not in ("", cluster_id)):
+            raise DatastoreError(
+                f"etcd already holds a cluster under {keys.prefix}",
+                f"join it with `orch cluster join`, {_OTHER_PREFIX}, or erase it with --datastore-overwrite",
+            )
+        if not any(key.startswith(keys.alive) for key in found):
+            return term_revision
+        if loop.time() >= until_s:
+            reason = f"the cluster under {keys.prefix} in etcd still has running managers"
+            raise DatastoreError(reason, f"stop them first, or {_OTHER_PREFIX}")
+        await asyncio.sleep(_POLL_S)
+
+
+async def erase_state(access: DatastoreAccess) -> None:
+    """Deletes a state, unless it is already gone or another one has replaced it."""
+    async with _connected(access) as state:
+        keys = state.keys
+        for item in (await state.client.get(keys.state)).kvs:
+            if describe(item)["id"] == access.state_id:
+                await state.client.delete(keys.root, end_of(keys.root))

@@ -1,0 +1,88 @@
+"""Keeps the local state machine in step with the log in etcd."""
+
+import asyncio
+import io
+import time
+from collections.abc import Iterable
+
+from orch_consensus.applier import Applier
+from orch_consensus.engine import Observer, StateMachine
+from orch_consensus.entries import EntryKind
+from orch_consensus.membership import Membership
+from orch_consensus.proposals import ProposalTracker
+from orch_etcd.errors import LogRewound
+from orch_etcd.keyspace import damaged
+from orch_etcd.records import Manifest, Record, decode_change
+from orch_etcd.shared_state import SharedState, View
+from orch_proto import etcd_pb2 as etcd
+
+
+class Replica:
+    """The applied state: the state machine, the membership and their position in the log.
+
+    Only one task may change it at a time.
+    """
+
+    def __init__(self, machine: StateMachine, observer: Observer) -> None:
+        self.machine = machine
+        self._observer = observer
+        self.proposals = ProposalTracker()
+        self.applied = Applier(machine, self.proposals, index=0, term=0)
+        self.membership = Membership(())
+
+    def apply(self, record: Record) -> None:
+        """Applies the next record and resolves its proposals.
+
+        Raises:
+            LogRewound, ApplyFailed: The process must exit.
+        """
+        if record.previous_term != self.applied.term:
+            raise LogRewound
+        for entry in record.entries:
+            if entry.kind is EntryKind.MEMBERSHIP:
+                self.membership = self.membership.after(decode_change(entry.data))
+        self.applied.add(record.entries)
+        while self.applied.apply_some():
+            pass
+
+    async def apply_sealed(self, state: SharedState, items: Iterable[etcd.KeyValue]) -> bool:
+        """Applies those records that come next, and returns whether any did."""
+        before = self.applied.index
+        for item in items:
+            index = self.applied.index + 1
+            if item.value and item.key == state.keys.record(index):
+                self.apply(Record.from_bytes(index, state.keys.open(item.key, item.value)))
+                await asyncio.sleep(0)
+        return self.applied.index > before
+
+    async def catch_up(self, state: SharedState, view: View) -> None:
+        """Applies the log up to the end that `view` shows, starting from a snapshot if necessary.
+
+        Raises:
+            DatastoreError: etcd cannot be read, or a key is missing or was altered.
+            LogRewound, ApplyFailed: The process must exit.
+        """
+        applied = self.applied
+        while applied.index < view.last_index:
+            if applied.index and await self.apply_sealed(state, await state.records_from(applied.index + 1)):
+                continue
+            snapshot = (await state.view()).snapshot
+            if snapshot.meta.index <= applied.index:
+                raise damaged(state.keys.record(applied.index + 1))
+            if not await self._restore(state, snapshot) and (await state.view()).snapshot == snapshot:
+                raise damaged(state.keys.parts(snapshot))
+        if applied.index == view.last_index and applied.term != view.last_term:
+            raise LogRewound
+
+    async def _restore(self, state: SharedState, snapshot: Manifest) -> bool:
+        """Installs a snapshot. Returns False if its parts are gone."""
+        started_s = time.monotonic()
+        data = await state.read_snapshot(snapshot)
+        if data is None:
+            return False
+        if data:
+            (await asyncio.to_thread(self.machine.restore, io.BytesIO(data)))()
+            self._observer.snapshot_installed(time.monotonic() - started_s)
+        self.applied.restored(snapshot.meta)
+        self.membership = snapshot.meta.membership
+        return True

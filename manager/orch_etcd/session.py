@@ -1,0 +1,117 @@
+"""Connects a manager to etcd with the files in its state directory, and follows changes of those files."""
+
+import asyncio
+import contextlib
+from dataclasses import replace
+from pathlib import Path
+
+from orch_consensus.errors import DatastoreError, DirectoryInUse, DurabilityLost, NotInitialised, StorageError
+from orch_consensus.files import OsFiles
+from orch_etcd import directory as files
+from orch_etcd.client import EtcdClient
+from orch_etcd.endpoints import read_credentials
+from orch_etcd.keyspace import Keyspace
+from orch_etcd.monitor import Monitor
+from orch_etcd.shared_state import SharedState
+from orch_proto.datastore_pb2 import DatastoreAccess
+from orch_support import loggers
+
+_log = loggers.get("etcd")
+_MONITOR_S = 2.0
+
+
+class Session:
+    """A locked state directory and the client that it configures.
+
+    Raises:
+        StorageError: The directory is empty, in use or locked.
+    """
+
+    #: Set by `open`.
+    state: SharedState
+
+    def __init__(self, directory: Path, unlock_key: bytes | None) -> None:
+        if not files.is_initialised(directory):
+            raise NotInitialised(directory)
+        self._directory = directory
+        self._unlock_key = unlock_key
+        self.member = files.read_member(directory)
+        self.access = DatastoreAccess()
+        with contextlib.suppress(DatastoreError):  # `open` reports it
+            self.access = files.read_access(directory, unlock_key)
+        lock = OsFiles().lock(directory / files.LOCK)
+        if lock is None:
+            raise DirectoryInUse(directory)
+        self._lock = lock
+        self.client = EtcdClient()
+        self.monitor = Monitor(self.client)
+        self._is_open = asyncio.Event()
+        self._term_changed = asyncio.Event()
+
+    async def open(self) -> SharedState:
+        """Reads the files again. The sealing key changes only here, and the next view checks it before any write.
+
+        Raises:
+            DatastoreError: A file cannot be used.
+        """
+        try:
+            self.access = await asyncio.to_thread(files.read_access, self._directory, self._unlock_key)
+        except StorageError as error:
+            raise DatastoreError("the state directory cannot be read", str(error)) from error
+        self.client.configure(self.access.spec, await asyncio.to_thread(read_credentials, self.access.spec))
+        self.state = SharedState(self.client, Keyspace(self.access))
+        self._is_open.set()
+        return self.state
+
+    async def close(self) -> None:
+        """Closes the connections and releases the directory."""
+        self._lock.release()
+        await self.client.close()
+
+    async def maintain(self) -> None:
+        """Measures etcd, makes room when it is full, and picks up new endpoints and certificates, until cancelled."""
+        await self._is_open.wait()
+        while True:
+            was_full = self.monitor.status.is_full
+            await self.monitor.measure(self.state.keys)
+            with contextlib.suppress(DatastoreError):  # the working connections stay
+                if self.monitor.status.is_full and not was_full:
+                    await self._make_room()
+                spec = await asyncio.to_thread(files.read_spec, self._directory)
+                if spec.prefix == self.access.spec.prefix:
+                    self.client.configure(spec, await asyncio.to_thread(read_credentials, spec))
+                    self.access = DatastoreAccess(
+                        spec=spec, state_id=self.access.state_id, sealing_key=self.access.sealing_key
+                    )
+            await asyncio.sleep(_MONITOR_S)
+
+    async def _make_room(self) -> None:
+        """Frees what can be freed without writing, so that defragmentation has something to gain."""
+        _log.error("etcd.full")
+        await self.state.trim(await self.state.view())
+        if not self.access.spec.skip_compaction:
+            await self.client.compact((await self.state.view()).revision)
+
+    def saw_term(self, term: int) -> None:
+        """Records a term, if it is the highest so far."""
+        if term > self.member.term:
+            self.member = replace(self.member, term=term)
+            self._term_changed.set()
+
+    async def save_terms(self) -> None:
+        """Writes the highest term to disk whenever it changes, until cancelled. No election waits for this."""
+        while True:
+            await self._term_changed.wait()
+            self._term_changed.clear()
+            try:
+                await asyncio.to_thread(files.write_member, self._directory, self.member)
+            except OSError as error:
+                _log.warning("etcd.term_not_saved", reason=error)
+
+    async def set_unlock_key(self, unlock_key: bytes | None) -> None:
+        """Seals or unseals the key file. Raises `DurabilityLost` on failure."""
+        try:
+            await asyncio.to_thread(files.write_key, self._directory, self.access, unlock_key)
+        except OSError as error:
+            raise DurabilityLost(f"write the key file in {self._directory}", error) from error
+        self._unlock_key = unlock_key

@@ -1,0 +1,154 @@
+"""What only the leader does: it appends proposals to the log and saves snapshots."""
+
+import asyncio
+import contextlib
+import io
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from orch_consensus.engine import Observer
+from orch_consensus.entries import Entry, EntryKind
+from orch_consensus.errors import DatastoreError, NotLeader, ProposalError
+from orch_consensus.membership import SnapshotMeta
+from orch_consensus.proposals import Proposal
+from orch_etcd.errors import LeadershipLost, QuotaExceeded
+from orch_etcd.records import Record
+from orch_etcd.replica import Replica
+from orch_etcd.shared_state import Leader, SharedState
+from orch_proto import defaults
+from orch_support import loggers
+
+_log = loggers.get("etcd")
+_BATCH_ENTRIES = 1024
+_FULL_RETRY_S = 0.2
+_FINISH_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class EtcdOptions:
+    """The tunable settings of the engine."""
+
+    #: How long the others wait for a leader whose host is down or cut off.
+    lease_s: int = defaults.ETCD_LEASE_MS // 1000
+    #: Maximum size of a proposal, and of a batch.
+    max_proposal_bytes: int = defaults.ENTRY_BYTES
+    #: Maximum number of queued proposals. Limits memory use.
+    max_waiting_proposals: int = 4096
+    #: Entries applied between snapshots. The log keeps up to twice as many.
+    snapshot_every_entries: int = defaults.SNAPSHOT_INTERVAL_ENTRIES
+    #: Entry data applied between snapshots. A small quota lowers it.
+    snapshot_every_bytes: int = 64 * defaults.MIB
+
+
+class MembershipProposal(Proposal):
+    """A proposal whose data is a membership change."""
+
+    __slots__ = ()
+
+
+class Writer:
+    """The writes of one leader in one term.
+
+    Args:
+        on_applied: Called after each record.
+    """
+
+    def __init__(
+        self, state: SharedState, replica: Replica, leader: Leader, observer: Observer, on_applied: Callable[[], None]
+    ) -> None:
+        self._state = state
+        self._replica = replica
+        self.leader = leader
+        self._observer = observer
+        self._on_applied = on_applied
+        #: Must be set when a proposal is queued.
+        self.work = asyncio.Event()
+        self._is_idle = asyncio.Event()
+
+    async def run(self, max_batch_bytes: int) -> None:
+        """Appends the queued proposals, one batch at a time, until cancelled.
+
+        Raises:
+            LeadershipLost: Another manager leads.
+            DatastoreError: etcd does not answer. The term must end, because the last batch may still arrive.
+        """
+        proposals, applied = self._replica.proposals, self._replica.applied
+        while True:
+            self._is_idle.set()
+            await self.work.wait()
+            self.work.clear()
+            self._is_idle.clear()
+            while batch := proposals.take_batch(_BATCH_ENTRIES, max_batch_bytes):
+                proposals.written(batch, applied.index + 1, self.leader.term)
+                record = Record([Entry(each.index, each.term, _kind(each), each.data) for each in batch], applied.term)
+                if await self._append(record, batch):
+                    self._replica.apply(record)
+                    self._on_applied()
+
+    async def wait_idle(self) -> None:
+        """Gives the current write a moment to finish, so that its callers learn its outcome."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_FINISH_S):
+                await self._is_idle.wait()
+
+    async def _append(self, record: Record, batch: list[Proposal]) -> bool:
+        """Returns True once a record is in the log. Returns False, and fails its proposals, if it never will be."""
+        state, proposals = self._state, self._replica.proposals
+        index = record.entries[0].index
+        key = state.keys.record(index)
+        sealed = state.keys.seal(key, record.to_bytes())
+        may_arrive = False
+        while True:
+            started_s = time.monotonic()
+            full: QuotaExceeded | None = None
+            try:
+                if await state.append(self.leader, record, sealed):
+                    self._observer.synced(time.monotonic() - started_s, len(batch), len(sealed))
+                    return True
+            except QuotaExceeded as error:
+                full, may_arrive = error, may_arrive or error.was_repeated
+            found = [item.value for item in (await state.client.get(key)).kvs]
+            if found == [sealed]:
+                return True
+            if full is None:
+                # A later leader may have trimmed the record, in which case the outcome is unknown.
+                if found or (await state.view()).last_index == index - 1:
+                    self._refuse(batch, NotLeader(None, self.leader.raft_id))
+                raise LeadershipLost
+            if not may_arrive:
+                self._refuse(batch, full)
+                return False
+            # No other record can be written at this index while this one may still arrive.
+            proposals.drop_in_flight(str(full))
+            proposals.refuse_waiting(full)
+            await asyncio.sleep(_FULL_RETRY_S)
+
+    def _refuse(self, batch: list[Proposal], error: ProposalError) -> None:
+        for proposal in batch:
+            proposal.fail(error)
+        self._replica.proposals.drop_in_flight(str(error))
+
+    async def save_snapshot(self, *, compact: bool) -> bool:
+        """Saves a snapshot, trims the log and compacts etcd's history. Returns whether it succeeded."""
+        state, replica = self._state, self._replica
+        started_s = time.monotonic()
+        meta = SnapshotMeta(replica.applied.index, replica.applied.term, replica.membership)
+        stream = io.BytesIO()
+        await asyncio.to_thread(replica.machine.snapshot(), stream)
+        try:
+            manifest = await state.write_parts(meta, stream.getvalue())
+            await state.commit_snapshot(self.leader, await state.view(), manifest)
+            if compact:
+                await state.client.compact((await state.view()).revision)
+        except DatastoreError as error:
+            _log.warning("etcd.snapshot_failed", index=meta.index, reason=error)
+            self._observer.snapshot_failed()
+            return False
+        _log.info("etcd.snapshot_saved", index=meta.index, size_bytes=stream.tell())
+        self._observer.snapshot_written(time.monotonic() - started_s, stream.tell())
+        return True
+
+
+def _kind(proposal: Proposal) -> EntryKind:
+    return EntryKind.MEMBERSHIP if isinstance(proposal, MembershipProposal) else EntryKind.COMMAND
