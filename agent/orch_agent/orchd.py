@@ -26,8 +26,8 @@ from orch_agent.daemon.cluster_node import READY_POLL_S, READY_WAIT_S, ClusterNo
 from orch_agent.daemon.directories import acquire_lock, ensure_tmpfs
 from orch_agent.daemon.leave import step_down
 from orch_agent.daemon.manager_process import ManagerStartup
+from orch_agent.daemon.manager_state import create_state, restore_state, uses_etcd
 from orch_agent.daemon.options import DaemonOptions, read_options
-from orch_agent.daemon.restore import restore_state
 from orch_agent.daemon.shutdown import is_host_shutting_down
 from orch_agent.gateway.activation import GatewayActivator, gateway_command
 from orch_agent.gateway.node_sockets import DOCKER_SOCKET, open_node_sockets
@@ -134,7 +134,7 @@ class Orchd:
         """Creates a cluster with this node as its only manager.
 
         Raises:
-            FailedPrecondition: the node is already in a cluster.
+            FailedPrecondition: the node is already in a cluster, or etcd cannot be used.
             InvalidArgument: an address is not usable.
             Unavailable: the manager did not start in time.
         """
@@ -146,6 +146,9 @@ class Orchd:
             membership = addresses.membership(new_id(), new_id())
             trust = await asyncio.to_thread(create_trust, membership.cluster_id, membership.node_id)
             changes = initial_objects(membership, self.hostname, request, trust)
+            self._archive_manager_state()
+            if request.HasField("datastore"):
+                membership = await create_state(request, self.state_dir, membership)
             write_file(self._bootstrap, changes.SerializeToString())  # Contains the root CA's private key.
             self._identities.save(trust.identity)
             self._state.save(membership)
@@ -182,6 +185,7 @@ class Orchd:
             if proof is None:
                 self._require_no_cluster("cannot join a cluster")
             addresses = self._addresses(request)
+            _check_client_certificate(request)
             joined = await certificate_renewal.join(
                 remote,
                 request.token,
@@ -197,15 +201,25 @@ class Orchd:
                 )
                 await previous.stop()
                 if identity.role is CertificateRole.WORKER or identity.name != previous.membership.node_id:
-                    for note in self._state.archive_manager_state():
-                        log.info("manager.state_archived", note=note)
+                    self._archive_manager_state()
             else:
+                self._archive_manager_state()
                 initial = addresses.membership(identity.name, identity.cluster_id)
                 membership = replace(initial, managers=joined.managers)
+            if cert_file := request.datastore_cert_file:
+                membership = replace(
+                    membership, datastore_cert_file=cert_file, datastore_key_file=request.datastore_key_file
+                )
             self._identities.save(identity)
             self._state.save(membership)
-            member = await self._start_member(membership, ManagerStartup(join=str(remote)))
+            member = await self._start_member(membership, ManagerStartup())
             await member.wait_connected("the node has joined, but cannot connect to the cluster's leader")
+            if member.is_manager:
+                await member.wait_for_manager("the node has joined, but its manager has not started")
+                if problem := member.manager_problem:
+                    reason, advice = problem
+                    what = "the node has joined, but its manager cannot use etcd yet"
+                    raise FailedPrecondition(what, reason, f"{advice}. The manager then continues by itself")
             role = specs.NODE_ROLE_MANAGER if member.is_manager else specs.NODE_ROLE_WORKER
             return daemon.JoinClusterResponse(node_id=identity.name, role=role)
 
@@ -221,15 +235,18 @@ class Orchd:
                 self._forget_cluster()
                 return [*notes, "the cluster still lists this node: remove it on a manager with orch node rm --force"]
             member = self._require_member("cannot leave")
-            notes = []
+            notes, is_last = [], False
             if member.is_manager:
                 try:
-                    notes += await step_down(self._paths.manager_socket, member.membership, force=force)
+                    note, is_last = await step_down(
+                        self._paths.manager_socket, member.membership, force=force, uses_etcd=uses_etcd(self.state_dir)
+                    )
+                    notes.append(note)
                 except Unavailable:
                     # The manager may be unavailable because the node has just been demoted.
-                    if not await member.wait_for_demotion():
+                    if member.manager_problem or not await member.wait_for_demotion():
                         raise
-            notes += await member.tear_down()
+            notes += await member.tear_down(is_last_manager=is_last)
             self._member = None
             self._forget_cluster()
             return notes
@@ -261,13 +278,20 @@ class Orchd:
         """Makes this node the only manager after a permanent loss of quorum.
 
         Raises:
-            FailedPrecondition: this node is not a manager.
+            FailedPrecondition: this node is not a manager, or the state is in etcd.
         """
         async with self._membership_change:
             member = self._require_member("cannot recover the cluster")
             if member.manager is None:
                 raise FailedPrecondition(
                     "cannot recover the cluster", "this node is not a manager", "run the command on a surviving manager"
+                )
+            if uses_etcd(self.state_dir):
+                raise FailedPrecondition(
+                    "cannot recover the cluster",
+                    "its state is in etcd, so the managers need no quorum and any one of them can lead",
+                    "remove lost managers with orch node rm --force. If etcd has lost its quorum, restore etcd, or run "
+                    "orch cluster leave --force and then orch cluster restore BACKUP",
                 )
             membership = member.membership
             member.managers_changed((membership.advertise_address,))
@@ -279,7 +303,7 @@ class Orchd:
         """Restores a cluster from a backup, with this node as its only manager.
 
         Args:
-            request: the addresses, as for a new cluster.
+            request: the addresses and the datastore, as for a new cluster.
             backup: the complete backup file.
 
         Raises:
@@ -289,7 +313,8 @@ class Orchd:
         async with self._membership_change:
             self._require_no_cluster("cannot restore a cluster")
             addresses = self._addresses(request)
-            membership = await restore_state(backup, self._options.state_dir, addresses)
+            self._archive_manager_state()
+            membership = await restore_state(request, backup, self._options.state_dir, addresses)
             self._state.save(membership)
             member = await self._start_member(membership, ManagerStartup())
             await member.wait_connected("the backup was restored, but the manager did not start")
@@ -327,6 +352,11 @@ class Orchd:
             self.damage = error
         log.error("orchd.membership_damaged", why=str(self.damage))
         return None
+
+    def _archive_manager_state(self) -> None:
+        """Moves aside the state of a former or half-created cluster, which a new manager must not resume."""
+        for note in self._state.archive_manager_state():
+            log.info("manager.state_archived", note=note)
 
     def _forget_cluster(self) -> None:
         self.damage = None
@@ -409,6 +439,16 @@ class Orchd:
         if request.data_path_address and self._options.slirp_socket is None:
             return replace(found, data_path=resolve_data_path_address(found.data_path))
         return found
+
+
+def _check_client_certificate(request: daemon.JoinClusterRequest) -> None:
+    what, files = "cannot join a cluster", (request.datastore_cert_file, request.datastore_key_file)
+    if any(files) and not all(files):
+        advice = "give both --datastore-certfile and --datastore-keyfile"
+        raise InvalidArgument(what, "a client certificate and its key belong together", advice)
+    for path in filter(None, files):
+        if not Path(path).is_file():
+            raise InvalidArgument(what, f"there is no file {path} on this host", "correct the path, or copy the file")
 
 
 def main() -> None:

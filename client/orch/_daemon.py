@@ -11,6 +11,7 @@ from typing import BinaryIO, Final
 
 from orch._connection.connection import CALL_TIMEOUT_S, Connection, check_socket, closing_call
 from orch._connection.targets import daemon_socket
+from orch._datastore import Datastore, FilePath, absolute_path
 from orch_proto import daemon_pb2 as daemon
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, ClusterSpec, NodeAvailability
@@ -51,6 +52,7 @@ class Daemon:
         listen_address: str = "",
         data_path_address: str = "",
         availability: NodeAvailability.ValueType = NODE_AVAILABILITY_ACTIVE,
+        datastore: Datastore | None = None,
     ) -> daemon.InitClusterResponse:
         """Creates a cluster with this node as its manager. The daemon chooses the addresses that are left empty.
 
@@ -60,9 +62,10 @@ class Daemon:
             listen_address: ``HOST[:PORT]`` on which the manager listens.
             data_path_address: the address or interface for traffic between tasks.
             availability: whether the node accepts tasks.
+            datastore: the etcd that keeps the state. By default, the managers keep it themselves.
 
         Raises:
-            FailedPrecondition: the node is in a cluster already.
+            FailedPrecondition: the node is in a cluster already, or etcd cannot be used.
         """
         request = daemon.InitClusterRequest(
             spec=spec,
@@ -70,6 +73,8 @@ class Daemon:
             listen_address=listen_address,
             data_path_address=data_path_address,
             availability=availability,
+            datastore=datastore.to_spec() if datastore else None,
+            overwrite_datastore=datastore is not None and datastore.overwrite,
         )
         with rpc_errors("create a cluster"):
             return await self._connection.daemon.InitCluster(request, timeout=_MEMBERSHIP_TIMEOUT_S)
@@ -83,13 +88,16 @@ class Daemon:
         listen_address: str = "",
         data_path_address: str = "",
         availability: NodeAvailability.ValueType = NODE_AVAILABILITY_ACTIVE,
+        datastore_cert_file: FilePath = "",
+        datastore_key_file: FilePath = "",
     ) -> daemon.JoinClusterResponse:
         """Joins a cluster through the manager at ``HOST[:PORT]``. The options are those of `init`.
 
-        The token comes from `ClusterHandle.join_tokens`, and determines the node's role.
+        The token comes from `ClusterHandle.join_tokens`, and determines the node's role. If the state is in etcd, a
+        manager needs a client certificate of its own: at the same paths as on `manager`, or at the given ones.
 
         Raises:
-            FailedPrecondition: the node is in another cluster.
+            FailedPrecondition: the node is in another cluster, or has joined but cannot use etcd yet.
             Unauthenticated: the cluster rejects the token.
             Unavailable: the manager does not answer.
         """
@@ -100,6 +108,8 @@ class Daemon:
             listen_address=listen_address,
             data_path_address=data_path_address,
             availability=availability,
+            datastore_cert_file=absolute_path(datastore_cert_file),
+            datastore_key_file=absolute_path(datastore_key_file),
         )
         with rpc_errors("join the cluster"):
             return await self._connection.daemon.JoinCluster(request, timeout=_MEMBERSHIP_TIMEOUT_S)
@@ -123,24 +133,37 @@ class Daemon:
     async def recover(self) -> daemon.RecoverClusterResponse:
         """Makes this manager the only one, after a permanent loss of quorum.
 
-        If the other managers still have a quorum, this splits the cluster in two.
+        If the other managers still have a quorum, this splits the cluster in two. It is refused on etcd.
         """
         request = daemon.RecoverClusterRequest()
         with rpc_errors("recover the cluster"):
             return await self._connection.daemon.RecoverCluster(request, timeout=_MEMBERSHIP_TIMEOUT_S)
 
     async def restore(
-        self, file: BinaryIO, *, advertise_address: str = "", listen_address: str = "", data_path_address: str = ""
+        self,
+        file: BinaryIO,
+        *,
+        advertise_address: str = "",
+        listen_address: str = "",
+        data_path_address: str = "",
+        datastore: Datastore | None = None,
     ) -> daemon.RestoreClusterResponse:
         """Recreates a cluster from a `ClusterHandle.backup`, with this node as its manager. See `init` for the options.
 
+        A backup can be restored to either engine, whichever it came from.
+
         Raises:
             InvalidArgument: the file is not a complete backup.
+            FailedPrecondition: the node is in a cluster already, or etcd cannot be used.
         """
 
         async def requests() -> AsyncIterator[daemon.RestoreClusterRequest]:
             yield daemon.RestoreClusterRequest(
-                advertise_address=advertise_address, listen_address=listen_address, data_path_address=data_path_address
+                advertise_address=advertise_address,
+                listen_address=listen_address,
+                data_path_address=data_path_address,
+                datastore=datastore.to_spec() if datastore else None,
+                overwrite_datastore=datastore is not None and datastore.overwrite,
             )
             while data := await asyncio.to_thread(file.read, _CHUNK_BYTES):
                 yield daemon.RestoreClusterRequest(data=data)

@@ -246,6 +246,8 @@ _RAFT: Final[Mapping[str, AccessRule]] = {
     "Join": _write(Callers.MANAGER),
     "Leave": _write(Callers.MANAGER),
     "ResolveAddress": _read(Callers.MANAGER),
+    # Audited, because it hands out the sealing key. The handler also checks the node's desired role.
+    "GetDatastore": _write(Callers.MANAGER),
 }
 #: The daemon listens on a Unix socket only. Users reach it through the gateway (`act_as`).
 _DAEMON: Final[Mapping[str, AccessRule]] = {

@@ -370,6 +370,7 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Raft/Join": _on_named_node("add {} to the managers"),
     "Raft/Leave": "remove [member {0.raft_id:x}] from the managers",
     "Raft/ResolveAddress": "look up a manager's address",
+    "Raft/GetDatastore": "get access to the datastore",
     "Daemon/NodeInfo": "show this node's status",
     "Daemon/ContainerEvents": "read this node's events",
     "Daemon/InitCluster": "create a cluster",

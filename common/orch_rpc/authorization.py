@@ -180,7 +180,7 @@ class Authorization(_Interceptor):
         return with_behaviour(handler, wrap, deserializer=bytes)
 
 
-async def _wait_for_first_request(requests: AsyncIterator[Any]) -> Any:
+async def wait_for_first_request(requests: AsyncIterator[Any]) -> Any:
     """Returns the first request of a denied stream, or None if it does not arrive.
 
     If the call ends while the client is sending, gRPC reports "internal error" instead of the denial.
@@ -356,7 +356,7 @@ class _Guard:
             self._writes = True  # denied reads are audited too
             try:
                 with contextlib.suppress(InvalidArgument):
-                    first = await _wait_for_first_request(data) if self._many_requests else data
+                    first = await wait_for_first_request(data) if self._many_requests else data
                     self._request = await self._parse(first or b"")
                     await self._policy.run_lookups(partial(self._describe, call))
             finally:

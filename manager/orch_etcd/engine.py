@@ -28,6 +28,7 @@ from orch_consensus.errors import (
     ProposalQueueFull,
     ProposalTooLarge,
     ReadUnconfirmed,
+    StateLocked,
 )
 from orch_consensus.leadership import LeadershipFeed
 from orch_consensus.proposals import Proposal
@@ -80,7 +81,7 @@ class EtcdEngine:
         self._task: asyncio.Task[None] | None = None
         self._stopping = asyncio.Event()
         self._stopped = asyncio.Event()
-        self._failure: FatalError | None = None
+        self._failure: FatalError | StateLocked | None = None
 
     @property
     def access(self) -> DatastoreAccess:
@@ -130,7 +131,7 @@ class EtcdEngine:
                 self._wait_for_stop(),
             )
         except Exception as error:
-            self._failure = error if isinstance(error, FatalError) else InternalEngineError(error)
+            self._failure = error if isinstance(error, FatalError | StateLocked) else InternalEngineError(error)
             _log.error("etcd.failed", error=self._failure)
         finally:
             self._stopping.set()

@@ -126,10 +126,18 @@ async def _check_vacant(state: SharedState, cluster_id: str, *, overwrite: bool)
         await asyncio.sleep(_POLL_S)
 
 
-async def erase_state(access: DatastoreAccess) -> None:
-    """Deletes a state, unless it is already gone or another one has replaced it."""
+async def erase_state(access: DatastoreAccess, *, last_member: int = 0) -> None:
+    """Deletes a state, unless it is already gone or another one has replaced it.
+
+    Args:
+        access: The state. Its sealing key is not used.
+        last_member: If set, this fails while a manager with another Raft ID is running.
+    """
     async with _connected(access) as state:
         keys = state.keys
         for item in (await state.client.get(keys.state)).kvs:
             if describe(item)["id"] == access.state_id:
+                alive = {each.key for each in (await state.client.get(keys.alive, end_of(keys.alive))).kvs}
+                if last_member and alive - {b"%s%d" % (keys.alive, last_member)}:
+                    raise DatastoreError("another manager is still using it", "make that manager leave first")
                 await state.client.delete(keys.root, end_of(keys.root))

@@ -5,7 +5,14 @@ import contextlib
 from dataclasses import replace
 from pathlib import Path
 
-from orch_consensus.errors import DatastoreError, DirectoryInUse, DurabilityLost, NotInitialised, StorageError
+from orch_consensus.errors import (
+    DatastoreError,
+    DirectoryInUse,
+    DurabilityLost,
+    NotInitialised,
+    StateLocked,
+    StorageError,
+)
 from orch_consensus.files import OsFiles
 from orch_etcd import directory as files
 from orch_etcd.client import EtcdClient
@@ -13,7 +20,7 @@ from orch_etcd.endpoints import read_credentials
 from orch_etcd.keyspace import Keyspace
 from orch_etcd.monitor import Monitor
 from orch_etcd.shared_state import SharedState
-from orch_proto.datastore_pb2 import DatastoreAccess
+from orch_proto.datastore_pb2 import DatastoreAccess, DatastoreSpec
 from orch_support import loggers
 
 _log = loggers.get("etcd")
@@ -45,6 +52,7 @@ class Session:
         self._lock = lock
         self.client = EtcdClient()
         self.monitor = Monitor(self.client)
+        self._key_file = asyncio.Lock()
         self._is_open = asyncio.Event()
         self._term_changed = asyncio.Event()
 
@@ -53,15 +61,25 @@ class Session:
 
         Raises:
             DatastoreError: A file cannot be used.
+            StateLocked: The key file was replaced by a sealed one. The process must exit, so that it can be unlocked.
         """
         try:
-            self.access = await asyncio.to_thread(files.read_access, self._directory, self._unlock_key)
+            async with self._key_file:
+                access = await asyncio.to_thread(files.read_access, self._directory, self._unlock_key)
+        except StateLocked:
+            raise
         except StorageError as error:
             raise DatastoreError("the state directory cannot be read", str(error)) from error
-        self.client.configure(self.access.spec, await asyncio.to_thread(read_credentials, self.access.spec))
+        await self._configure(access.spec)
+        self.access = access
         self.state = SharedState(self.client, Keyspace(self.access))
         self._is_open.set()
         return self.state
+
+    async def _configure(self, spec: DatastoreSpec) -> None:
+        credentials = await asyncio.to_thread(read_credentials, spec)
+        self.client.configure(spec, credentials)
+        spec.ca_pem = credentials.ca.decode()  # A joining manager must get the CA that is in use now.
 
     async def close(self) -> None:
         """Closes the connections and releases the directory."""
@@ -79,7 +97,7 @@ class Session:
                     await self._make_room()
                 spec = await asyncio.to_thread(files.read_spec, self._directory)
                 if spec.prefix == self.access.spec.prefix:
-                    self.client.configure(spec, await asyncio.to_thread(read_credentials, spec))
+                    await self._configure(spec)
                     self.access = DatastoreAccess(
                         spec=spec, state_id=self.access.state_id, sealing_key=self.access.sealing_key
                     )
@@ -111,7 +129,8 @@ class Session:
     async def set_unlock_key(self, unlock_key: bytes | None) -> None:
         """Seals or unseals the key file. Raises `DurabilityLost` on failure."""
         try:
-            await asyncio.to_thread(files.write_key, self._directory, self.access, unlock_key)
+            async with self._key_file:
+                await asyncio.to_thread(files.write_key, self._directory, self.access, unlock_key)
+                self._unlock_key = unlock_key
         except OSError as error:
             raise DurabilityLost(f"write the key file in {self._directory}", error) from error
-        self._unlock_key = unlock_key

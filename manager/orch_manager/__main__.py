@@ -23,10 +23,14 @@ from pathlib import Path
 import uvloop
 
 from orch_consensus.errors import ConsensusError, Removed, StateLocked, StorageError
+from orch_manager.engines import is_initialised
 from orch_manager.members.channels import consensus_channels
+from orch_manager.members.joining import fetch_datastore
 from orch_manager.server.process import Manager, ManagerOptions
+from orch_manager.server.readiness import ProblemFile
 from orch_manager.server.startup import StartupOptions, prepare_state
 from orch_proto import defaults
+from orch_proto.raft_pb2 import GetDatastoreResponse
 from orch_proto.version import VERSION
 from orch_raft.transport.client import GrpcTransport
 from orch_rpc.addresses import Address, parse_address
@@ -57,7 +61,10 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--listen-address", default="", help="TCP address to listen on (default: none)")
     parser.add_argument("--advertise-address", default="", help="address to advertise (default: the listen address)")
     parser.add_argument("--bootstrap", type=Path, help="initial objects of a new cluster; ignored if it exists")
-    parser.add_argument("--join", default="", help="address of a manager to join; ignored after joining")
+    parser.add_argument("--join", action="append", default=[], help="address of another manager; may be repeated")
+    parser.add_argument("--datastore-certfile", default="", help="this node's client certificate for etcd, if it joins")
+    parser.add_argument("--datastore-keyfile", default="", help="key of that certificate")
+    parser.add_argument("--problem-file", type=Path, help="file that says what keeps the manager from working")
     parser.add_argument(
         "--force-new-cluster", action="store_true", help="continue as the only manager after permanently losing quorum"
     )
@@ -70,10 +77,6 @@ def _parser() -> argparse.ArgumentParser:
 
 
 async def _run(arguments: argparse.Namespace) -> None:
-    stop = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
     listen: Address | None = None
     identity: IdentitySource | None = None
     if arguments.identity_dir is not None:
@@ -83,17 +86,26 @@ async def _run(arguments: argparse.Namespace) -> None:
     if arguments.listen_address:
         listen = parse_address(arguments.listen_address, "the address to listen on")
     advertised = parse_address(arguments.advertise_address) if arguments.advertise_address else listen
-    joins = (parse_address(arguments.join),) if arguments.join else ()
+    joins = tuple(map(parse_address, arguments.join))
     transport: GrpcTransport | None = None
     if identity is not None and advertised is not None:
         transport = GrpcTransport(consensus_channels(identity), str(advertised))
+    datastore: GetDatastoreResponse | None = None
+    problems = ProblemFile(arguments.problem_file)
+    if joins and identity is not None and not is_initialised(arguments.state_dir):
+        datastore = await fetch_datastore(joins, identity, problems.report)
+    problems.report()
+    stop = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
     prepared = await prepare_state(
         StartupOptions(
             state_dir=arguments.state_dir,
             node_id=arguments.node_id,
             address=str(advertised) if advertised is not None else "",
             bootstrap=arguments.bootstrap,
-            join=bool(joins),
+            join=datastore,
+            client_certificate=(arguments.datastore_certfile, arguments.datastore_keyfile),
             force_new_cluster=arguments.force_new_cluster,
             unlock_key_file=arguments.unlock_key_file,
         ),
@@ -112,6 +124,7 @@ async def _run(arguments: argparse.Namespace) -> None:
         join=joins,
         unlock_key=prepared.unlock_key,
         transport=transport,
+        problem_file=arguments.problem_file,
     )
     await Manager(options, prepared.make_engine).run(stop)
 

@@ -22,51 +22,56 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from orch_proto import datastore_pb2 as orch__proto_dot_datastore__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15orch_proto/raft.proto\x12\x07orch.v1\"P\n\nRaftMember\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0f\n\x07learner\x18\x04 \x01(\x08\"G\n\x0eRaftMembership\x12$\n\x07members\x18\x01 \x03(\x0b\x32\x13.orch.v1.RaftMember\x12\x0f\n\x07removed\x18\x02 \x03(\x04\"\x81\x02\n\x14RaftMembershipChange\x12\x34\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32$.orch.v1.RaftMembershipChange.Action\x12#\n\x06member\x18\x02 \x01(\x0b\x32\x13.orch.v1.RaftMember\"\x8d\x01\n\x06\x41\x63tion\x12\x16\n\x12\x41\x43TION_UNSPECIFIED\x10\x00\x12\x16\n\x12\x41\x43TION_ADD_LEARNER\x10\x01\x12\x12\n\x0e\x41\x43TION_PROMOTE\x10\x02\x12\x11\n\rACTION_DEMOTE\x10\x03\x12\x11\n\rACTION_REMOVE\x10\x04\x12\x19\n\x15\x41\x43TION_UPDATE_ADDRESS\x10\x05\"\\\n\x10RaftSnapshotMeta\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12+\n\nmembership\x18\x03 \x01(\x0b\x32\x17.orch.v1.RaftMembership\"\xb1\x02\n\x0bRaftMessage\x12&\n\x04type\x18\x01 \x01(\x0e\x32\x18.orch.v1.RaftMessageType\x12\x0c\n\x04\x66rom\x18\x02 \x01(\x04\x12\n\n\x02to\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x10\n\x08log_term\x18\x05 \x01(\x04\x12\r\n\x05index\x18\x06 \x01(\x04\x12\x0e\n\x06\x63ommit\x18\x07 \x01(\x04\x12\x0e\n\x06reject\x18\t \x01(\x08\x12\x12\n\nhint_index\x18\n \x01(\x04\x12\x11\n\thint_term\x18\x0b \x01(\x04\x12\x0f\n\x07\x63ontext\x18\x0c \x01(\x0c\x12+\n\x08snapshot\x18\r \x01(\x0b\x32\x19.orch.v1.RaftSnapshotMeta\x12\x1b\n\x13leadership_transfer\x18\x0e \x01(\x08\x12\x0f\n\x07\x65ntries\x18\x0f \x01(\x0c\"R\n\x10RaftMessageBatch\x12&\n\x08messages\x18\x01 \x03(\x0b\x32\x14.orch.v1.RaftMessage\x12\x16\n\x0esender_address\x18\x02 \x01(\t\"!\n\rRaftStreamAck\x12\x10\n\x08received\x18\x01 \x01(\x04\"\x84\x01\n\x11RaftSnapshotChunk\x12\x0c\n\x04\x66rom\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\'\n\x04meta\x18\x03 \x01(\x0b\x32\x19.orch.v1.RaftSnapshotMeta\x12\x0e\n\x06offset\x18\x04 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x05 \x01(\x0c\x12\x0c\n\x04last\x18\x06 \x01(\x08\" \n\x0fRaftSnapshotAck\x12\r\n\x05index\x18\x01 \x01(\x04\"D\n\x0fRaftJoinRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07raft_id\x18\x03 \x01(\x04\"`\n\x10RaftJoinResponse\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\x12+\n\nmembership\x18\x02 \x01(\x0b\x32\x17.orch.v1.RaftMembership\x12\x0e\n\x06\x61\x64vice\x18\x03 \x01(\t\"#\n\x10RaftLeaveRequest\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\"\x13\n\x11RaftLeaveResponse\",\n\x19RaftResolveAddressRequest\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\"-\n\x1aRaftResolveAddressResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t*\x87\x01\n\rRaftEntryType\x12\x1f\n\x1bRAFT_ENTRY_TYPE_UNSPECIFIED\x10\x00\x12\x1a\n\x16RAFT_ENTRY_TYPE_NORMAL\x10\x01\x12\x1e\n\x1aRAFT_ENTRY_TYPE_MEMBERSHIP\x10\x02\x12\x19\n\x15RAFT_ENTRY_TYPE_EMPTY\x10\x03*\xfd\x03\n\x0fRaftMessageType\x12!\n\x1dRAFT_MESSAGE_TYPE_UNSPECIFIED\x10\x00\x12\x1c\n\x18RAFT_MESSAGE_TYPE_APPEND\x10\x01\x12%\n!RAFT_MESSAGE_TYPE_APPEND_RESPONSE\x10\x02\x12\x1e\n\x1aRAFT_MESSAGE_TYPE_PRE_VOTE\x10\x03\x12\'\n#RAFT_MESSAGE_TYPE_PRE_VOTE_RESPONSE\x10\x04\x12\x1a\n\x16RAFT_MESSAGE_TYPE_VOTE\x10\x05\x12#\n\x1fRAFT_MESSAGE_TYPE_VOTE_RESPONSE\x10\x06\x12\x1f\n\x1bRAFT_MESSAGE_TYPE_HEARTBEAT\x10\x07\x12(\n$RAFT_MESSAGE_TYPE_HEARTBEAT_RESPONSE\x10\x08\x12\x1e\n\x1aRAFT_MESSAGE_TYPE_SNAPSHOT\x10\t\x12!\n\x1dRAFT_MESSAGE_TYPE_TIMEOUT_NOW\x10\n\x12 \n\x1cRAFT_MESSAGE_TYPE_READ_INDEX\x10\x0b\x12)\n%RAFT_MESSAGE_TYPE_READ_INDEX_RESPONSE\x10\x0c\x12\x1d\n\x19RAFT_MESSAGE_TYPE_REMOVED\x10\r2\xe3\x02\n\x04Raft\x12?\n\x06Stream\x12\x19.orch.v1.RaftMessageBatch\x1a\x16.orch.v1.RaftStreamAck(\x01\x30\x01\x12\x42\n\x08Snapshot\x12\x1a.orch.v1.RaftSnapshotChunk\x1a\x18.orch.v1.RaftSnapshotAck(\x01\x12;\n\x04Join\x12\x18.orch.v1.RaftJoinRequest\x1a\x19.orch.v1.RaftJoinResponse\x12>\n\x05Leave\x12\x19.orch.v1.RaftLeaveRequest\x1a\x1a.orch.v1.RaftLeaveResponse\x12Y\n\x0eResolveAddress\x12\".orch.v1.RaftResolveAddressRequest\x1a#.orch.v1.RaftResolveAddressResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15orch_proto/raft.proto\x12\x07orch.v1\x1a\x1aorch_proto/datastore.proto\"P\n\nRaftMember\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0f\n\x07learner\x18\x04 \x01(\x08\"G\n\x0eRaftMembership\x12$\n\x07members\x18\x01 \x03(\x0b\x32\x13.orch.v1.RaftMember\x12\x0f\n\x07removed\x18\x02 \x03(\x04\"\x81\x02\n\x14RaftMembershipChange\x12\x34\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32$.orch.v1.RaftMembershipChange.Action\x12#\n\x06member\x18\x02 \x01(\x0b\x32\x13.orch.v1.RaftMember\"\x8d\x01\n\x06\x41\x63tion\x12\x16\n\x12\x41\x43TION_UNSPECIFIED\x10\x00\x12\x16\n\x12\x41\x43TION_ADD_LEARNER\x10\x01\x12\x12\n\x0e\x41\x43TION_PROMOTE\x10\x02\x12\x11\n\rACTION_DEMOTE\x10\x03\x12\x11\n\rACTION_REMOVE\x10\x04\x12\x19\n\x15\x41\x43TION_UPDATE_ADDRESS\x10\x05\"\\\n\x10RaftSnapshotMeta\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12+\n\nmembership\x18\x03 \x01(\x0b\x32\x17.orch.v1.RaftMembership\"\xb1\x02\n\x0bRaftMessage\x12&\n\x04type\x18\x01 \x01(\x0e\x32\x18.orch.v1.RaftMessageType\x12\x0c\n\x04\x66rom\x18\x02 \x01(\x04\x12\n\n\x02to\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x10\n\x08log_term\x18\x05 \x01(\x04\x12\r\n\x05index\x18\x06 \x01(\x04\x12\x0e\n\x06\x63ommit\x18\x07 \x01(\x04\x12\x0e\n\x06reject\x18\t \x01(\x08\x12\x12\n\nhint_index\x18\n \x01(\x04\x12\x11\n\thint_term\x18\x0b \x01(\x04\x12\x0f\n\x07\x63ontext\x18\x0c \x01(\x0c\x12+\n\x08snapshot\x18\r \x01(\x0b\x32\x19.orch.v1.RaftSnapshotMeta\x12\x1b\n\x13leadership_transfer\x18\x0e \x01(\x08\x12\x0f\n\x07\x65ntries\x18\x0f \x01(\x0c\"R\n\x10RaftMessageBatch\x12&\n\x08messages\x18\x01 \x03(\x0b\x32\x14.orch.v1.RaftMessage\x12\x16\n\x0esender_address\x18\x02 \x01(\t\"!\n\rRaftStreamAck\x12\x10\n\x08received\x18\x01 \x01(\x04\"\x84\x01\n\x11RaftSnapshotChunk\x12\x0c\n\x04\x66rom\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\'\n\x04meta\x18\x03 \x01(\x0b\x32\x19.orch.v1.RaftSnapshotMeta\x12\x0e\n\x06offset\x18\x04 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x05 \x01(\x0c\x12\x0c\n\x04last\x18\x06 \x01(\x08\" \n\x0fRaftSnapshotAck\x12\r\n\x05index\x18\x01 \x01(\x04\"D\n\x0fRaftJoinRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07raft_id\x18\x03 \x01(\x04\"`\n\x10RaftJoinResponse\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\x12+\n\nmembership\x18\x02 \x01(\x0b\x32\x17.orch.v1.RaftMembership\x12\x0e\n\x06\x61\x64vice\x18\x03 \x01(\t\"#\n\x10RaftLeaveRequest\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\"\x13\n\x11RaftLeaveResponse\",\n\x19RaftResolveAddressRequest\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\"-\n\x1aRaftResolveAddressResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\"\x15\n\x13GetDatastoreRequest\"T\n\x14GetDatastoreResponse\x12(\n\x06\x61\x63\x63\x65ss\x18\x01 \x01(\x0b\x32\x18.orch.v1.DatastoreAccess\x12\x12\n\nunlock_key\x18\x02 \x01(\x0c*\x87\x01\n\rRaftEntryType\x12\x1f\n\x1bRAFT_ENTRY_TYPE_UNSPECIFIED\x10\x00\x12\x1a\n\x16RAFT_ENTRY_TYPE_NORMAL\x10\x01\x12\x1e\n\x1aRAFT_ENTRY_TYPE_MEMBERSHIP\x10\x02\x12\x19\n\x15RAFT_ENTRY_TYPE_EMPTY\x10\x03*\xfd\x03\n\x0fRaftMessageType\x12!\n\x1dRAFT_MESSAGE_TYPE_UNSPECIFIED\x10\x00\x12\x1c\n\x18RAFT_MESSAGE_TYPE_APPEND\x10\x01\x12%\n!RAFT_MESSAGE_TYPE_APPEND_RESPONSE\x10\x02\x12\x1e\n\x1aRAFT_MESSAGE_TYPE_PRE_VOTE\x10\x03\x12\'\n#RAFT_MESSAGE_TYPE_PRE_VOTE_RESPONSE\x10\x04\x12\x1a\n\x16RAFT_MESSAGE_TYPE_VOTE\x10\x05\x12#\n\x1fRAFT_MESSAGE_TYPE_VOTE_RESPONSE\x10\x06\x12\x1f\n\x1bRAFT_MESSAGE_TYPE_HEARTBEAT\x10\x07\x12(\n$RAFT_MESSAGE_TYPE_HEARTBEAT_RESPONSE\x10\x08\x12\x1e\n\x1aRAFT_MESSAGE_TYPE_SNAPSHOT\x10\t\x12!\n\x1dRAFT_MESSAGE_TYPE_TIMEOUT_NOW\x10\n\x12 \n\x1cRAFT_MESSAGE_TYPE_READ_INDEX\x10\x0b\x12)\n%RAFT_MESSAGE_TYPE_READ_INDEX_RESPONSE\x10\x0c\x12\x1d\n\x19RAFT_MESSAGE_TYPE_REMOVED\x10\r2\xb0\x03\n\x04Raft\x12?\n\x06Stream\x12\x19.orch.v1.RaftMessageBatch\x1a\x16.orch.v1.RaftStreamAck(\x01\x30\x01\x12\x42\n\x08Snapshot\x12\x1a.orch.v1.RaftSnapshotChunk\x1a\x18.orch.v1.RaftSnapshotAck(\x01\x12;\n\x04Join\x12\x18.orch.v1.RaftJoinRequest\x1a\x19.orch.v1.RaftJoinResponse\x12>\n\x05Leave\x12\x19.orch.v1.RaftLeaveRequest\x1a\x1a.orch.v1.RaftLeaveResponse\x12Y\n\x0eResolveAddress\x12\".orch.v1.RaftResolveAddressRequest\x1a#.orch.v1.RaftResolveAddressResponse\x12K\n\x0cGetDatastore\x12\x1c.orch.v1.GetDatastoreRequest\x1a\x1d.orch.v1.GetDatastoreResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'orch_proto.raft_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_RAFTENTRYTYPE']._serialized_start=1459
-  _globals['_RAFTENTRYTYPE']._serialized_end=1594
-  _globals['_RAFTMESSAGETYPE']._serialized_start=1597
-  _globals['_RAFTMESSAGETYPE']._serialized_end=2106
-  _globals['_RAFTMEMBER']._serialized_start=34
-  _globals['_RAFTMEMBER']._serialized_end=114
-  _globals['_RAFTMEMBERSHIP']._serialized_start=116
-  _globals['_RAFTMEMBERSHIP']._serialized_end=187
-  _globals['_RAFTMEMBERSHIPCHANGE']._serialized_start=190
-  _globals['_RAFTMEMBERSHIPCHANGE']._serialized_end=447
-  _globals['_RAFTMEMBERSHIPCHANGE_ACTION']._serialized_start=306
-  _globals['_RAFTMEMBERSHIPCHANGE_ACTION']._serialized_end=447
-  _globals['_RAFTSNAPSHOTMETA']._serialized_start=449
-  _globals['_RAFTSNAPSHOTMETA']._serialized_end=541
-  _globals['_RAFTMESSAGE']._serialized_start=544
-  _globals['_RAFTMESSAGE']._serialized_end=849
-  _globals['_RAFTMESSAGEBATCH']._serialized_start=851
-  _globals['_RAFTMESSAGEBATCH']._serialized_end=933
-  _globals['_RAFTSTREAMACK']._serialized_start=935
-  _globals['_RAFTSTREAMACK']._serialized_end=968
-  _globals['_RAFTSNAPSHOTCHUNK']._serialized_start=971
-  _globals['_RAFTSNAPSHOTCHUNK']._serialized_end=1103
-  _globals['_RAFTSNAPSHOTACK']._serialized_start=1105
-  _globals['_RAFTSNAPSHOTACK']._serialized_end=1137
-  _globals['_RAFTJOINREQUEST']._serialized_start=1139
-  _globals['_RAFTJOINREQUEST']._serialized_end=1207
-  _globals['_RAFTJOINRESPONSE']._serialized_start=1209
-  _globals['_RAFTJOINRESPONSE']._serialized_end=1305
-  _globals['_RAFTLEAVEREQUEST']._serialized_start=1307
-  _globals['_RAFTLEAVEREQUEST']._serialized_end=1342
-  _globals['_RAFTLEAVERESPONSE']._serialized_start=1344
-  _globals['_RAFTLEAVERESPONSE']._serialized_end=1363
-  _globals['_RAFTRESOLVEADDRESSREQUEST']._serialized_start=1365
-  _globals['_RAFTRESOLVEADDRESSREQUEST']._serialized_end=1409
-  _globals['_RAFTRESOLVEADDRESSRESPONSE']._serialized_start=1411
-  _globals['_RAFTRESOLVEADDRESSRESPONSE']._serialized_end=1456
-  _globals['_RAFT']._serialized_start=2109
-  _globals['_RAFT']._serialized_end=2464
+  _globals['_RAFTENTRYTYPE']._serialized_start=1596
+  _globals['_RAFTENTRYTYPE']._serialized_end=1731
+  _globals['_RAFTMESSAGETYPE']._serialized_start=1734
+  _globals['_RAFTMESSAGETYPE']._serialized_end=2243
+  _globals['_RAFTMEMBER']._serialized_start=62
+  _globals['_RAFTMEMBER']._serialized_end=142
+  _globals['_RAFTMEMBERSHIP']._serialized_start=144
+  _globals['_RAFTMEMBERSHIP']._serialized_end=215
+  _globals['_RAFTMEMBERSHIPCHANGE']._serialized_start=218
+  _globals['_RAFTMEMBERSHIPCHANGE']._serialized_end=475
+  _globals['_RAFTMEMBERSHIPCHANGE_ACTION']._serialized_start=334
+  _globals['_RAFTMEMBERSHIPCHANGE_ACTION']._serialized_end=475
+  _globals['_RAFTSNAPSHOTMETA']._serialized_start=477
+  _globals['_RAFTSNAPSHOTMETA']._serialized_end=569
+  _globals['_RAFTMESSAGE']._serialized_start=572
+  _globals['_RAFTMESSAGE']._serialized_end=877
+  _globals['_RAFTMESSAGEBATCH']._serialized_start=879
+  _globals['_RAFTMESSAGEBATCH']._serialized_end=961
+  _globals['_RAFTSTREAMACK']._serialized_start=963
+  _globals['_RAFTSTREAMACK']._serialized_end=996
+  _globals['_RAFTSNAPSHOTCHUNK']._serialized_start=999
+  _globals['_RAFTSNAPSHOTCHUNK']._serialized_end=1131
+  _globals['_RAFTSNAPSHOTACK']._serialized_start=1133
+  _globals['_RAFTSNAPSHOTACK']._serialized_end=1165
+  _globals['_RAFTJOINREQUEST']._serialized_start=1167
+  _globals['_RAFTJOINREQUEST']._serialized_end=1235
+  _globals['_RAFTJOINRESPONSE']._serialized_start=1237
+  _globals['_RAFTJOINRESPONSE']._serialized_end=1333
+  _globals['_RAFTLEAVEREQUEST']._serialized_start=1335
+  _globals['_RAFTLEAVEREQUEST']._serialized_end=1370
+  _globals['_RAFTLEAVERESPONSE']._serialized_start=1372
+  _globals['_RAFTLEAVERESPONSE']._serialized_end=1391
+  _globals['_RAFTRESOLVEADDRESSREQUEST']._serialized_start=1393
+  _globals['_RAFTRESOLVEADDRESSREQUEST']._serialized_end=1437
+  _globals['_RAFTRESOLVEADDRESSRESPONSE']._serialized_start=1439
+  _globals['_RAFTRESOLVEADDRESSRESPONSE']._serialized_end=1484
+  _globals['_GETDATASTOREREQUEST']._serialized_start=1486
+  _globals['_GETDATASTOREREQUEST']._serialized_end=1507
+  _globals['_GETDATASTORERESPONSE']._serialized_start=1509
+  _globals['_GETDATASTORERESPONSE']._serialized_end=1593
+  _globals['_RAFT']._serialized_start=2246
+  _globals['_RAFT']._serialized_end=2678
 # @@protoc_insertion_point(module_scope)

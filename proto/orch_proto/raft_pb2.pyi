@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from orch_proto import datastore_pb2 as _datastore_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -493,3 +494,44 @@ class RaftResolveAddressResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RaftResolveAddressResponse: _TypeAlias = RaftResolveAddressResponse  # noqa: Y015
+
+@_typing.final
+class GetDatastoreRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetDatastoreRequest: _TypeAlias = GetDatastoreRequest  # noqa: Y015
+
+@_typing.final
+class GetDatastoreResponse(_message.Message):
+    """Empty for the embedded engine."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCESS_FIELD_NUMBER: _builtins.int
+    UNLOCK_KEY_FIELD_NUMBER: _builtins.int
+    unlock_key: _builtins.bytes
+    """Set if the cluster is locked, so that the sealing key never reaches a disk in clear text."""
+    @_builtins.property
+    def access(self) -> _datastore_pb2.DatastoreAccess: ...
+    def __init__(
+        self,
+        *,
+        access: _datastore_pb2.DatastoreAccess | None = ...,
+        unlock_key: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "unlock_key", b"unlock_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetDatastoreResponse: _TypeAlias = GetDatastoreResponse  # noqa: Y015

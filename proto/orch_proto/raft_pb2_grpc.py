@@ -59,6 +59,11 @@ class RaftStub:
                 request_serializer=orch__proto_dot_raft__pb2.RaftResolveAddressRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_raft__pb2.RaftResolveAddressResponse.FromString,
                 _registered_method=True)
+        self.GetDatastore = channel.unary_unary(
+                '/orch.v1.Raft/GetDatastore',
+                request_serializer=orch__proto_dot_raft__pb2.GetDatastoreRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_raft__pb2.GetDatastoreResponse.FromString,
+                _registered_method=True)
 
 
 class RaftServicer:
@@ -97,6 +102,13 @@ class RaftServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetDatastore(self, request, context):
+        """Tells a manager where the state is kept, and how to read it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RaftServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -124,6 +136,11 @@ def add_RaftServicer_to_server(servicer, server):
                     servicer.ResolveAddress,
                     request_deserializer=orch__proto_dot_raft__pb2.RaftResolveAddressRequest.FromString,
                     response_serializer=orch__proto_dot_raft__pb2.RaftResolveAddressResponse.SerializeToString,
+            ),
+            'GetDatastore': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetDatastore,
+                    request_deserializer=orch__proto_dot_raft__pb2.GetDatastoreRequest.FromString,
+                    response_serializer=orch__proto_dot_raft__pb2.GetDatastoreResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -261,6 +278,33 @@ class Raft:
             '/orch.v1.Raft/ResolveAddress',
             orch__proto_dot_raft__pb2.RaftResolveAddressRequest.SerializeToString,
             orch__proto_dot_raft__pb2.RaftResolveAddressResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetDatastore(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Raft/GetDatastore',
+            orch__proto_dot_raft__pb2.GetDatastoreRequest.SerializeToString,
+            orch__proto_dot_raft__pb2.GetDatastoreResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -40,6 +40,8 @@ class RaftStub:
     Join: _grpc.UnaryUnaryMultiCallable[_raft_pb2.RaftJoinRequest, _raft_pb2.RaftJoinResponse]
     Leave: _grpc.UnaryUnaryMultiCallable[_raft_pb2.RaftLeaveRequest, _raft_pb2.RaftLeaveResponse]
     ResolveAddress: _grpc.UnaryUnaryMultiCallable[_raft_pb2.RaftResolveAddressRequest, _raft_pb2.RaftResolveAddressResponse]
+    GetDatastore: _grpc.UnaryUnaryMultiCallable[_raft_pb2.GetDatastoreRequest, _raft_pb2.GetDatastoreResponse]
+    """Tells a manager where the state is kept, and how to read it."""
 
 @_typing.type_check_only
 class RaftAsyncStub(RaftStub):
@@ -53,6 +55,8 @@ class RaftAsyncStub(RaftStub):
     Join: _aio.UnaryUnaryMultiCallable[_raft_pb2.RaftJoinRequest, _raft_pb2.RaftJoinResponse]  # type: ignore[assignment]
     Leave: _aio.UnaryUnaryMultiCallable[_raft_pb2.RaftLeaveRequest, _raft_pb2.RaftLeaveResponse]  # type: ignore[assignment]
     ResolveAddress: _aio.UnaryUnaryMultiCallable[_raft_pb2.RaftResolveAddressRequest, _raft_pb2.RaftResolveAddressResponse]  # type: ignore[assignment]
+    GetDatastore: _aio.UnaryUnaryMultiCallable[_raft_pb2.GetDatastoreRequest, _raft_pb2.GetDatastoreResponse]  # type: ignore[assignment]
+    """Tells a manager where the state is kept, and how to read it."""
 
 class RaftServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -93,5 +97,13 @@ class RaftServicer(metaclass=_abc_1.ABCMeta):
         request: _raft_pb2.RaftResolveAddressRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_raft_pb2.RaftResolveAddressResponse, _abc.Awaitable[_raft_pb2.RaftResolveAddressResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def GetDatastore(
+        self,
+        request: _raft_pb2.GetDatastoreRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_raft_pb2.GetDatastoreResponse, _abc.Awaitable[_raft_pb2.GetDatastoreResponse]]:
+        """Tells a manager where the state is kept, and how to read it."""
 
 def add_RaftServicer_to_server(servicer: RaftServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

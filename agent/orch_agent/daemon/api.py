@@ -173,5 +173,5 @@ def describe(member: ClusterNode) -> daemon.NodeInfoResponse:
         manager_running=member.manager is not None and member.manager.running,
         session_connected=connected,
         knows_all_containers=member.agent.knows_all_containers,
-        error=" ".join((failure or member.agent.last_error).split()),
+        error=" ".join((failure or "; ".join(member.manager_problem or ()) or member.agent.last_error).split()),
     )

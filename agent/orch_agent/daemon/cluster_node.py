@@ -18,6 +18,7 @@ import grpc
 from orch_agent.daemon.agent import Agent, NodePaths
 from orch_agent.daemon.certificate_renewal import CertificateRenewer
 from orch_agent.daemon.manager_process import ManagerRunner, ManagerSettings, ManagerStartup
+from orch_agent.daemon.manager_state import erase_state
 from orch_agent.daemon.upgrade import replace_outdated_network_processes
 from orch_agent.gateway.activation import GatewayActivator
 from orch_agent.host.membership import NodeMembership, NodeStateFile
@@ -136,6 +137,11 @@ class ClusterNode:
         return self._paths.manager_socket
 
     @property
+    def manager_problem(self) -> tuple[str, str] | None:
+        """See `ManagerRunner.problem`."""
+        return self.manager.problem if self.manager is not None else None
+
+    @property
     def is_manager_starting(self) -> bool:
         """Whether the node has a manager that does not accept connections yet, and is neither locked nor failed."""
         if self.manager is None or self.manager.unavailable_reason:
@@ -173,11 +179,9 @@ class ClusterNode:
         while not self.agent.session_connected:
             failure = self.manager.unavailable_reason if self.manager is not None else ""
             if failure or asyncio.get_running_loop().time() > deadline:
-                raise Unavailable(
-                    what,
-                    failure or self.agent.last_error or f"no manager responded within {READY_WAIT_S:g} s",
-                    "check orchd's log, and run orch node info in a moment",
-                )
+                reason = failure or self.agent.last_error or f"no manager responded within {READY_WAIT_S:g} s"
+                advice = "check orchd's log, and run orch node info in a moment"
+                raise Unavailable(what, *(self.manager_problem or (reason, advice)))
             if not seen and self.is_manager and is_listening(self.manager_socket):
                 seen = True
                 self.agent.reconnect_now()
@@ -198,7 +202,7 @@ class ClusterNode:
             )
             if failure or asyncio.get_running_loop().time() > deadline:
                 reason = failure or f"the manager did not start within {READY_WAIT_S:g} s"
-                raise Unavailable(what, reason, "check orchd's log and orch node info")
+                raise Unavailable(what, *(self.manager_problem or (reason, "check orchd's log and orch node info")))
             await asyncio.sleep(READY_POLL_S)
         self.manager.mark_started()
         self.agent.reconnect_now()
@@ -245,11 +249,17 @@ class ClusterNode:
         await self.agent.stop_all_tasks(objects.NODE_STOP_REASON_SHUTDOWN)
         await self.stop()
 
-    async def tear_down(self) -> list[str]:
-        """Stops the tasks, network, runtime and manager, and removes their state except volumes and images."""
+    async def tear_down(self, *, is_last_manager: bool = False) -> list[str]:
+        """Stops the tasks, network, runtime and manager, and removes their state except volumes and images.
+
+        Args:
+            is_last_manager: also delete the cluster's state from etcd.
+        """
         notes = await self.agent.stop_all_tasks(objects.NODE_STOP_REASON_LEAVE, LEAVE_WAIT_S)
         notes += await self.agent.remove_kernel_state(force=True)
         await self.stop()
+        if is_last_manager:
+            notes += await erase_state(self._paths.state_dir)
         for directory in ("manager", "logs", "snapshots", "uploads", "finished-jobs"):
             await asyncio.to_thread(shutil.rmtree, self._paths.state_dir / directory, ignore_errors=True)
         for directory in ("tasks", "runtime", "network"):
@@ -290,7 +300,7 @@ class ClusterNode:
         async with self._role_change:
             if identity.role is CertificateRole.MANAGER and self.manager is None:
                 log.info("node.promoted", node=self.membership.node_id)
-                self._start_manager(ManagerStartup(join=self._another_manager()))
+                self._start_manager(ManagerStartup())
             elif identity.role is CertificateRole.WORKER and self.manager is not None:
                 log.info("node.demoted", node=self.membership.node_id)
                 await self.manager.stop()
@@ -300,6 +310,7 @@ class ClusterNode:
     # ---- processes ---------------------------------------------------------------------------------
 
     def _start_manager(self, startup: ManagerStartup) -> None:
+        own = self.membership.advertise_address
         settings = ManagerSettings(
             state_dir=self._paths.state_dir,
             run_dir=self._paths.run_dir,
@@ -308,16 +319,10 @@ class ClusterNode:
             advertise_address=self.membership.advertise_address,
             metrics_address=self._options.manager_metrics_address,
             log_level=self._options.log_level,
+            other_managers=tuple(address for address in self.membership.managers if address != own),
+            client_certificate=(self.membership.datastore_cert_file, self.membership.datastore_key_file),
         )
-        others = [address for address in self.membership.managers if address != self.membership.advertise_address]
-        if startup == ManagerStartup() and others:
-            # Retry the join in case the manager crashed before completing it. A manager with state ignores this.
-            startup = ManagerStartup(join=others[0])
         self.manager = ManagerRunner(settings, startup, self._group)
-
-    def _another_manager(self) -> str:
-        own = self.membership.advertise_address
-        return next((address for address in self.membership.managers if address != own), "")
 
     def _ensure_keeper(self) -> None:
         scope = self._options.scope

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from orch_agent.host.membership import NodeMembership
 from orch_proto import control_pb2 as control
@@ -25,16 +25,23 @@ _WAIT_S: Final = 30.0
 _POLL_S: Final = 0.1
 
 
-async def step_down(socket: Path, membership: NodeMembership, *, force: bool) -> list[str]:
+class Departure(NamedTuple):
+    """How a manager leaves."""
+
+    #: For the user.
+    note: str
+    #: Whether it is known to be the cluster's only manager.
+    is_last: bool = False
+
+
+async def step_down(socket: Path, membership: NodeMembership, *, force: bool, uses_etcd: bool) -> Departure:
     """Asks the cluster to demote this manager and waits until it has done so.
 
     Args:
         socket: the local manager's socket.
         membership: this node's membership.
         force: leave even if that destroys the cluster or the other managers are unreachable.
-
-    Returns:
-        Notes for the user.
+        uses_etcd: whether the state is kept in etcd.
 
     Raises:
         FailedPrecondition: this is the last manager, or the others would lose quorum.
@@ -45,9 +52,10 @@ async def step_down(socket: Path, membership: NodeMembership, *, force: bool) ->
             stub = ControlStub(channel)
             with rpc_errors("leave the cluster"):
                 info = await stub.ClusterInfo(control.ClusterInfoRequest(), timeout=_CALL_TIMEOUT_S)
-            if len(info.members) <= 1:
+            if [member.node_id for member in info.members] == [membership.node_id]:
                 if force:
-                    return ["this was the last manager: stacks, secrets and configs were deleted; volumes were kept"]
+                    note = "this was the last manager: stacks, secrets and configs were deleted; volumes were kept"
+                    return Departure(note, is_last=True)
                 raise FailedPrecondition(
                     "cannot leave",
                     "this node is the last manager: all stacks, secrets and configs would be lost (volumes are kept)",
@@ -66,13 +74,13 @@ async def step_down(socket: Path, membership: NodeMembership, *, force: bool) ->
                 "check orch cluster info, or use --force to leave without notifying the other managers",
             ) from error
         log.warning("node.leave_forced", why=error)
-        return [
-            (
-                f"the other managers were not notified ({error}): remove this node on one of them with orch node rm "
-                "--force"
-            )
-        ]
-    return [FORMER_MANAGER_ADVICE]
+        note = (
+            f"the other managers were not notified ({error}): remove this node on one of them with orch node rm --force"
+        )
+        if uses_etcd:
+            note += ". If there are none, the state remains in etcd until init or restore gets --datastore-overwrite"
+        return Departure(note)
+    return Departure(FORMER_MANAGER_ADVICE)
 
 
 async def _demote(stub: ControlAsyncStub, node_id: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -19,6 +20,7 @@ EXIT_REMOVED: Final = 5
 #: The number of crashes during startup after which callers stop waiting for the manager.
 MAX_STARTUP_CRASHES: Final = 4
 _UNLOCK_KEY_FILE: Final = "unlock.key"
+_PROBLEM_FILE: Final = "manager.problem"
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,16 +41,18 @@ class ManagerSettings:
     metrics_address: str
     #: The manager's log level.
     log_level: str
+    #: The ``host:port`` of the other managers. A manager that has not joined them yet does so.
+    other_managers: tuple[str, ...] = ()
+    #: The paths of this node's client certificate for etcd and of its key, which may be empty.
+    client_certificate: tuple[str, str] = ("", "")
 
 
 @dataclass(frozen=True, slots=True)
 class ManagerStartup:
-    """Specifies how a manager obtains its initial state. The defaults suit a manager that already has state."""
+    """Specifies how a manager obtains its initial state. By default, it resumes or joins the other managers."""
 
     #: A file with the initial objects of a new cluster.
     bootstrap: Path | None = None
-    #: The ``host:port`` of a manager in the cluster to join.
-    join: str = ""
     #: Whether to turn the existing state into a single-manager cluster.
     force_new_cluster: bool = False
 
@@ -65,13 +69,16 @@ def manager_command(settings: ManagerSettings, startup: ManagerStartup) -> list[
         *("--advertise-address", settings.advertise_address),
         *("--metrics-address", settings.metrics_address),
         *("--unlock-key-file", str(settings.run_dir / _UNLOCK_KEY_FILE)),
+        *("--problem-file", str(settings.run_dir / _PROBLEM_FILE)),
+        *("--datastore-certfile", settings.client_certificate[0]),
+        *("--datastore-keyfile", settings.client_certificate[1]),
         *("--log-level", settings.log_level),
         *("--parent-pid", str(os.getpid())),
     )
     if startup.bootstrap is not None:
         command += ["--bootstrap", str(startup.bootstrap)]
-    if startup.join:
-        command += ["--join", startup.join]
+    for address in settings.other_managers:
+        command += ["--join", address]
     if startup.force_new_cluster:
         command += ["--force-new-cluster"]
     return command
@@ -107,6 +114,15 @@ class ManagerRunner:
         if self._child.last_status == EXIT_REMOVED:
             return "the cluster removed this manager: run orch cluster leave --force, then join again"
         return self._child.failure
+
+    @property
+    def problem(self) -> tuple[str, str] | None:
+        """What keeps the running manager from working and what to do about it, or None. The manager keeps trying."""
+        try:
+            fields = json.loads((self._settings.run_dir / _PROBLEM_FILE).read_bytes())
+        except FileNotFoundError:
+            return None
+        return fields["reason"], fields["advice"]
 
     @property
     def unavailable_reason(self) -> str:
@@ -149,6 +165,7 @@ class ManagerRunner:
         if not self._task.cancelling():
             self._task.cancel()
         await asyncio.wait({self._task})
+        (self._settings.run_dir / _PROBLEM_FILE).unlink(missing_ok=True)
 
     def _new_child(self, startup: ManagerStartup | None = None) -> ChildProcess:
         command = manager_command(self._settings, startup or self._startup)

@@ -29,6 +29,9 @@ class NodeMembership:
     data_path_address: str
     #: The ``host:port`` of each last known manager. Never empty.
     managers: tuple[str, ...]
+    #: This node's client certificate for etcd. If empty, it is at the same paths as on the other managers.
+    datastore_cert_file: str = ""
+    datastore_key_file: str = ""
 
     @property
     def host(self) -> str:

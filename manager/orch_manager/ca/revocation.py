@@ -13,6 +13,7 @@ from typing import Final
 from orch_consensus.errors import ConsensusError
 from orch_manager.ca import roots
 from orch_manager.clock import Clock
+from orch_manager.errors import explain
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -79,10 +80,11 @@ class CertificateCheck:
             async with asyncio.timeout(_CATCH_UP_S):
                 await self._store.read_barrier()
         except (TimeoutError, ConsensusError) as error:
-            reason = "this manager does not know its certificate, and cannot reach a leader"
-            if self._store.engine.status().problem is not None:
-                reason = "this manager does not know its certificate, and cannot use etcd"
-            raise Unavailable(f"cannot accept calls from {caller}", reason, "try another manager") from error
+            reason, advice = "cannot reach a leader", "try another manager"
+            if (problem := self._store.engine.status().problem) is not None:
+                reason, advice = explain(problem, caller)
+            reason = f"this manager does not know its certificate, and {reason}"
+            raise Unavailable(f"cannot accept calls from {caller}", reason, advice) from error
         self.check(caller)
 
     def _refresh(self) -> Cluster | None:

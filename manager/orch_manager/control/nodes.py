@@ -58,7 +58,9 @@ class NodeRules:
         """Returns warnings about the number of managers and the CA key, if this change affected a manager."""
         if should_be_manager(before) == should_be_manager(after):
             return []
-        return [*self._roles.advice(reader), *([FORMER_MANAGER_ADVICE] if should_be_manager(before) else [])]
+        is_promoted = should_be_manager(after)
+        advice = [*self._roles.advice(reader), *self._roles.certificate_advice(is_promoted=is_promoted)]
+        return advice if is_promoted else [*advice, FORMER_MANAGER_ADVICE]
 
     async def remove_from_raft(self, reader: StoreReader, node: Node, what: str, *, force: bool) -> None:
         """Removes a node from Raft, if it is a member, before the node itself is removed.

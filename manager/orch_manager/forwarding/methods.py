@@ -58,6 +58,8 @@ _HERE: Final = (
     "Raft/Stream",
     "Raft/Snapshot",
     "Raft/ResolveAddress",
+    # The sealing key goes only to the manager whose own certificate asks for it.
+    "Raft/GetDatastore",
     # Every manager has the root certificate, which a joining node verifies against its token.
     "CA/GetRootCertificate",
     # The response contains a private key, which must not leave the host.

@@ -1,12 +1,16 @@
-"""Serves the Raft membership calls: Join, Leave and ResolveAddress."""
+"""Serves `orch.v1.Raft`: the membership calls of both engines, and the replication of the embedded one."""
+
+# ruff: noqa: N802 -- gRPC names the methods
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
 from orch_consensus.engine import Member, MembershipAction, Suffrage
 from orch_consensus.errors import MembershipError
+from orch_manager.engines import datastore_access, peer_node_id
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.members.changes import MembershipChanger
@@ -16,11 +20,20 @@ from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto import raft_pb2 as raft
 from orch_proto.objects_pb2 import Node
-from orch_proto.raft_pb2_grpc import RaftStub
+from orch_proto.raft_pb2_grpc import RaftServicer, RaftStub
 from orch_proto.specs_pb2 import NodeRole
+from orch_raft.transport.service import RaftService
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.authorization import current_call
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, PermissionDenied, rpc_errors
+from orch_rpc.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    OrchError,
+    PermissionDenied,
+    Unavailable,
+    rpc_errors,
+)
 from orch_rpc.tls import ManagerChannels
 from orch_support import loggers
 
@@ -29,7 +42,7 @@ _Context = Any
 _DIAL_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
 
 
-class MembershipHandler:
+class MembershipHandler(RaftServicer):
     """The handler for membership requests from other managers.
 
     Args:
@@ -39,6 +52,8 @@ class MembershipHandler:
         roles: compares desired roles with Raft membership.
         channels: used to check that a joining manager is reachable.
         own_address: this manager's advertised address.
+        replication: receives the embedded engine's messages. None on etcd.
+        unlock_key: returns the cluster's unlock key, which is empty if autolock is off.
     """
 
     def __init__(
@@ -50,6 +65,8 @@ class MembershipHandler:
         *,
         channels: ManagerChannels,
         own_address: str,
+        replication: RaftService | None,
+        unlock_key: Callable[[], bytes],
     ) -> None:
         self._store = store
         self._leader = leader
@@ -57,10 +74,45 @@ class MembershipHandler:
         self._roles = roles
         self._channels = channels
         self._own_address = own_address
+        self._replication = replication
+        self._unlock_key = unlock_key
+
+    # ---- replication ---------------------------------------------------------------------------------
+
+    async def Stream(self, request_iterator: Any, context: _Context) -> AsyncIterator[raft.RaftStreamAck]:
+        """Receives Raft messages from one peer."""
+        async for ack in self._require_replication().Stream(request_iterator, context):
+            yield ack
+
+    async def Snapshot(self, request_iterator: Any, context: _Context) -> raft.RaftSnapshotAck:
+        """Receives a snapshot from the leader."""
+        return await self._require_replication().Snapshot(request_iterator, context)
+
+    def _require_replication(self) -> RaftService:
+        if self._replication is None:
+            raise Unavailable("cannot accept Raft messages", "this manager keeps the state in etcd")
+        return self._replication
 
     # ---- join ----------------------------------------------------------------------------------------
 
-    async def join(self, request: raft.RaftJoinRequest, context: _Context) -> raft.RaftJoinResponse:
+    async def GetDatastore(self, request: raft.GetDatastoreRequest, context: _Context) -> raft.GetDatastoreResponse:
+        """Tells a manager where the state is kept, and gives it the sealing key.
+
+        Raises:
+            OrchError: the node's desired role is not manager, or no leader confirms that it is.
+        """
+        del request, context
+        node_id = peer_node_id()
+        what = f"cannot give node {node_id} access to the state"
+        with translate_errors(what):
+            await self._store.read_barrier()
+        if not should_be_manager(self._store.get(Node, node_id)):
+            raise PermissionDenied(what, "its desired role is not manager", f"orch node promote {node_id}")
+        if (access := datastore_access(self._store.engine)) is None:
+            return raft.GetDatastoreResponse()
+        return raft.GetDatastoreResponse(access=access, unlock_key=self._unlock_key())
+
+    async def Join(self, request: raft.RaftJoinRequest, context: _Context) -> raft.RaftJoinResponse:
         """Adds a manager as a learner. The reconciler promotes it to voter once it has caught up.
 
         Raises:
@@ -143,7 +195,7 @@ class MembershipHandler:
 
     # ---- leave and address lookup --------------------------------------------------------------------
 
-    async def leave(self, request: raft.RaftLeaveRequest, context: _Context) -> raft.RaftLeaveResponse:
+    async def Leave(self, request: raft.RaftLeaveRequest, context: _Context) -> raft.RaftLeaveResponse:
         """Demotes the calling manager. The reconciler then removes it from Raft.
 
         Raises:
@@ -167,7 +219,7 @@ class MembershipHandler:
             await self._store.update(write, reason="manager leaves")
         return raft.RaftLeaveResponse()
 
-    async def resolve_address(
+    async def ResolveAddress(
         self, request: raft.RaftResolveAddressRequest, context: _Context
     ) -> raft.RaftResolveAddressResponse:
         """Returns a member's address. A joining manager resolves its own ID even before it is a member.

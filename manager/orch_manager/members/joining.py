@@ -1,19 +1,21 @@
-"""Requests Raft membership for this manager, or an update of its address, until it succeeds."""
+"""Asks other managers for the datastore, for membership or for an update of the address, until it succeeds."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+import itertools
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from orch_consensus.engine import ConsensusEngine
 from orch_manager.members.view import own_member
 from orch_proto import defaults
-from orch_proto.raft_pb2 import RaftJoinRequest
+from orch_proto.raft_pb2 import GetDatastoreRequest, GetDatastoreResponse, RaftJoinRequest
 from orch_proto.raft_pb2_grpc import RaftStub
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import OrchError, rpc_errors
-from orch_rpc.tls import ManagerChannels
+from orch_rpc.identity import IdentitySource
+from orch_rpc.tls import ManagerChannels, manager_channel
 from orch_support import loggers
 
 _log = loggers.get("members")
@@ -23,6 +25,31 @@ _MAX_BACKOFF_S: Final = 3.0
 _ADMITTED_S: Final = 3.0
 _POLL_S: Final = 0.02
 _CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000
+
+
+async def fetch_datastore(
+    managers: Sequence[Address], identity: IdentitySource, on_failure: Callable[[str, str], None]
+) -> GetDatastoreResponse:
+    """Asks the managers in turn where the state is kept, until one answers.
+
+    Args:
+        managers: their addresses; at least one.
+        identity: this node's certificate.
+        on_failure: receives the reason and the advice after each failure.
+    """
+    pause_s = _MIN_BACKOFF_S
+    for attempt, address in enumerate(itertools.cycle(managers), start=1):
+        try:
+            async with manager_channel(address, identity.current()) as channel:
+                with rpc_errors(f"ask {address} where the state is kept"):
+                    return await RaftStub(channel).GetDatastore(GetDatastoreRequest(), timeout=_CALL_TIMEOUT_S)
+        except OrchError as error:
+            _log.warning("membership.join_failed", manager=address, reason=error)
+            on_failure(f"{error.what}: {error.why}", error.advice)
+        if attempt % len(managers) == 0:
+            await asyncio.sleep(pause_s)
+            pause_s = min(pause_s * 2, _MAX_BACKOFF_S)
+    raise ValueError("no manager to ask")
 
 
 class JoinClient:
@@ -67,6 +94,9 @@ class JoinClient:
         """Retries until this manager is a member with its current address, or knows no manager to contact."""
         pause_s = _MIN_BACKOFF_S
         attempt = 0
+        # On etcd, the members are only known once the state has been read.
+        while (status := self._engine.status()).datastore is not None and not status.applied_index:  # noqa: ASYNC110
+            await asyncio.sleep(_MIN_BACKOFF_S)
         while not self._is_done():
             managers = self._managers()
             if not managers:

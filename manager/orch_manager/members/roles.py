@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from orch_consensus.engine import ConsensusEngine
+from orch_manager.engines import datastore_access
 from orch_manager.members.view import MemberView, members_of
 from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Node
@@ -45,3 +46,16 @@ class Roles:
         """Returns warnings about the desired number of managers."""
         warning = self._engine.quorum.size_warning(sum(1 for node in reader.all(Node) if should_be_manager(node)))
         return [warning] if warning else []
+
+    def certificate_advice(self, *, is_promoted: bool) -> list[str]:
+        """Returns what to do about the client certificate for etcd of a promoted or demoted node, if it needs one."""
+        access = datastore_access(self._engine)
+        if access is None or not access.spec.cert_file:
+            return []
+        if not is_promoted:
+            return ["a former manager has had the sealing key: delete its client certificate for etcd, or revoke it"]
+        advice = (
+            f"a new manager waits until it has a client certificate for etcd, at {access.spec.cert_file} and "
+            f"{access.spec.key_file} unless it joined with other paths; orch node info on its host shows any problem"
+        )
+        return [advice]

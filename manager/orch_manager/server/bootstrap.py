@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
+from orch_consensus.errors import EngineStopped, ProposalError
 from orch_manager.store.schema import unwrap
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
@@ -14,6 +16,7 @@ from orch_rpc.errors import InvalidArgument
 from orch_support import loggers
 
 _log = loggers.get("manager")
+_RETRY_S = 0.05
 
 
 def read_initial_objects(path: Path) -> StoreChanges:
@@ -33,7 +36,10 @@ def read_initial_objects(path: Path) -> StoreChanges:
 
 
 async def write_initial_objects(store: Store, changes: StoreChanges) -> None:
-    """Writes the initial objects unless a cluster exists, so that an interrupted bootstrap can be retried."""
+    """Writes the initial objects unless a cluster exists, so that an interrupted bootstrap can be retried.
+
+    On etcd, this manager may not lead yet, so the write is repeated until it succeeds.
+    """
 
     def write(transaction: Transaction) -> bool:
         if transaction.all(Cluster):
@@ -42,5 +48,11 @@ async def write_initial_objects(store: Store, changes: StoreChanges) -> None:
             transaction.create(unwrap(change.object))
         return True
 
-    if await store.update(write, reason="cluster init"):
-        _log.info("cluster.created", objects=len(changes.changes))
+    while not store.all(Cluster):
+        try:
+            if await store.update(write, reason="cluster init"):
+                _log.info("cluster.created", objects=len(changes.changes))
+        except EngineStopped:
+            return
+        except ProposalError:
+            await asyncio.sleep(_RETRY_S)

@@ -12,8 +12,8 @@ from typing import Final
 
 import grpc.aio
 
-from orch_consensus.engine import ConsensusEngine, Observer, StateMachine
 from orch_consensus.errors import ConsensusError
+from orch_manager import engines
 from orch_manager.audit.files import AuditFiles
 from orch_manager.audit.log import AuditLog
 from orch_manager.audit.reader import AuditReader
@@ -58,18 +58,17 @@ from orch_manager.relay.service import RelayService
 from orch_manager.server.bootstrap import write_initial_objects
 from orch_manager.server.leader_services import LeaderServices
 from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions
+from orch_manager.server.readiness import ProblemFile, StateRequired, wait_for_state
 from orch_manager.store.store import Store
 from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
 from orch_proto.control_pb2_grpc import add_ControlServicer_to_server
 from orch_proto.dispatcher_pb2_grpc import add_DispatcherServicer_to_server, add_RelayServicer_to_server
 from orch_proto.objects_pb2 import Cluster, StoreChanges
 from orch_proto.raft_pb2_grpc import add_RaftServicer_to_server
-from orch_raft.driver import ReplicatedEngine
 from orch_raft.transport.client import GrpcTransport
-from orch_raft.transport.service import RaftService
 from orch_rpc.addresses import Address
 from orch_rpc.audit import recording_to
-from orch_rpc.authorization import Authorization, ServerPolicy, current_call
+from orch_rpc.authorization import Authorization, ServerPolicy
 from orch_rpc.identity import IdentitySource
 from orch_rpc.metrics_server import LoopCollector, serve_metrics
 from orch_rpc.tls import ManagerChannels
@@ -77,8 +76,6 @@ from orch_support import loggers
 
 _log = loggers.get("manager")
 _SEAL_CHECK_S: Final = 30.0
-#: Creates the consensus engine for a store.
-EngineFactory = Callable[[StateMachine, Observer], ConsensusEngine]
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +105,8 @@ class ManagerOptions:
     unlock_key: bytes | None = None
     #: The Raft transport, or None for a standalone manager.
     transport: GrpcTransport | None = None
+    #: Where to tell orchd about a datastore that cannot be used.
+    problem_file: Path | None = None
 
 
 class Manager:
@@ -123,7 +122,7 @@ class Manager:
     def __init__(
         self,
         options: ManagerOptions,
-        make_engine: EngineFactory,
+        make_engine: engines.EngineFactory,
         *,
         clock: Clock | None = None,
         ids: IdSource | None = None,
@@ -209,8 +208,6 @@ class Manager:
                     failures=self.metrics.failures,
                 )
             )
-            if self._options.initial_objects is not None:
-                await write_initial_objects(self.store, self._options.initial_objects)
             with recording_to(self._audit.record):
                 await self._serve(stop)
         finally:
@@ -244,7 +241,7 @@ class Manager:
             ListenOptions(self._options.run_dir / SOCKET_NAME, self._options.listen_address, identity),
             all_servicers=self._add_all,
             joining_servicers=lambda server: add_CAServicer_to_server(self._authority, server),
-            interceptors=interceptors,
+            interceptors=[StateRequired(self.store), *interceptors],
             observer=self.metrics.rpc_served,
         )
 
@@ -254,18 +251,18 @@ class Manager:
         add_RelayServicer_to_server(self._relays, server)
         add_CAServicer_to_server(self._authority, server)
         self._health.add_to(server)
-        engine, transport, channels = self.store.engine, self._options.transport, self._channels
-        if transport is not None and channels is not None and isinstance(engine, ReplicatedEngine):
+        if self._options.transport is not None and self._channels is not None:
             handler = MembershipHandler(
                 self.store,
                 self.leader,
                 self._changes,
                 self._roles,
-                channels=channels,
+                channels=self._channels,
                 own_address=str(self._options.advertise_address or ""),
+                replication=engines.replication_service(self.store.engine, self._options.transport),
+                unlock_key=lambda: current_key(self.store.all(Cluster)),
             )
-            service = RaftService(engine, transport, caller_node_id=_sending_node_id, calls=handler)
-            add_RaftServicer_to_server(service, server)
+            add_RaftServicer_to_server(handler, server)
 
     async def _serve(self, stop: asyncio.Event) -> None:
         listening = self._servers()
@@ -283,6 +280,14 @@ class Manager:
             asyncio.create_task(record_object_events(self.store, self.control.event_history), name="events"),
         ]
         try:
+            if (initial_objects := self._options.initial_objects) is not None:
+                others.append(asyncio.create_task(write_initial_objects(self.store, initial_objects), name="bootstrap"))
+            has_datastore = self.store.engine.status().datastore is not None
+            if has_datastore or initial_objects is not None:
+                await wait_for_state(self.store)  # An embedded joiner gets it only once it listens.
+            if has_datastore:
+                problems = ProblemFile(self._options.problem_file)
+                others.append(asyncio.create_task(problems.follow(self.store.engine), name="problems"))
             await self._wait_for_leader_services()
             await listening.start()
             self._serve_metrics()
@@ -348,8 +353,6 @@ class Manager:
     async def _keep_sealed(self) -> None:
         """Reseals this manager's data keys whenever the cluster's unlock key changes."""
         engine = self.store.engine
-        if not isinstance(engine, ReplicatedEngine):
-            return
         sealed_with = self._options.unlock_key
         with closing(self.store.signal(Cluster)) as signal:
             while True:
@@ -360,9 +363,8 @@ class Manager:
                     await engine.set_unlock_key(desired)
                     sealed_with = desired
                     _log.info("data_keys.sealed" if desired else "data_keys.unsealed", node=self._options.node_id)
-                    if rotated:
-                        # The old unlock key and a copy of the disk would reveal the old data key.
-                        await engine.rotate_data_key()
+                    # The old unlock key and a copy of the disk would reveal the old data key.
+                    if rotated and await engines.rotate_data_key(engine):
                         _log.info("data_keys.rotated", node=self._options.node_id)
                 await signal.wait(_SEAL_CHECK_S)
 
@@ -378,9 +380,3 @@ class Manager:
                 _log.info("leader.started", term=change.term)
                 self.leader_services.start()
                 self.leader.changed(is_local=True)
-
-
-def _sending_node_id(_context: object) -> str:
-    """Returns the directly connected node. Raft messages are never forwarded, whatever their metadata claims."""
-    caller = current_call().caller
-    return caller.forwarded_by or caller.id

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from dataclasses import dataclass
 from pathlib import Path
 
-from orch_consensus.engine import ConsensusEngine, Member, Observer, StateMachine
+from orch_consensus.engine import Member
+from orch_etcd import directory as etcd_directory
+from orch_manager import engines
 from orch_manager.control.autolock import parse_key
+from orch_manager.engines import EngineFactory
 from orch_manager.server.bootstrap import read_initial_objects
-from orch_manager.server.process import EngineFactory
 from orch_proto.objects_pb2 import StoreChanges
-from orch_raft.driver import ReplicatedEngine
+from orch_proto.raft_pb2 import GetDatastoreResponse
 from orch_raft.recovery import force_new_cluster
-from orch_raft.storage import bootstrap_cluster, check_unlock_key, is_initialised, is_locked, prepare_joiner
+from orch_raft.storage import bootstrap_cluster, check_unlock_key, is_locked, prepare_joiner
 from orch_raft.transport.interface import Transport
 from orch_support import loggers
 
@@ -32,8 +33,10 @@ class StartupOptions:
     address: str = ""
     #: The file with the initial objects of a new cluster.
     bootstrap: Path | None = None
-    #: Whether to join an existing cluster.
-    join: bool = False
+    #: Where the cluster that this manager joins keeps its state.
+    join: GetDatastoreResponse | None = None
+    #: The paths of a joining manager's client certificate and key for etcd. If empty, those in `join` apply.
+    client_certificate: tuple[str, str] = ("", "")
     #: Whether to turn the existing state into a single-manager cluster.
     force_new_cluster: bool = False
     #: A file that may hold the unlock key. It is deleted after reading.
@@ -69,32 +72,32 @@ async def prepare_state(options: StartupOptions, transport: Transport | None) ->
 def _prepare_state(options: StartupOptions, transport: Transport | None) -> PreparedState:
     directory = options.state_dir
     unlock_key = _unlock_key(options.unlock_key_file)
-    is_new = not is_initialised(directory)
+    is_new = not engines.is_initialised(directory)
     initial_objects = _initial_objects(options.bootstrap, is_new=is_new)
     if is_new and initial_objects is not None:
-        bootstrap_cluster(directory, _own_member(options))
-    elif is_new and options.join:
-        prepare_joiner(directory, _new_raft_id())
-    elif not is_new and is_locked(directory):
-        check_unlock_key(directory, unlock_key or b"")
-    elif not is_new:
+        bootstrap_cluster(directory, Member(engines.new_raft_id(), options.node_id, options.address))
+    elif is_new and options.join is not None:
+        unlock_key = _prepare_joiner(directory, options.join, *options.client_certificate)
+    elif not is_locked(directory):
         unlock_key = None  # the state is not locked, so the key is obsolete
+    elif not etcd_directory.is_initialised(directory):
+        check_unlock_key(directory, unlock_key or b"")
     if options.force_new_cluster and not is_new:
         removed = force_new_cluster(directory, unlock_key=unlock_key)
         _log.warning("cluster.recovered", removed=[member.node_id for member in removed])
-
-    def make_engine(machine: StateMachine, observer: Observer) -> ConsensusEngine:
-        return ReplicatedEngine(directory, machine, transport=transport, observer=observer, unlock_key=unlock_key)
-
-    return PreparedState(make_engine, initial_objects, unlock_key)
+    return PreparedState(engines.engine_factory(directory, transport, unlock_key), initial_objects, unlock_key)
 
 
-def _new_raft_id() -> int:
-    return random.SystemRandom().getrandbits(63) or 1
-
-
-def _own_member(options: StartupOptions) -> Member:
-    return Member(raft_id=_new_raft_id(), node_id=options.node_id, address=options.address)
+def _prepare_joiner(directory: Path, datastore: GetDatastoreResponse, cert_file: str, key_file: str) -> bytes | None:
+    """Prepares the directory for the cluster's engine, and returns the key that it is locked with."""
+    if not datastore.HasField("access"):
+        prepare_joiner(directory, engines.new_raft_id())
+        return None
+    if cert_file:
+        datastore.access.spec.cert_file, datastore.access.spec.key_file = cert_file, key_file
+    unlock_key = datastore.unlock_key or None
+    etcd_directory.write_directory(directory, datastore.access, engines.new_raft_id(), unlock_key)
+    return unlock_key
 
 
 def _initial_objects(bootstrap: Path | None, *, is_new: bool) -> StoreChanges | None:

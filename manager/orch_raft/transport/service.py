@@ -2,11 +2,10 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from typing import Any, Protocol
+from typing import Any
 
 from orch_consensus.errors import SnapshotRefused
 from orch_proto import defaults, raft_pb2
-from orch_proto.raft_pb2_grpc import RaftServicer
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.transport.client import GrpcTransport
 from orch_raft.transport.interface import Receiver
@@ -16,24 +15,6 @@ from orch_rpc.callers import CallerKind
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
 
 _CHUNK_TIMEOUT_S = defaults.RAFT_CHUNK_TIMEOUT_MS / 1000
-
-
-class MembershipCalls(Protocol):
-    """The membership RPCs. The manager implements them because they involve nodes and roles."""
-
-    async def join(self, request: raft_pb2.RaftJoinRequest, context: Any) -> raft_pb2.RaftJoinResponse:
-        """Adds a node to the Raft cluster."""
-        ...
-
-    async def leave(self, request: raft_pb2.RaftLeaveRequest, context: Any) -> raft_pb2.RaftLeaveResponse:
-        """Removes a member from the Raft cluster."""
-        ...
-
-    async def resolve_address(
-        self, request: raft_pb2.RaftResolveAddressRequest, context: Any
-    ) -> raft_pb2.RaftResolveAddressResponse:
-        """Returns the address of a member."""
-        ...
 
 
 def peer_node_id(context: Any) -> str:
@@ -49,13 +30,12 @@ def peer_node_id(context: Any) -> str:
     return caller.id
 
 
-class RaftService(RaftServicer):
-    """The `orch.v1.Raft` service. The server's credentials and access table restrict it to managers.
+class RaftService:
+    """The replication calls of `orch.v1.Raft`. The server's credentials and access table restrict them to managers.
 
     Args:
         receiver: The engine.
         transport: Receives the address that each peer advertises in its first batch.
-        calls: Handles the membership RPCs.
         caller_node_id: Returns the node ID in the caller's certificate.
     """
 
@@ -64,13 +44,11 @@ class RaftService(RaftServicer):
         receiver: Receiver,
         transport: GrpcTransport,
         *,
-        calls: MembershipCalls,
         caller_node_id: Callable[[Any], str] = peer_node_id,
     ) -> None:
         self._receiver = receiver
         self._transport = transport
         self._caller_node_id = caller_node_id
-        self._calls = calls
 
     async def Stream(  # noqa: N802  # gRPC method name
         self, request_iterator: AsyncIterator[raft_pb2.RaftMessageBatch], context: Any
@@ -118,24 +96,6 @@ class RaftService(RaftServicer):
         except SnapshotRefused as error:
             raise Unavailable("cannot accept the snapshot", str(error), "send it again later") from error
         return raft_pb2.RaftSnapshotAck(index=meta.index)
-
-    async def Join(  # noqa: N802  # gRPC method name
-        self, request: raft_pb2.RaftJoinRequest, context: Any
-    ) -> raft_pb2.RaftJoinResponse:
-        """Adds a node to the Raft cluster."""
-        return await self._calls.join(request, context)
-
-    async def Leave(  # noqa: N802  # gRPC method name
-        self, request: raft_pb2.RaftLeaveRequest, context: Any
-    ) -> raft_pb2.RaftLeaveResponse:
-        """Removes a member from the Raft cluster."""
-        return await self._calls.leave(request, context)
-
-    async def ResolveAddress(  # noqa: N802  # gRPC method name
-        self, request: raft_pb2.RaftResolveAddressRequest, context: Any
-    ) -> raft_pb2.RaftResolveAddressResponse:
-        """Returns the address of a member."""
-        return await self._calls.resolve_address(request, context)
 
     def _check_sender(self, sender: int, node_id: str) -> None:
         """Rejects a Raft ID that was removed or belongs to a different node."""

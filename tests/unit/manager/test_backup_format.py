@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import io
 from pathlib import Path
@@ -16,6 +17,7 @@ from orch_manager.restore import restore, write
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State
 from orch_proto import control_pb2 as control
+from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.objects_pb2 import Cluster, JoinTokens, Node, RootCa, Service
 from orch_proto.specs_pb2 import NodeRole
 from orch_raft.limits import EngineOptions
@@ -23,7 +25,6 @@ from orch_raft.storage import bootstrap_cluster, open_storage
 from orch_rpc.backups import Backup, read_backup, write_part
 from orch_rpc.certificates import CertificateRole, is_issued_by, new_authority
 from orch_rpc.errors import InvalidArgument
-from orch_rpc.identity import IdentityStore
 
 NOW_MS = 1_790_000_000_000
 
@@ -92,9 +93,9 @@ def test_the_restored_manager_is_the_only_one_and_is_trusted(tmp_path: Path) -> 
     """The manager keeps its node ID and gets a certificate from the old root. Other nodes become workers."""
     backup = sample_backup()
     state_dir = tmp_path / "manager"
-    write(restore(backup, NOW_MS), backup, state_dir, tmp_path, "10.0.0.9:2377")
-    identity = IdentityStore(tmp_path).load()
-    assert identity is not None
+    restored = restore(backup, NOW_MS)
+    asyncio.run(write(restored, state_dir, "10.0.0.9:2377", DatastoreSpec(), overwrite=False))
+    identity = restored.identity
     assert (identity.name, identity.role, identity.cluster_id) == ("two", CertificateRole.MANAGER, "cluster1")
     storage, recovered = open_storage(state_dir, options=EngineOptions(), observer=Observer())
     storage.close()
@@ -116,6 +117,6 @@ def test_the_restored_manager_is_the_only_one_and_is_trusted(tmp_path: Path) -> 
 def test_a_backup_does_not_overwrite_a_state(tmp_path: Path) -> None:
     """A directory that already holds a cluster is rejected and left unchanged."""
     bootstrap_cluster(tmp_path / "manager", Member(5, "n", "10.0.0.1:2377"))
+    restored = restore(sample_backup(), NOW_MS)
     with pytest.raises(AlreadyInitialised):
-        write(restore(sample_backup(), NOW_MS), sample_backup(), tmp_path / "manager", tmp_path, "10.0.0.9:2377")
-    assert IdentityStore(tmp_path).load() is None
+        asyncio.run(write(restored, tmp_path / "manager", "10.0.0.9:2377", DatastoreSpec(), overwrite=True))

@@ -14,8 +14,11 @@ from pathlib import Path
 from free_ports import free_ports, is_listening
 from orch_agent.daemon import certificate_renewal
 from orch_agent.daemon.bootstrap import FirstNodeTrust, create_trust
+from orch_consensus.engine import Member
+from orch_manager import engines
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
+from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.objects_pb2 import ChangeAction, Cluster, Node, StoreChanges
 from orch_proto.specs_pb2 import ClusterSpec, ConfigSpec, NodeAvailability, NodeRole
 from orch_proto.types_pb2 import Annotations, ObjectKind
@@ -89,7 +92,7 @@ class ManagerNode:
         self.socket.unlink(missing_ok=True)
         arguments = ["--state-dir", self.directory / "state", "--run-dir", self.directory, "--node-id", self.node_id]
         arguments += ["--identity-dir", self.directory, "--listen-address", str(self.address), "--metrics-address", ""]
-        arguments += ["--unlock-key-file", self.directory / "unlock.key"]
+        arguments += ["--unlock-key-file", self.directory / "unlock.key", "--problem-file", self.directory / "problem"]
         self._starts += 1
         with (self.directory / f"log{self._starts}").open("w") as log:
             self.process = await asyncio.create_subprocess_exec(
@@ -185,8 +188,8 @@ class ManagerCluster:
         self.nodes: list[ManagerNode] = []
         self.trust: FirstNodeTrust
 
-    async def bootstrap(self) -> ManagerNode:
-        """Bootstraps the cluster with its first manager."""
+    async def bootstrap(self, datastore: DatastoreSpec | None = None) -> ManagerNode:
+        """Bootstraps the cluster with its first manager, in etcd if a datastore is given."""
         first = ManagerNode(self._directory, "m1")
         self.trust = create_trust(CLUSTER_ID, "n" * 25)
         first.install_identity(self.trust.identity)
@@ -202,6 +205,9 @@ class ManagerCluster:
         bootstrap = first.directory / "bootstrap.pb"
         bootstrap.write_bytes(changes.SerializeToString())
         first.startup_args = ["--bootstrap", bootstrap]
+        if datastore is not None:
+            member = Member(engines.new_raft_id(), first.node_id, str(first.address))
+            await engines.create_state(first.directory / "state", member, CLUSTER_ID, datastore)
         self.nodes.append(first)
         await first.start()
         return first
@@ -255,11 +261,13 @@ class ManagerCluster:
 
 
 @asynccontextmanager
-async def managers(directory: Path, count: int) -> AsyncIterator[ManagerCluster]:
+async def managers(
+    directory: Path, count: int, datastore: DatastoreSpec | None = None
+) -> AsyncIterator[ManagerCluster]:
     """Runs a cluster with the given number of voting managers."""
     cluster = ManagerCluster(directory)
     try:
-        await cluster.bootstrap()
+        await cluster.bootstrap(datastore)
         for _ in range(count - 1):
             await cluster.join()
         await cluster.voters(count)

@@ -36,8 +36,8 @@ async def make_backup(node: ManagerNode, file: Path) -> None:
 def restore(node: ManagerNode, backup: Path) -> subprocess.CompletedProcess[str]:
     arguments = ["--backup", backup, "--state-dir", node.directory / "state", "--identity-dir", node.directory]
     arguments += ["--advertise-address", str(node.address)]
-    command = [sys.executable, "-m", "orch_manager.restore", *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    command = [sys.executable, "-m", "orch_manager.prepare", "restore", *map(str, arguments)]
+    return subprocess.run(command, input="", capture_output=True, text=True, timeout=30, check=False)
 
 
 def test_restore_creates_single_manager_cluster(tmp_path: Path) -> None:
@@ -93,7 +93,7 @@ def test_damaged_backup_writes_nothing(tmp_path: Path, damage: str) -> None:
         new = ManagerNode(tmp_path, "fresh")
         done = restore(new, backup)
         assert done.returncode == 1
-        assert "cannot use the backup" in done.stderr
+        assert "cannot use the backup" in json.loads(done.stdout)["error"]
         assert not (new.directory / "state").exists()
 
     asyncio.run(scenario())
@@ -192,7 +192,7 @@ def test_demoted_node_cannot_join_raft(tmp_path: Path) -> None:
         async with managers(tmp_path, 1) as cluster:
             joiner = await cluster.join(start=False)
             await cluster.nodes[0].set_role(joiner.node_id, NodeRole.NODE_ROLE_WORKER)
-            await joiner.start()
+            starting = asyncio.create_task(joiner.start())
 
             async def logged_reason() -> bool:
                 return "its desired role is not manager" in joiner.log
@@ -200,6 +200,7 @@ def test_demoted_node_cannot_join_raft(tmp_path: Path) -> None:
             await until(logged_reason, "the reason is logged")
             assert len((await cluster.nodes[0].info()).members) == 1
             await cluster.nodes[0].set_role(joiner.node_id, NodeRole.NODE_ROLE_MANAGER)
+            await starting
             await cluster.voters(2)
 
     asyncio.run(scenario())

@@ -5,31 +5,18 @@ from typing import Any
 
 from orch_consensus.engine import StateMachine
 from orch_manager.members.channels import consensus_channels
-from orch_proto import raft_pb2
-from orch_proto.raft_pb2_grpc import add_RaftServicer_to_server
+from orch_proto.raft_pb2_grpc import RaftServicer, add_RaftServicer_to_server
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.limits import EngineOptions
 from orch_raft.transport.client import GrpcTransport
 from orch_raft.transport.service import RaftService
 from orch_rpc import servers, tls
 from orch_rpc.addresses import parse_address
-from orch_rpc.errors import Unimplemented
 from orch_rpc.identity import IdentitySource
 
 
-class NoCalls:
-    """Rejects all membership RPCs."""
-
-    async def join(self, _request: raft_pb2.RaftJoinRequest, _context: Any) -> raft_pb2.RaftJoinResponse:
-        raise Unimplemented("cannot join")
-
-    async def leave(self, _request: raft_pb2.RaftLeaveRequest, _context: Any) -> raft_pb2.RaftLeaveResponse:
-        raise Unimplemented("cannot leave")
-
-    async def resolve_address(
-        self, _request: raft_pb2.RaftResolveAddressRequest, _context: Any
-    ) -> raft_pb2.RaftResolveAddressResponse:
-        raise Unimplemented("cannot resolve")
+class _ReplicationOnly(RaftService, RaftServicer):
+    """Leaves the membership calls unimplemented."""
 
 
 class TlsMember:
@@ -50,7 +37,7 @@ class TlsMember:
         self._server = servers.new_server()
 
     async def start(self, *extra_servicers: Any) -> None:
-        service = RaftService(self.engine, self.transport, calls=NoCalls())
+        service = _ReplicationOnly(self.engine, self.transport)  # type: ignore[abstract]
         add_RaftServicer_to_server(service, self._server)
         for add in extra_servicers:
             add(self._server)

@@ -13,6 +13,7 @@ import orch
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, note, warn
 from orch_cli.handler import CommandHandler
+from orch_cli.options.datastore import add_client_certificate, add_datastore, datastore
 from orch_cli.options.nodes import add_addresses, add_availability, addresses, parse_availability
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import to_json
@@ -48,6 +49,7 @@ def _configure_init(parser: argparse.ArgumentParser) -> None:
         help="prefix length of the allocated subnets",
     )
     parser.add_argument("--task-history-limit", type=int, metavar="COUNT", help="number of old tasks to keep per slot")
+    add_datastore(parser)
 
 
 async def _run_init(arguments: argparse.Namespace) -> int:
@@ -62,7 +64,10 @@ async def _run_init(arguments: argparse.Namespace) -> int:
         spec.orchestration.task_history_limit = arguments.task_history_limit
     async with orch.connect_daemon(arguments.host, wait_s=_DAEMON_START_S) as daemon:
         response = await daemon.init(
-            spec, availability=parse_availability(arguments.availability), **addresses(arguments)
+            spec,
+            availability=parse_availability(arguments.availability),
+            datastore=datastore(arguments),
+            **addresses(arguments),
         )
     print(f"Cluster {response.cluster_id} created; this node ({response.node_id}) is its manager.")
     if response.worker_join_command:
@@ -75,13 +80,19 @@ def _configure_join(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--token", required=True, help="join token, which determines the role; - reads it from stdin")
     add_availability(parser)
     add_addresses(parser)
+    add_client_certificate(parser)
 
 
 async def _run_join(arguments: argparse.Namespace) -> int:
     token = sys.stdin.readline().strip() if arguments.token == "-" else arguments.token  # noqa: S105 -- not a secret
     async with orch.connect_daemon(arguments.host) as daemon:
         response = await daemon.join(
-            arguments.manager, token, availability=parse_availability(arguments.availability), **addresses(arguments)
+            arguments.manager,
+            token,
+            availability=parse_availability(arguments.availability),
+            datastore_cert_file=arguments.datastore_certfile,
+            datastore_key_file=arguments.datastore_keyfile,
+            **addresses(arguments),
         )
     role = "manager" if response.role == NODE_ROLE_MANAGER else "worker"
     print(f"This node ({response.node_id}) joined the cluster as a {role}.")

@@ -13,6 +13,7 @@ import orch
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, UsageError, warn
 from orch_cli.handler import CommandHandler
+from orch_cli.options.datastore import add_datastore, datastore
 from orch_cli.options.nodes import add_addresses, addresses
 from orch_proto import defaults
 from orch_rpc.identity import FORMER_MANAGER_ADVICE
@@ -99,6 +100,7 @@ async def _run_backup(arguments: argparse.Namespace) -> int:
 def _configure_restore(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("file", type=Path, metavar="FILE", help="backup file")
     add_addresses(parser)
+    add_datastore(parser)
 
 
 async def _run_restore(arguments: argparse.Namespace) -> int:
@@ -108,7 +110,7 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
         )
     with arguments.file.open("rb") as stream:
         async with orch.connect_daemon(arguments.host) as daemon:
-            response = await daemon.restore(stream, **addresses(arguments))
+            response = await daemon.restore(stream, datastore=datastore(arguments), **addresses(arguments))
     print(f"Cluster {response.cluster_id} is restored; this node ({response.node_id}) is its only manager.")
     print(_AFTER_RESTORE)
     return EXIT_OK

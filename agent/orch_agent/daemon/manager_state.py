@@ -1,0 +1,109 @@
+"""Creates, restores and erases a manager's state while the manager is not running.
+
+Only the manager package knows the formats and talks to etcd, so a separate process does the work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from orch_agent.daemon.addresses import NodeAddresses
+from orch_agent.host.membership import NodeMembership
+from orch_kernel.interpreter import python_module
+from orch_proto.daemon_pb2 import InitClusterRequest, RestoreClusterRequest
+from orch_rpc.errors import Internal, OrchError, from_call_error
+
+_WAIT_S: Final = 120.0
+_Request = InitClusterRequest | RestoreClusterRequest
+
+
+def uses_etcd(state_dir: Path) -> bool:
+    """Returns whether this node's manager keeps the state in etcd."""
+    return (state_dir / "manager" / "datastore.json").exists()
+
+
+async def create_state(request: InitClusterRequest, state_dir: Path, membership: NodeMembership) -> NodeMembership:
+    """Creates the empty state of a new cluster in etcd, and returns the completed membership.
+
+    Raises:
+        OrchError: etcd cannot be used. The node is unchanged.
+    """
+    arguments = ("--node-id", membership.node_id, "--cluster-id", membership.cluster_id)
+    await _create("init", request, state_dir, membership.advertise_address, *arguments)
+    return _with_client_certificate(membership, request)
+
+
+async def restore_state(
+    request: RestoreClusterRequest, backup: Path, state_dir: Path, addresses: NodeAddresses
+) -> NodeMembership:
+    """Creates the state of a single-manager cluster from a backup, and issues this node's certificate.
+
+    Args:
+        request: names the datastore, if any.
+        backup: the backup file.
+        state_dir: the state directory of this node, which must not be in a cluster.
+        addresses: this node's addresses.
+
+    Returns:
+        The node's membership. The node replaces the manager that created the backup.
+
+    Raises:
+        OrchError: the file is not a complete backup, or etcd cannot be used. The node is unchanged.
+    """
+    arguments = ("--backup", str(backup), "--identity-dir", str(state_dir))
+    restored = await _create("restore", request, state_dir, str(addresses.advertise), *arguments)
+    return _with_client_certificate(addresses.membership(restored["node_id"], restored["cluster_id"]), request)
+
+
+async def erase_state(state_dir: Path) -> list[str]:
+    """Deletes the cluster's state from etcd, if it is kept there. Returns notes for the user."""
+    if not uses_etcd(state_dir):
+        return []
+    try:
+        await _run("erase", state_dir)
+    except OrchError as error:
+        return [str(error)]
+    return ["the cluster's state was deleted from etcd"]
+
+
+def _with_client_certificate(membership: NodeMembership, request: _Request) -> NodeMembership:
+    spec = request.datastore
+    return replace(membership, datastore_cert_file=spec.cert_file, datastore_key_file=spec.key_file)
+
+
+async def _create(action: str, request: _Request, state_dir: Path, address: str, *arguments: str) -> Any:
+    if request.overwrite_datastore:
+        arguments += ("--overwrite",)
+    try:
+        spec = request.datastore.SerializeToString()
+        return await _run(action, state_dir, "--advertise-address", address, *arguments, spec=spec)
+    except BaseException:
+        await asyncio.to_thread(shutil.rmtree, state_dir / "manager", ignore_errors=True)
+        raise
+
+
+async def _run(action: str, state_dir: Path, *arguments: str, spec: bytes = b"") -> Any:
+    command = python_module("orch_manager.prepare", action, "--state-dir", str(state_dir / "manager"), *arguments)
+    process = await asyncio.create_subprocess_exec(
+        *command, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
+    )
+    what = f"cannot {action} the cluster's state"
+    try:
+        async with asyncio.timeout(_WAIT_S):
+            result = json.loads((await process.communicate(spec))[0])
+    except TimeoutError as error:
+        raise Internal(what, f"it took longer than {_WAIT_S:g} s", "see orchd's log") from error
+    except ValueError as error:
+        raise Internal(what, f"the process ended with status {process.returncode}", "see orchd's log") from error
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    if "error" in result:
+        raise from_call_error(result["code"], result["error"])
+    return result

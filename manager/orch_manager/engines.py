@@ -1,0 +1,112 @@
+"""What differs between the embedded engine and etcd: their directories, and the few things that only one of them does.
+
+A state directory belongs to etcd if it names a datastore.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from orch_consensus.engine import ConsensusEngine, Member, Observer, StateMachine
+from orch_consensus.errors import DatastoreError
+from orch_consensus.membership import Membership
+from orch_etcd import directory as etcd_directory
+from orch_etcd import provisioning
+from orch_etcd.engine import EtcdEngine
+from orch_model.datastore import checked_spec
+from orch_proto.datastore_pb2 import DatastoreAccess, DatastoreSpec
+from orch_raft import storage
+from orch_raft.driver import ReplicatedEngine
+from orch_raft.transport.client import GrpcTransport
+from orch_raft.transport.interface import Transport
+from orch_raft.transport.service import RaftService
+from orch_rpc.authorization import current_call
+
+#: Creates the consensus engine for a store.
+EngineFactory = Callable[[StateMachine, Observer], ConsensusEngine]
+
+
+def new_raft_id() -> int:
+    """Returns the ID for a new member."""
+    return random.SystemRandom().getrandbits(63) or 1
+
+
+def is_initialised(directory: Path) -> bool:
+    """Returns whether the directory belongs to a member of a cluster, or to a joining one."""
+    return etcd_directory.is_initialised(directory) or storage.is_initialised(directory)
+
+
+async def create_state(
+    directory: Path, member: Member, cluster_id: str, spec: DatastoreSpec, *, overwrite: bool = False, **backup: Any
+) -> None:
+    """Creates a single-member cluster, in etcd unless `spec` is empty.
+
+    Args:
+        directory: the member's state directory.
+        member: the only member.
+        cluster_id: names the cluster to those who find its state in etcd.
+        spec: the datastore.
+        overwrite: replace the state of a former cluster in etcd.
+        backup: `write_state`, `index` and `term`, as for `bootstrap_cluster`.
+
+    Raises:
+        InvalidDatastore: the spec is not valid.
+        ConsensusError: etcd or the directory cannot be used.
+    """
+    if not spec.ByteSize():
+        storage.bootstrap_cluster(directory, member, **backup)
+        return
+    access = provisioning.new_access(checked_spec(spec))
+    # The directory comes first, because it is easier to take back.
+    etcd_directory.write_directory(directory, access, member.raft_id)
+    await provisioning.create_state(access, Membership((member,)), cluster_id=cluster_id, overwrite=overwrite, **backup)
+
+
+async def erase_state(directory: Path) -> None:
+    """Deletes the cluster's state from etcd. Raises `DatastoreError` with the command that does so later."""
+    spec, member = etcd_directory.read_spec(directory), etcd_directory.read_member(directory)
+    try:
+        access = provisioning.new_access(spec)  # The real sealing key may be locked, and is not needed.
+        access.state_id = member.state_id
+        await provisioning.erase_state(access, last_member=member.raft_id)
+    except DatastoreError as error:
+        advice = f"it remains under {spec.prefix} until you run `etcdctl del --prefix {spec.prefix}_`"
+        raise DatastoreError(error.reason, f"{advice}, or give init or restore --datastore-overwrite") from error
+
+
+def engine_factory(directory: Path, transport: Transport | None, unlock_key: bytes | None) -> EngineFactory:
+    """Returns the function that creates the engine to which the directory belongs."""
+    if etcd_directory.is_initialised(directory):
+        return lambda machine, observer: EtcdEngine(directory, machine, observer=observer, unlock_key=unlock_key)
+    return lambda machine, observer: ReplicatedEngine(
+        directory, machine, transport=transport, observer=observer, unlock_key=unlock_key
+    )
+
+
+def datastore_access(engine: ConsensusEngine) -> DatastoreAccess | None:
+    """Returns what another manager needs to read the state, or None if the engine sends it the state itself."""
+    return engine.access if isinstance(engine, EtcdEngine) else None
+
+
+def replication_service(engine: ConsensusEngine, transport: GrpcTransport) -> RaftService | None:
+    """Returns the receiver of the engine's messages, or None if it sends none."""
+    if not isinstance(engine, ReplicatedEngine):
+        return None
+    return RaftService(engine, transport, caller_node_id=lambda _context: peer_node_id())
+
+
+def peer_node_id() -> str:
+    """Returns the directly connected node. Calls that ask for it are never forwarded, whatever they claim."""
+    caller = current_call().caller
+    return caller.forwarded_by or caller.id
+
+
+async def rotate_data_key(engine: ConsensusEngine) -> bool:
+    """Replaces the key that encrypts this manager's own copy of the state. Returns False if it has no such copy."""
+    if isinstance(engine, ReplicatedEngine):
+        await engine.rotate_data_key()
+        return True
+    return False

@@ -1,0 +1,84 @@
+"""Creates, restores or erases the state while no manager is running. orchd runs `python -m orch_manager.prepare ...`.
+
+Standard input holds a serialised `DatastoreSpec`, which is empty for the embedded engine. The program prints a JSON
+object: `node_id` and `cluster_id` after a restore, or `code` and `error` (as in a `CallError`) with exit status 1.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import sys
+from pathlib import Path
+
+from orch_consensus.engine import Member
+from orch_consensus.errors import ConsensusError, DatastoreError
+from orch_manager import engines
+from orch_manager.restore import restore, write
+from orch_model.datastore import InvalidDatastore
+from orch_proto.datastore_pb2 import DatastoreSpec
+from orch_rpc.backups import read_backup
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
+from orch_rpc.identity import IdentityStore
+from orch_support.clock import now_unix_ms
+
+
+async def _init(arguments: argparse.Namespace, spec: DatastoreSpec) -> dict[str, str]:
+    member = Member(engines.new_raft_id(), arguments.node_id, arguments.advertise_address)
+    await engines.create_state(arguments.state_dir, member, arguments.cluster_id, spec, overwrite=arguments.overwrite)
+    return {}
+
+
+async def _restore(arguments: argparse.Namespace, spec: DatastoreSpec) -> dict[str, str]:
+    with arguments.backup.open("rb") as stream:
+        restored = restore(read_backup(stream), now_unix_ms())
+    await write(restored, arguments.state_dir, arguments.advertise_address, spec, overwrite=arguments.overwrite)
+    IdentityStore(arguments.identity_dir).save(restored.identity)
+    return {"node_id": restored.node.id, "cluster_id": restored.cluster.id}
+
+
+async def _erase(arguments: argparse.Namespace, _spec: DatastoreSpec) -> dict[str, str]:
+    await engines.erase_state(arguments.state_dir)
+    return {}
+
+
+_ACTIONS = {
+    "init": (_init, "cannot create a cluster"),
+    "restore": (_restore, "cannot restore the cluster"),
+    "erase": (_erase, "cannot delete the cluster's state from etcd"),
+}
+
+
+def _run(arguments: argparse.Namespace) -> dict[str, str]:
+    action, what = _ACTIONS[arguments.action]
+    try:
+        return asyncio.run(action(arguments, DatastoreSpec.FromString(sys.stdin.buffer.read())))
+    except InvalidDatastore as error:
+        raise InvalidArgument(what, error.why, error.advice) from error
+    except DatastoreError as error:
+        raise FailedPrecondition(what, error.reason, error.advice) from error
+    except (ConsensusError, OSError) as error:
+        raise FailedPrecondition(what, str(error)) from error
+
+
+def main() -> None:
+    """Performs the action named on the command line."""
+    parser = argparse.ArgumentParser(prog="orch_manager.prepare", description="Prepares the state of a manager.")
+    parser.add_argument("action", choices=_ACTIONS)
+    parser.add_argument("--state-dir", type=Path, required=True, help="the manager's directory")
+    parser.add_argument("--advertise-address", help="init, restore: address that other managers connect to")
+    parser.add_argument("--overwrite", action="store_true", help="init, restore: replace a former state in etcd")
+    parser.add_argument("--node-id", help="init: ID of this node")
+    parser.add_argument("--cluster-id", help="init: ID of the new cluster")
+    parser.add_argument("--backup", type=Path, help="restore: the backup file")
+    parser.add_argument("--identity-dir", type=Path, help="restore: directory for the node certificate")
+    try:
+        json.dump(_run(parser.parse_args()), sys.stdout)
+    except OrchError as error:
+        json.dump({"code": error.code.name, "error": error.to_details()}, sys.stdout)
+        sys.exit(1)
+
+
+if __name__ == "__main__":
+    main()

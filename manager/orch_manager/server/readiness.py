@@ -1,0 +1,101 @@
+"""Keeps a manager that has no state from answering, and tells orchd why its datastore cannot be used."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import grpc.aio
+
+from orch_consensus.engine import ConsensusEngine
+from orch_manager.errors import explain
+from orch_manager.store.store import Store
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Cluster
+from orch_rpc.authentication import caller_of
+from orch_rpc.authorization import wait_for_first_request
+from orch_rpc.errors import Unavailable
+from orch_support.state_files import write_file
+
+# The class is generic in the type stubs but not at run time.
+if TYPE_CHECKING:
+    _Interceptor = grpc.aio.ServerInterceptor[Any, Any]
+else:
+    _Interceptor = grpc.aio.ServerInterceptor
+#: The calls through which a manager gets its state, or reports that it has none.
+_STATELESS_CALLS: Final = (
+    "/orch.v1.Raft/Stream",
+    "/orch.v1.Raft/Snapshot",
+    "/orch.v1.Raft/ResolveAddress",
+    "/orch.v1.Control/ClusterInfo",
+    "/grpc.health.v1.",
+)
+_POLL_S: Final = 0.02
+_REPORT_S: Final = 0.5
+
+
+async def wait_for_state(store: Store) -> bool:
+    """Returns whether the store holds the cluster, after a short wait unless the datastore is known to be unusable."""
+    deadline_s = asyncio.get_running_loop().time() + defaults.LEADER_WAIT_MS / 1000
+    while not store.all(Cluster):
+        if store.engine.status().problem is not None or asyncio.get_running_loop().time() > deadline_s:
+            return False
+        await asyncio.sleep(_POLL_S)
+    return True
+
+
+class StateRequired(_Interceptor):
+    """The interceptor that fails calls as unavailable while the store is empty, so that callers try another manager.
+
+    An empty store would list nothing and know of no revoked certificate.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    async def intercept_service(
+        self,
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
+        handler_call_details: grpc.HandlerCallDetails,
+    ) -> Any:
+        """Returns the handler that serves the call."""
+        if str(handler_call_details.method).startswith(_STATELESS_CALLS) or await wait_for_state(self._store):
+            return await continuation(handler_call_details)
+        return grpc.stream_unary_rpc_method_handler(self._refuse)  # on the wire, every call is a stream
+
+    async def _refuse(self, requests: AsyncIterator[bytes], context: Any) -> bytes:
+        await wait_for_first_request(requests)
+        what, problem = "this manager does not have the cluster's state", self._store.engine.status().problem
+        if problem is None:
+            raise Unavailable(what, "it is still waiting for it", "use another manager, or see orch node info there")
+        raise Unavailable(what, *explain(problem, caller_of(context)))
+
+
+class ProblemFile:
+    """The file from which orchd learns what keeps this manager from working. It exists only while something does."""
+
+    def __init__(self, path: Path | None) -> None:
+        self._path = path
+        self._written: tuple[str, str] | None = None
+
+    def report(self, reason: str = "", advice: str = "") -> None:
+        """Records a problem, or that there is none."""
+        if self._path is None or (reason, advice) == self._written:
+            return
+        with contextlib.suppress(OSError):  # The next report tries again.
+            if reason:
+                write_file(self._path, json.dumps({"reason": reason, "advice": advice}).encode(), durable=False)
+            else:
+                self._path.unlink(missing_ok=True)
+            self._written = (reason, advice)
+
+    async def follow(self, engine: ConsensusEngine) -> None:
+        """Reports the datastore's problems until cancelled."""
+        while True:
+            problem = engine.status().problem
+            self.report(*((problem.reason, problem.advice) if problem is not None else ()))
+            await asyncio.sleep(_REPORT_S)
