@@ -20,10 +20,10 @@ import ssl
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Self
+from typing import Any, Self, TypeVar
 from urllib.parse import urlsplit
 
 from cryptography import x509
@@ -33,6 +33,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from orch_proto.datastore_pb2 import DatastoreSpec
 
+T = TypeVar("T")
 _TIMEOUT_S = 60
 _CLIENT_PORT, _PEER_PORT = 2400, 2500
 
@@ -269,17 +270,15 @@ class Proxy:
         self._thread = threading.Thread(target=self._loop.run_forever, name="etcd-proxy", daemon=True)
 
     def __enter__(self) -> Self:
-        self._server = self._loop.run_until_complete(asyncio.start_server(self._accept, sock=self._listener))
         self._thread.start()
+        self._server = self._run(asyncio.start_server(self._accept, sock=self._listener))
         self.heal()
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._run(self._close())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
-        closing = threading.Thread(target=self._loop.run_until_complete, args=(self._close(),))
-        closing.start()
-        closing.join()
         self._loop.close()
 
     def hold(self, *, requests: bool = True, answers: bool = True) -> None:
@@ -305,7 +304,10 @@ class Proxy:
         async def call() -> None:
             function()
 
-        asyncio.run_coroutine_threadsafe(call(), self._loop).result(_TIMEOUT_S)
+        self._run(call())
+
+    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(_TIMEOUT_S)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if self._is_cut:
