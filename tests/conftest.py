@@ -10,6 +10,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import process_state
+from cluster.playground_driver import DATASTORE
 from cluster.shared_playgrounds import clean, playground, trio  # noqa: F401 -- fixtures
 
 # Tests run administration tools, which are not on an ordinary user's PATH.
@@ -46,6 +47,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Starts the slowest cluster tests first, so that no parallel worker is left alone with one at the end."""
     directories = {"journeys", "cluster"}
     items.sort(key=lambda item: not (item.path.parent.name in directories and item.get_closest_marker("slow")))
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Skips the tests of the embedded engine if the playgrounds use etcd."""
+    if DATASTORE == "etcd" and item.get_closest_marker("embedded"):
+        pytest.skip("the test is about the embedded engine")
 
 
 @pytest.fixture(scope="session")

@@ -3,7 +3,7 @@
 #
 #   tests/run.sh                 static checks, then all tests except the long ones
 #   tests/run.sh --quick         static checks and the fast unit tests: no root needed, under a minute
-#   tests/run.sh --long          the long tests as well
+#   tests/run.sh --long          the long tests as well, and the cluster and fault tests again on etcd
 #   tests/run.sh [...] -- ARGS   passes ARGS to pytest (-k name, -x, --lf)
 #   PYTHON=python3.14 tests/run.sh   recreates .venv with that interpreter first
 set -euo pipefail
@@ -103,8 +103,8 @@ set +m
 cgroups() { find /sys/fs/cgroup -type d -path '*orch*' | sort; }
 cgroups_before=$(cgroups)
 # These tests mostly wait, so several processes share the cores. Each has its own network and mounts.
-run_tests "${privileged[@]}" -m "not long" --dist loadfile --no-loadscope-reorder \
-  --tx "3*popen//python=tests/isolated.sh python" "$@"
+isolated=(--dist loadfile --no-loadscope-reorder --tx "3*popen//python=tests/isolated.sh python")
+run_tests "${privileged[@]}" -m "not long" "${isolated[@]}" "$@"
 # On a busy machine, the lowest priority would never let them finish. This fails if they already have.
 renice "$(nice)" -g "$background_pid" >/dev/null 2>&1 || true
 record_status wait "$background_pid"
@@ -112,6 +112,14 @@ cat "$logs/background"
 # Long tests need all cores, and some download packages.
 [ -z "$long" ] || run_tests "${background[@]}" -m long --numprocesses 2 --dist worksteal "$@"
 [ -z "$long" ] || run_tests "${privileged[@]}" -m long "$@"
+if [ -n "$long" ]; then
+  ORCH_TEST_DATASTORE=etcd run_tests tests/cluster -m "not long" "${isolated[@]}" "$@"
+  ORCH_TEST_DATASTORE=etcd run_tests tests/cluster tests/faults -m long "$@"
+  # Tests start the first etcd on PATH. This one is Debian 13's.
+  other_etcd=$(tests/install-etcd.sh)
+  [ -z "$other_etcd" ] ||
+    PATH="$other_etcd:$PATH" run_tests tests/unit/consensus tests/unit/etcd tests/cluster/test_playground_etcd.py "$@"
+fi
 leaked=$(comm -13 <(echo "$cgroups_before") <(cgroups))
 if [ "${CI:-}" = true ] && [ -n "$leaked" ]; then
   printf 'run.sh: the tests leaked these cgroups:\n%s\n' "$leaked" >&2

@@ -7,8 +7,8 @@ import time
 from collections.abc import Coroutine, Iterable
 from typing import Any, Final
 
-from orch import Client, OrchError, Unavailable, connect, connect_daemon
-from orch_playground import daemon, disk, etcd, tools
+from orch import Client, Datastore, OrchError, Unavailable, connect, connect_daemon
+from orch_playground import daemon, disk, etcd
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import ProcessId
 from orch_playground.record import PlaygroundRecord
@@ -67,17 +67,10 @@ async def bootstrap(playground: PlaygroundRecord, *, on_etcd: bool) -> None:
     daemons = playground.daemons
     first, *others = playground.layout.nodes
     await daemon.wait_until_responsive(first, daemons[first.hostname])
-    if on_etcd:
+    async with connect_daemon(str(first.manager_socket)) as node:
         spec = etcd.datastore_spec(playground.layout)
-        tools.run(
-            *(str(tools.scripts_directory() / "orch"), "--host", f"unix://{first.manager_socket}", "cluster", "init"),
-            *("--advertise-addr", str(first.address), "--datastore", ",".join(spec.endpoints)),
-            *("--datastore-cafile", spec.ca_file, "--datastore-certfile", spec.cert_file),
-            *("--datastore-keyfile", spec.key_file),
-        )
-    else:
-        async with connect_daemon(str(first.manager_socket)) as node:
-            await node.init(advertise_address=str(first.address))
+        datastore = Datastore(spec.endpoints, spec.ca_file, spec.cert_file, spec.key_file) if on_etcd else None
+        await node.init(advertise_address=str(first.address), datastore=datastore)
     async with connect(str(first.manager_socket)) as client:
         tokens = await client.cluster.join_tokens()
         await _run_concurrently(

@@ -39,6 +39,15 @@ def datastore_spec(layout: Layout) -> DatastoreSpec:
     )
 
 
+def options(layout: Layout) -> tuple[str, ...]:
+    """Returns the options that point `orch cluster init`, `restore` or `migrate` at the playground's etcd."""
+    spec = datastore_spec(layout)
+    return (
+        *("--datastore", ",".join(spec.endpoints), "--datastore-cafile", spec.ca_file),
+        *("--datastore-certfile", spec.cert_file, "--datastore-keyfile", spec.key_file),
+    )
+
+
 def environment(layout: Layout) -> dict[str, str]:
     """Returns the variables that point etcdctl at the playground's etcd, if it has one."""
     if not layout.has_etcd:

@@ -194,11 +194,7 @@ class Playground:
     @property
     def datastore_options(self) -> tuple[str, ...]:
         """The options that point `orch cluster init`, `restore` or `migrate` at the playground's etcd."""
-        spec = etcd.datastore_spec(self.layout)
-        return (
-            *("--datastore", ",".join(spec.endpoints), "--datastore-cafile", spec.ca_file),
-            *("--datastore-certfile", spec.cert_file, "--datastore-keyfile", spec.key_file),
-        )
+        return etcd.options(self.layout)
 
     def etcdctl(self, *args: str, member: str = "", ok: bool = True, stdin: str = "") -> Result:
         """Runs etcdctl against one member or all. The command must succeed unless ``ok`` is False."""

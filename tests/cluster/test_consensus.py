@@ -10,19 +10,19 @@ import os
 import random
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import grpc
 import pytest
 
 from cluster.consensus_disk import small_disk, write_large_objects
-from cluster.consensus_faults import Nemesis, converged
-from cluster.consensus_workload import Client, WorkloadResult, acknowledged, run_clients
+from cluster.consensus_faults import EtcdNemesis, Nemesis, converged, run, wait_for_writes
+from cluster.consensus_workload import Client, WorkloadResult, acknowledged
 from cluster.playground_driver import ORCH, Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from linearizability.explain import NotLinearizable
-from linearizability.history import History, saved_on_failure
+from linearizability.history import History
 from orch_playground.power import processes_of_part
 from orch_proto import control_pb2, control_pb2_grpc, types_pb2
 from orch_proto.control_pb2_grpc import ControlStub
@@ -39,26 +39,6 @@ def trio(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Pla
         yield playground
 
 
-def run(
-    playground: Playground, disturb: Callable[[], None], seed: str, directory: Path, history: History | None = None
-) -> WorkloadResult:
-    """Runs clients against every manager during faults, then checks the history and the recovery."""
-    sockets = [playground.node_layout(node).manager_socket for node in range(1, playground.managers + 1)]
-    result = asyncio.run(
-        run_clients(sockets, disturb, seed=seed, history=history, quiesce=lambda: converged(playground))
-    )
-    print(result.history.summary())
-    with saved_on_failure(result.history, directory / "history.jsonl"):
-        result.assert_linearizable()
-        assert result.last_reads_failed == 0, "a manager of a healed cluster does not answer reads"
-    return result
-
-
-def wait_for_writes(history: History, count: int) -> None:
-    """Waits until ``count`` writes have been acknowledged. A history without writes proves nothing."""
-    wait_for(lambda: acknowledged(history) >= count, f"{count} acknowledged writes", 60)
-
-
 @pytest.mark.timeout(600)
 def test_histories_under_faults_are_linearizable(trio: Playground, tmp_path: Path) -> None:
     """Reads and writes are linearizable while managers are killed, frozen, powered off and partitioned."""
@@ -71,6 +51,21 @@ def test_histories_under_faults_are_linearizable(trio: Playground, tmp_path: Pat
             wait_for_writes(history, target)
 
     run(trio, disturb, "faults", tmp_path, history)
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.long
+def test_a_restart_of_everything_loses_nothing(trio: Playground, tmp_path: Path) -> None:
+    """No acknowledged write is lost when all hosts lose power at the same moment, twice."""
+    nemesis, history = Nemesis(trio, random.Random("everything")), History()
+
+    def disturb() -> None:
+        for _ in range(2):
+            wait_for_writes(history, acknowledged(history) + 11)
+            nemesis.power_off_everything()
+        wait_for_writes(history, acknowledged(history) + 11)
+
+    run(trio, disturb, "everything", tmp_path, history)
 
 
 @pytest.mark.timeout(120)
@@ -109,6 +104,7 @@ def test_the_checker_detects_stale_reads(trio: Playground) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.long
+@pytest.mark.embedded
 def test_a_leader_with_a_full_disk_steps_down(trio: Playground, tmp_path: Path) -> None:
     """A leader with a full disk steps down, loses no acknowledged write, and rejoins once there is space."""
     leader = trio.leader()
@@ -266,7 +262,7 @@ def test_long_histories_under_random_faults_are_linearizable(trio: Playground, t
 
     def disturb() -> None:
         for _ in range(25):
-            nemesis = Nemesis(trio, rng, hold_s=rng.choice([0.2, 1.0, 3.0, 8.0]))
-            rng.choice(nemesis.all_faults())()
+            nemesis = (EtcdNemesis if trio.on_etcd else Nemesis)(trio, rng, hold_s=rng.choice([0.2, 1.0, 3.0, 8.0]))
+            rng.choice([*nemesis.all_faults(), nemesis.power_off_everything])()
 
     run(trio, disturb, f"long-{seed}", tmp_path)

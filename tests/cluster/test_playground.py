@@ -30,8 +30,9 @@ PORT = 9000
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
-    """Three running nodes that have not joined a cluster."""
-    playground = Playground(f"hosts-{os.getpid()}", unique_subnet(5), tmp_path_factory.mktemp("hosts"), managers=3)
+    """Three running nodes that have not joined a cluster, and no etcd."""
+    folder = tmp_path_factory.mktemp("hosts")
+    playground = Playground(f"hosts-{os.getpid()}", unique_subnet(5), folder, managers=3, datastore="embedded")
     with running_playground(playground, "--no-cluster"):
         yield playground
 
@@ -364,7 +365,7 @@ services:
 @pytest.mark.long
 def test_up_creates_a_cluster(healthy_cluster: Playground) -> None:
     """`up --managers 3 --workers 2` yields five ready nodes, with three managers and one leader."""
-    rows = [row.split() for row in healthy_cluster.playground("status").stdout.splitlines()[1:]]
+    rows = [row.split() for row in healthy_cluster.playground("status").stdout.splitlines()[1:6]]
     assert [row[5] for row in rows] == ["leader", "running", "running", "-", "-"]
     assert {row[4] for row in rows} == {"active"}
     assert {row[6] for row in rows} == {"ready"}
@@ -387,7 +388,8 @@ def test_env_names_a_manager_that_has_a_majority(healthy_cluster: Playground) ->
     wait_for(lambda: host not in healthy_cluster.playground("env", ok=False).stdout, "another manager")
     healthy_cluster.heal()
     healthy_cluster.power_off(1)
-    named = wait_for(lambda: healthy_cluster.playground("env", ok=False).stdout, "a manager")
+    wait_for(lambda: healthy_cluster.playground("env", ok=False).status == 0, "a manager")
+    named = healthy_cluster.playground("env").stdout
     assert host not in named
     response = healthy_cluster.orch(
         "node", "ls", env={"ORCH_HOST": named.splitlines()[0].removeprefix("export ORCH_HOST=")}

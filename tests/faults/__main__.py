@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 
 from faults.driver import Driver
-from faults.injection import KINDS
+from faults.injection import ETCD_KINDS, KINDS
 from faults.report import Report
 from faults.sabotage import sabotage
 from faults.scenario import Scenario
@@ -40,11 +40,16 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m faults", description=__doc__)
     parser.add_argument("--minutes", type=float, default=5, help="how long to start new rounds")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--faults", nargs="+", choices=KINDS, default=KINDS)
+    parser.add_argument("--faults", nargs="+", choices=KINDS + ETCD_KINDS, help="default: all that apply")
+    datastore = os.environ.get("ORCH_TEST_DATASTORE") or "embedded"
+    parser.add_argument("--datastore", choices=("embedded", "etcd"), default=datastore)
     parser.add_argument("--patience", type=float, default=360, help="seconds that each step of a recovery may take")
     parser.add_argument("--output", type=Path, help="a new or empty directory for logs and evidence")
     parser.add_argument("--sabotage", action="store_true", help="break every promise on purpose")
     options = parser.parse_args()
+    kinds = KINDS + ETCD_KINDS if options.datastore == "etcd" else KINDS
+    if not set(options.faults or ()).issubset(kinds):
+        parser.error("faults of etcd need --datastore etcd")
     directory = options.output
     if directory and any(directory.glob("*")):
         parser.error(f"{directory} is not empty; choose another --output")
@@ -52,13 +57,13 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     report = Report(Path(directory or tempfile.mkdtemp(prefix="orch-faults-")).resolve())
     report.directory.mkdir(parents=True, exist_ok=True)
-    scenario = Scenario(Driver(report, options.patience), options.seed)
+    scenario = Scenario(Driver(report, options.patience, options.datastore), options.seed)
     report.event("start", seed=options.seed, output=report.directory, playground=scenario.driver.name, pid=os.getpid())
     with scenario.running():
         if options.sabotage:
             sabotage(scenario)
         else:
-            scenario.run(options.minutes, options.faults)
+            scenario.run(options.minutes, options.faults or kinds)
     summary = {"violations": dict(report.violations), "counts": dict(report.counts)}
     (report.directory / "summary.json").write_text(json.dumps(summary, indent=2))
     report.event("FAILED" if report.violations else "PASSED", **summary)

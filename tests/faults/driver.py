@@ -15,6 +15,7 @@ from faults.report import Report
 
 MANAGERS = ("node-1", "node-2", "node-3")
 NODES = (*MANAGERS, "node-4")
+MEMBERS = ("etcd1", "etcd2", "etcd3")
 
 
 class CommandError(Exception):
@@ -24,7 +25,10 @@ class CommandError(Exception):
 class Driver:
     """A playground with a name that is unique to this run."""
 
-    def __init__(self, report: Report, patience_s: float) -> None:
+    def __init__(self, report: Report, patience_s: float, datastore: str) -> None:
+        self.datastore = datastore
+        #: The members of etcd, if the cluster uses it.
+        self.members = MEMBERS if datastore == "etcd" else ()
         self.report = report
         self.patience_s = patience_s
         self.name = f"ft{os.getpid()}x"
@@ -89,7 +93,7 @@ class Driver:
         """Saves the cluster's own view and the ends of the nodes' logs."""
         directory = self.report.directory / name
         directory.mkdir(exist_ok=True)
-        for node in NODES:
+        for node in (*NODES, *self.members):
             for log in (*self.state.glob(f"{node}/*.log"), *self.runtime.glob(f"{node}/*/*.log")):
                 with suppress(OSError):
                     (directory / f"{node}-{log.name}").write_bytes(log.read_bytes()[-2_000_000:])

@@ -12,9 +12,10 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from faults.driver import NODES, CommandError, Driver
+from faults.driver import MANAGERS, NODES, CommandError, Driver
 
 KINDS = ("kill", "pause", "partition", "power", "blackout", "clock", "disk", "drain")
+ETCD_KINDS = ("etcd_kill", "etcd_partition")
 
 
 def prepare_clocks(driver: Driver) -> None:
@@ -38,6 +39,7 @@ class Faults(ExitStack):
         super().__init__()
         self._driver, self._rng, self._unreachable = driver, rng, unreachable
         self._event, self._playground = driver.report.event, driver.playground
+        self._cuts: list[str] = []
 
     def kill(self, node: str) -> None:
         part = self._rng.choice(("orchd", "manager", "supervisor", "keeper", "network"))
@@ -54,12 +56,30 @@ class Faults(ExitStack):
         self._event("pause", node=node)
 
     def partition(self, node: str) -> None:
-        others = ",".join(other for other in NODES if other != node)
-        cut = self._rng.choice((node, f"{node}>{others}", f"{others}>{node}"))
+        others = ",".join(other for other in (*NODES, *self._driver.members) if other != node)
         self._unreachable.add(node)
+        self._cut("partition", self._rng.choice((node, f"{node}>{others}", f"{others}>{node}")))
+
+    def _cut(self, kind: str, cut: str) -> None:
+        self._cuts.append(cut)  # each command replaces the previous partition
         self.callback(self._playground, "heal")
-        self._playground("partition", cut)
-        self._event("partition", cut=cut)
+        self._playground("partition", *self._cuts)
+        self._event(kind, cut=cut)
+
+    def etcd_kill(self, _node: str) -> None:
+        """Kills one or two members of etcd, or cuts their power."""
+        part = self._rng.choice(("etcd", "all"))
+        for member in self._rng.sample(self._driver.members, self._rng.choice((1, 1, 2))):
+            self._playground("kill", member, "--part", part)
+            self.callback(self._playground, "start", member)
+            self._event("etcd_kill", member=member, part=part)
+
+    def etcd_partition(self, node: str) -> None:
+        """Cuts a member off from everything or from its peers, splits etcd, or cuts a manager off from etcd."""
+        member, *peers = self._rng.sample(self._driver.members, len(self._driver.members))
+        manager, members = node if node in MANAGERS else MANAGERS[0], ",".join(self._driver.members)
+        cuts = (member, f"{member}|{','.join(peers)}", members.replace(",", "|"), f"{manager}|{members}")
+        self._cut("etcd_partition", self._rng.choice((*cuts, f"{members}>{manager}")))
 
     def power(self, node: str) -> None:
         """Cuts the power. An unsynced file shows afterwards whether data was really lost."""
@@ -77,7 +97,7 @@ class Faults(ExitStack):
 
     def blackout(self, first: str) -> None:
         self._event("blackout")
-        for node in sorted(NODES, key=lambda node: node != first):
+        for node in sorted((*NODES, *self._driver.members), key=lambda node: node != first):
             self._playground("kill", node)
 
     def clock(self, node: str) -> None:

@@ -58,7 +58,8 @@ class Scenario:
         driver = self.driver
         prepare_clocks(driver)
         try:
-            driver.playground("up", "--managers", str(len(MANAGERS)), "--workers", str(len(NODES) - len(MANAGERS)))
+            size = ("--managers", str(len(MANAGERS)), "--workers", str(len(NODES) - len(MANAGERS)))
+            driver.playground("up", *size, "--datastore", driver.datastore)
             self.workload.import_image()
             empty = checks.resources(driver)
             with self._repeating(self.slots.sample, 0.4), self._repeating(self.writes.write, 2):

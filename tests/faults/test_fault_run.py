@@ -31,3 +31,8 @@ def test_every_checker_can_fail(tmp_path: Path) -> None:
     """Each checker reports the damage that is done on purpose."""
     expected = {"lost-write", "lost-volume-write", "slot-twice", "node-not-back", "not-converged", "left-behind"}
     assert violations(tmp_path, "--sabotage") >= expected
+
+
+def test_the_cluster_survives_faults_of_etcd(tmp_path: Path) -> None:
+    """Two minutes of kills and partitions of etcd's members break no promise."""
+    assert not violations(tmp_path, "--minutes", "2", "--datastore", "etcd", "--faults", "etcd_kill", "etcd_partition")

@@ -316,6 +316,7 @@ def test_images_and_volumes(manager: DockerCli, worker: DockerCli, tmp_path: Pat
     check(manager, "service create -d --replicas 0 127.0.0.1:1/doubtful:1 true => from worker node-2")
 
 
+@pytest.mark.embedded
 def test_node_commands_need_no_quorum(manager: DockerCli) -> None:
     """A manager that has lost its quorum still serves its own containers."""
     playground = manager.playground

@@ -182,6 +182,7 @@ def test_polling_sees_writes(api: ApiClient, playground: Playground, web: str) -
 
 
 @pytest.mark.long
+@pytest.mark.embedded
 def test_polling_fails_without_a_quorum(tmp_path: Path) -> None:
     """A manager that has lost its quorum responds with 503 instead of what it has cached."""
     cluster = Playground(f"poll-{os.getpid()}", unique_subnet(5), tmp_path, managers=2)

@@ -164,11 +164,7 @@ def _welcome(playground: PlaygroundRecord, *, in_cluster: bool, on_etcd: bool) -
     option = record.name_option(layout.name)
     nodes = ", ".join(f"{node.hostname} at {node.address}" for node in layout.hosts)
     lines = [f"Playground {layout.name} is up: {nodes}.", ""]
-    spec = etcd.datastore_spec(layout)
-    datastore = (
-        f" --datastore {','.join(spec.endpoints)} --datastore-cafile {spec.ca_file}"
-        f" --datastore-certfile {spec.cert_file} --datastore-keyfile {spec.key_file}"
-    )
+    datastore = " " + " ".join(etcd.options(layout))
     if in_cluster:
         lines += [
             "  Point the other commands at it:  " + f'eval "$(orch playground env{option})"',
@@ -202,19 +198,23 @@ def _status(options: argparse.Namespace) -> int:
 
 def _env(options: argparse.Namespace) -> int:
     playground = record.load(options.name)
-    # These come first, because they are useful even if no manager responds.
-    for name, value in etcd.environment(playground.layout).items():
-        print(f"export {name}={value}")
     response = asyncio.run(cluster.find_responsive_manager(playground))
+    # The variables for etcd are useful even if no manager responds.
+    variables = {**(_hosts(response[0]) if response else {}), **etcd.environment(playground.layout)}
+    for name, value in variables.items():
+        print(f"export {name}={value}")
     if response is None:
         raise FailedPrecondition(
             f"cannot find a manager in playground {options.name}",
             "no manager responds",
             f"check it with: orch playground status{record.name_option(options.name)}",
         )
-    print(f"export ORCH_HOST=unix://{response[0].manager_socket}")
-    print(f"export DOCKER_HOST=unix://{response[0].docker_socket}")
     return 0
+
+
+def _hosts(node: NodeLayout) -> dict[str, str]:
+    """Returns the variables that point `orch` and `docker` at ``node``."""
+    return {"ORCH_HOST": f"unix://{node.manager_socket}", "DOCKER_HOST": f"unix://{node.docker_socket}"}
 
 
 def _exec(options: argparse.Namespace) -> int:
@@ -244,13 +244,7 @@ def _environment(layout: Layout, node: NodeLayout) -> dict[str, str]:
     """Returns an environment in which `orch` is this installation and connects to ``node``."""
     own_directory = str(tools.scripts_directory())
     path = os.pathsep.join([own_directory, os.environ.get("PATH", os.defpath)])
-    return {
-        **os.environ,
-        **etcd.environment(layout),
-        "PATH": path,
-        "ORCH_HOST": f"unix://{node.manager_socket}",
-        "DOCKER_HOST": f"unix://{node.docker_socket}",
-    }
+    return {**os.environ, "PATH": path, **_hosts(node), **etcd.environment(layout)}
 
 
 # ---- failures ----------------------------------------------------------------------------------------

@@ -47,6 +47,14 @@ def test_partition_expressions(expressions: list[str], expected: set[str]) -> No
     assert cut(*expressions) == expected
 
 
+def test_members_of_etcd_are_partitioned_like_nodes() -> None:
+    """An isolated node loses etcd too. Groups that name no member leave etcd alone."""
+    layout = Layout("x", FIVE.subnet, 2, has_etcd=True)
+    assert partition.describe(partition.parse(layout, ["1"]), "node-1") == "cut off from etcd1, etcd2, etcd3, node-2"
+    assert partition.describe(partition.parse(layout, ["1|2"]), "node-1") == "cut off from node-2"
+    assert partition.parse(layout, ["etcd2>1"]) == {("etcd2", "node-1")}
+
+
 @given(st.lists(st.sets(st.sampled_from(NAMES), min_size=1), min_size=2, max_size=3))
 def test_group_partitions_are_symmetric(groups: list[set[str]]) -> None:
     """A partition into groups is symmetric, and keeps the links within each group."""

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_playground import record
+from orch_playground import lifecycle, record, tools
 from orch_playground.cleanup import mounts_under, unescape
 from orch_playground.layout import DEFAULT_SUBNET, Layout
 from orch_playground.network import overlapping_route
@@ -27,14 +27,14 @@ docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0
 @given(st.from_regex(r"[a-z][a-z0-9-]{0,19}", fullmatch=True), st.integers(1, 50))
 def test_every_name_fits_the_kernel(name: str, count: int) -> None:
     """Whatever a playground is called, its interface names and socket paths are within the kernel's limits."""
-    layout = Layout(name, DEFAULT_SUBNET, count)
+    layout = Layout(name, DEFAULT_SUBNET, count, has_etcd=True)
     assert len(layout.host_link) <= 15
-    for node in layout.nodes:
+    for node in layout.hosts:
         assert len(node.port) <= 15
         assert len(str(node.run_dir / "runtime" / "runtime.sock")) < 108
         assert node.address in layout.subnet
         assert node.address != layout.gateway
-    assert len({node.address for node in layout.nodes}) == count
+    assert len({node.address for node in layout.hosts}) == count + 3
 
 
 @pytest.mark.parametrize("name", ["", "A", "1a", "a/b", "../x", "a" * 21, "a b", "a\n"])
@@ -120,9 +120,20 @@ def test_record_round_trips(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     """A record loads unchanged, and prevents a second `up` with the same name."""
     monkeypatch.setattr(Layout, "state_root", property(lambda _: tmp_path))
     original = record.PlaygroundRecord(
-        Layout("x", IPv4Network("10.9.0.0/24"), 5), managers=3, show_metrics=True, share_images=True
+        Layout("x", IPv4Network("10.9.0.0/24"), 5, has_etcd=True), managers=3, show_metrics=True, share_images=True
     )
     original.create()
     assert record.load("x") == original
     with pytest.raises(FailedPrecondition, match="already exists"):
         original.create()
+
+
+def test_a_missing_etcd_is_reported_before_anything_is_created(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`up` names the package to install."""
+    monkeypatch.setattr(Layout, "state_root", property(lambda _: tmp_path))
+    monkeypatch.setattr(tools, "_PATH", str(tmp_path))
+    layout = Layout("x", DEFAULT_SUBNET, 1, has_etcd=True)
+    playground = record.PlaygroundRecord(layout, managers=1, show_metrics=False, share_images=True)
+    with pytest.raises(FailedPrecondition, match="apt-get install etcd-server"):
+        lifecycle.up(playground, make_cluster=True, make_disks=True, on_etcd=True)
+    assert not list(tmp_path.iterdir())
