@@ -254,8 +254,12 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
     ),
     "doctor": CommandGroup(
         "Diagnose problems",
-        {"network": Subcommand("doctor:NETWORK", "Test the network between nodes")},
-        default="network",
+        {
+            "all": Subcommand("doctor:ALL", "Run all checks that apply to the cluster"),
+            "etcd": Subcommand("doctor:ETCD", "Check etcd's members, latency, space and client certificates"),
+            "network": Subcommand("doctor:NETWORK", "Test the network between nodes"),
+        },
+        default="all",
     ),
     "system": CommandGroup(
         "Show events, versions and disk usage",

@@ -37,10 +37,20 @@ class ClusterHandle:
 
     # ---- settings --------------------------------------------------------------------------------
 
-    async def info(self, *, timeout_s: float = CALL_TIMEOUT_S) -> control.ClusterInfoResponse:
-        """Returns the cluster, its managers, its quota usage and its object counts. `timeout_s` is in seconds."""
+    async def info(
+        self, *, all_managers: bool = False, timeout_s: float = CALL_TIMEOUT_S
+    ) -> control.ClusterInfoResponse:
+        """Returns the cluster, its engine, its managers, its quota usage and its object counts.
+
+        On etcd, administrators also get ``datastore``: etcd's health as the manager that answers sees it.
+
+        Args:
+            all_managers: add what the other managers find wrong with etcd to ``datastore.findings``.
+            timeout_s: the time limit in seconds.
+        """
+        request = control.ClusterInfoRequest(all_managers=all_managers)
         with rpc_errors("read the cluster state"):
-            return await self._connection.control.ClusterInfo(control.ClusterInfoRequest(), timeout=timeout_s)
+            return await self._connection.control.ClusterInfo(request, timeout=timeout_s)
 
     async def get(self, *, stale: bool = False, timeout_s: float = CALL_TIMEOUT_S) -> Cluster:
         """Returns the stored cluster, whose ``spec`` holds the settings.

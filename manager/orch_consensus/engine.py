@@ -14,7 +14,7 @@ from enum import Enum
 from typing import BinaryIO, Protocol
 
 from orch_consensus.errors import DatastoreError
-from orch_consensus.quorum import Quorum
+from orch_consensus.quorum import Quorum, majority
 
 #: Writes a consistent view of the state to a stream. Called once, in a worker thread.
 SnapshotWriter = Callable[[BinaryIO], None]
@@ -148,6 +148,13 @@ class DatastoreStatus:
     is_full: bool = False
     #: When the client certificate expires, or 0 if there is none.
     certificate_expiry_unix_ms: int = 0
+
+    @property
+    def failure_tolerance(self) -> int:
+        """How many more of its members can fail, leaving it a quorum and this member an endpoint to reach it at."""
+        healthy = sum(not endpoint.problem for endpoint in self.endpoints)
+        failed = len(self.endpoints) - healthy
+        return max(0, min(self.voters - failed - majority(self.voters), healthy - 1))
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,6 +33,11 @@ def explain(problem: consensus_errors.DatastoreError, caller: Caller) -> tuple[s
     return reason, "ask an administrator to run `orch doctor etcd`"
 
 
+def _is_trusted() -> bool:
+    """Returns whether an error goes to this manager's log, or to a caller who may learn about the datastore."""
+    return not current_call().method or sees_datastore(current_call().caller)
+
+
 @contextmanager
 def translate_errors(what: str) -> Iterator[None]:
     """Translates the errors of a write or read barrier into API errors.
@@ -58,10 +63,10 @@ def translate_errors(what: str) -> Iterator[None]:
     except (store_errors.StoreBusy, consensus_errors.ProposalQueueFull) as error:
         raise errors.Unavailable(what, "the manager's write queue is full", "try again") from error
     except consensus_errors.ProposalOutcomeUnknown as error:
-        raise errors.OutcomeUnknown(what, str(error), "check the state before retrying") from error
+        reason = str(error) if _is_trusted() else "the write was interrupted, and may still take effect"
+        raise errors.OutcomeUnknown(what, reason, "check the state before retrying") from error
     except consensus_errors.DatastoreError as error:
-        call = current_call()
-        reason, advice = explain(error, call.caller) if call.method else (error.reason, error.advice)
+        reason, advice = (error.reason, error.advice) if _is_trusted() else explain(error, current_call().caller)
         # Clients retry while the cluster is unavailable, but a full datastore waits for an operator.
         kind = errors.ResourceExhausted if isinstance(error, consensus_errors.DatastoreFull) else errors.Unavailable
         raise kind(what, f"{reason}; nothing was changed", advice) from error

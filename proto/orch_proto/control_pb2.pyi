@@ -1470,16 +1470,154 @@ class ClusterInfoRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    ALL_MANAGERS_FIELD_NUMBER: _builtins.int
+    all_managers: _builtins.bool
+    """Add what the other managers find wrong with etcd. Each has its own certificate and network path."""
     def __init__(
         self,
+        *,
+        all_managers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_managers", b"all_managers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterInfoRequest: _TypeAlias = ClusterInfoRequest  # noqa: Y015
+
+@_typing.final
+class DatastoreEndpoint(_message.Message):
+    """What one endpoint of etcd last reported."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    URL_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    MEMBER_ID_FIELD_NUMBER: _builtins.int
+    LEADER_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    LATENCY_US_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    IN_USE_BYTES_FIELD_NUMBER: _builtins.int
+    QUOTA_BYTES_FIELD_NUMBER: _builtins.int
+    url: _builtins.str
+    problem: _builtins.str
+    """Why it cannot be used. Empty if it is healthy. The other fields are only set if it answered."""
+    member_id: _builtins.str
+    """In hexadecimal, as etcdctl prints it."""
+    leader: _builtins.bool
+    version: _builtins.str
+    latency_us: _builtins.int
+    """The duration of a linearizable read."""
+    size_bytes: _builtins.int
+    """The size of the database file, which counts against the quota."""
+    in_use_bytes: _builtins.int
+    """The part of it that defragmentation cannot free."""
+    quota_bytes: _builtins.int
+    """0 if etcd does not report it."""
+    def __init__(
+        self,
+        *,
+        url: _builtins.str = ...,
+        problem: _builtins.str = ...,
+        member_id: _builtins.str = ...,
+        leader: _builtins.bool = ...,
+        version: _builtins.str = ...,
+        latency_us: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        in_use_bytes: _builtins.int = ...,
+        quota_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_use_bytes", b"in_use_bytes", "latency_us", b"latency_us", "leader", b"leader", "member_id", b"member_id", "problem", b"problem", "quota_bytes", b"quota_bytes", "size_bytes", b"size_bytes", "url", b"url", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DatastoreEndpoint: _TypeAlias = DatastoreEndpoint  # noqa: Y015
+
+@_typing.final
+class DatastoreFinding(_message.Message):
+    """Something that is wrong with etcd or with the access to it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    WHAT_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    NOTE_FIELD_NUMBER: _builtins.int
+    MANAGERS_FIELD_NUMBER: _builtins.int
+    subject: _builtins.str
+    """access, space, member, tolerance, latency, tls, certificate or manager."""
+    what: _builtins.str
+    advice: _builtins.str
+    note: _builtins.bool
+    """It is only worth knowing."""
+    @_builtins.property
+    def managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the managers that found it."""
+
+    def __init__(
+        self,
+        *,
+        subject: _builtins.str = ...,
+        what: _builtins.str = ...,
+        advice: _builtins.str = ...,
+        note: _builtins.bool = ...,
+        managers: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "managers", b"managers", "note", b"note", "subject", b"subject", "what", b"what"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DatastoreFinding: _TypeAlias = DatastoreFinding  # noqa: Y015
+
+@_typing.final
+class DatastoreInfo(_message.Message):
+    """The health of etcd, as the manager that answers sees it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: _builtins.int
+    ENDPOINTS_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    TOLERATES_FIELD_NUMBER: _builtins.int
+    FULL_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_EXPIRY_UNIX_MS_FIELD_NUMBER: _builtins.int
+    FINDINGS_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
+    members: _builtins.int
+    """etcd's voting members. 0 until etcd has answered."""
+    tolerates: _builtins.int
+    """How many more of them can fail."""
+    full: _builtins.bool
+    certificate_expiry_unix_ms: _builtins.int
+    """When this manager's client certificate expires. 0 without one."""
+    @_builtins.property
+    def endpoints(self) -> _containers.RepeatedCompositeFieldContainer[Global___DatastoreEndpoint]: ...
+    @_builtins.property
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___DatastoreFinding]: ...
+    def __init__(
+        self,
+        *,
+        prefix: _builtins.str = ...,
+        endpoints: _abc.Iterable[Global___DatastoreEndpoint] | None = ...,
+        members: _builtins.int = ...,
+        tolerates: _builtins.int = ...,
+        full: _builtins.bool = ...,
+        certificate_expiry_unix_ms: _builtins.int = ...,
+        findings: _abc.Iterable[Global___DatastoreFinding] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expiry_unix_ms", b"certificate_expiry_unix_ms", "endpoints", b"endpoints", "findings", b"findings", "full", b"full", "members", b"members", "prefix", b"prefix", "tolerates", b"tolerates"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DatastoreInfo: _TypeAlias = DatastoreInfo  # noqa: Y015
 
 @_typing.final
 class RaftMemberStatus(_message.Message):
@@ -1500,6 +1638,7 @@ class RaftMemberStatus(_message.Message):
     learner: _builtins.bool
     reachable: _builtins.bool
     match_index: _builtins.int
+    """Not set on etcd, where managers have no log of their own."""
     hostname: _builtins.str
     def __init__(
         self,
@@ -1583,9 +1722,12 @@ class ClusterInfoResponse(_message.Message):
     MANAGERS_NEEDED_FIELD_NUMBER: _builtins.int
     NO_LEADER_REASON_FIELD_NUMBER: _builtins.int
     NO_LEADER_ADVICE_FIELD_NUMBER: _builtins.int
+    ENGINE_FIELD_NUMBER: _builtins.int
+    DATASTORE_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     raft_term: _builtins.int
     raft_index: _builtins.int
+    """0 if this manager has not read the state yet. It then knows no members, nodes or tasks."""
     tolerates: _builtins.int
     """How many more managers can fail while the cluster still accepts changes."""
     stacks: _builtins.int
@@ -1600,6 +1742,8 @@ class ClusterInfoResponse(_message.Message):
     no_leader_reason: _builtins.str
     """Why there is no leader, and what to do about it."""
     no_leader_advice: _builtins.str
+    engine: _builtins.str
+    """`embedded` or `etcd`."""
     @_builtins.property
     def cluster(self) -> _objects_pb2.Cluster:
         """without keys"""
@@ -1616,6 +1760,10 @@ class ClusterInfoResponse(_message.Message):
 
     @_builtins.property
     def quota_usage(self) -> _containers.RepeatedCompositeFieldContainer[Global___QuotaUsage]: ...
+    @_builtins.property
+    def datastore(self) -> Global___DatastoreInfo:
+        """Only on etcd, and only for administrators."""
+
     def __init__(
         self,
         *,
@@ -1637,10 +1785,12 @@ class ClusterInfoResponse(_message.Message):
         managers_needed: _builtins.int = ...,
         no_leader_reason: _builtins.str = ...,
         no_leader_advice: _builtins.str = ...,
+        engine: _builtins.str = ...,
+        datastore: Global___DatastoreInfo | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "leader_node_id", b"leader_node_id", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "quota_usage", b"quota_usage", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "tolerates", b"tolerates", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "leader_node_id", b"leader_node_id", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "quota_usage", b"quota_usage", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "tolerates", b"tolerates", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

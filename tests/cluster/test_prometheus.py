@@ -149,6 +149,8 @@ def unknown_series(prometheus: Prometheus) -> set[str]:
         missing = expected - set(known)
         # These series appear only after a repair or a fault.
         missing -= {"orch_agent_reconcile_drift_total", "orch_object_faulted"}
+        if not any(name.startswith("orch_datastore_") for name in known):  # the embedded engine
+            missing = {name for name in missing if not name.startswith("orch_datastore_")}
         if not missing or time.monotonic() > deadline:
             return missing
         time.sleep(0.5)
@@ -182,4 +184,8 @@ def test_all_metrics_are_documented(clean: Playground) -> None:
         with opener.open(f"http://{address}/metrics", timeout=5) as response:
             exported |= set(re.findall(r"^# HELP (\S+)", response.read().decode(), re.MULTILINE))
     exported = {name for name in exported if not name.endswith("_created")}
+    if "orch_datastore_usable" in exported:
+        documented -= set(re.findall(r"`(\w+)`", page.partition("these are not exported")[2]))
+    else:
+        documented = {name for name in documented if not name.startswith("orch_datastore_")}
     assert documented == exported

@@ -1,50 +1,97 @@
-"""``orch doctor network``: tests the network between nodes and reports problems."""
+"""``orch doctor``: examines etcd and the network between nodes, and reports problems."""
 
 from __future__ import annotations
 
 import argparse
 import json
-from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass, field
+from functools import partial
 from typing import Final
 
+import orch
 from orch_cli.connection import connect
 from orch_cli.doctor.diagnosis import Finding, diagnose
 from orch_cli.doctor.subnets import subnet_clashes
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, format_error
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, format_error
 from orch_cli.handler import CommandHandler
+from orch_cli.output.datastore import endpoint_lines, members_summary
 from orch_cli.output.listing import natural_key
+from orch_cli.output.objects import to_json
+from orch_cli.output.units import format_time
+from orch_proto.control_pb2 import ClusterInfoResponse
+
+
+@dataclass(slots=True)
+class _Report:
+    findings: list[Finding] = field(default_factory=list)
+    #: What was examined, for the last line.
+    examined: list[str] = field(default_factory=list)
+    #: The measurements, as text and as JSON.
+    lines: list[str] = field(default_factory=list)
+    document: dict[str, object] = field(default_factory=dict)
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
 
 
-async def _run(arguments: argparse.Namespace) -> int:
-
+async def _run(arguments: argparse.Namespace, *, etcd: bool, network: bool) -> int:
+    report = _Report()
     async with connect(arguments) as cluster:
-        examination = await cluster.nodes.examine_network()
-        clashes = subnet_clashes(await cluster.networks.list(), await cluster.nodes.list())
-    findings = [*clashes, *diagnose(examination)]
-    problems = [finding for finding in findings if not finding.note]
-    paths = sum(len(result.probes) for result in examination.probed.values())
+        if etcd:
+            info = await cluster.cluster.info(all_managers=True)
+            if info.HasField("datastore"):
+                _add_etcd(report, info)
+                network = network and bool(info.leader_node_id)  # only the leader can call the nodes
+            elif not network and info.engine == "etcd":
+                raise CliError("cannot examine etcd", "only administrators may", "ask one to run this command")
+            elif not network:
+                raise CliError("cannot examine etcd", "this cluster uses the embedded engine", "see orch cluster info")
+        if network:
+            await _add_network(report, cluster)
+    problems = sum(not finding.note for finding in report.findings)
     if arguments.format == "json":
-        names = sorted((node.hostname for node in examination.nodes), key=natural_key)
-        report = {"ok": not problems, "nodes": names, "ways": paths, "findings": [asdict(each) for each in findings]}
-        print(json.dumps(report, indent=4, ensure_ascii=False))
+        document = {"ok": not problems, **report.document, "findings": [asdict(each) for each in report.findings]}
+        print(json.dumps(document, indent=4, ensure_ascii=False))
     else:
-        _print_text(findings, len(examination.nodes), paths)
+        _print_text(report, problems)
     return EXIT_ERROR if problems else EXIT_OK
 
 
-def _print_text(findings: Sequence[Finding], nodes: int, paths: int) -> None:
-    for finding in findings:
-        names = ", ".join(finding.nodes)
-        text = format_error(f"{names}: {finding.what}", finding.why, finding.advice)
+def _add_etcd(report: _Report, info: ClusterInfoResponse) -> None:
+    datastore = info.datastore
+    report.findings += [
+        Finding(each.subject, tuple(each.managers), each.what, "", each.advice, each.note)
+        for each in datastore.findings
+    ]
+    report.examined.append("etcd examined")
+    report.lines += [*endpoint_lines(datastore), "", f"etcd members: {members_summary(datastore)}"]
+    if datastore.certificate_expiry_unix_ms:
+        report.lines.append(f"Client certificate: valid until {format_time(datastore.certificate_expiry_unix_ms)}")
+    report.lines.append("")
+    report.document["datastore"] = {key: value for key, value in to_json(datastore).items() if key != "findings"}
+
+
+async def _add_network(report: _Report, cluster: orch.Client) -> None:
+    examination = await cluster.nodes.examine_network()
+    report.findings += subnet_clashes(await cluster.networks.list(), await cluster.nodes.list())
+    report.findings += diagnose(examination)
+    names = sorted((node.hostname for node in examination.nodes), key=natural_key)
+    paths = sum(len(result.probes) for result in examination.probed.values())
+    report.examined.append(f"{len(names)} node{'s' * (len(names) != 1)} examined, {paths} paths tested")
+    report.document |= {"nodes": names, "ways": paths}
+
+
+def _print_text(report: _Report, problems: int) -> None:
+    for line in report.lines:
+        print(line)
+    for finding in report.findings:
+        text = format_error(f"{', '.join(finding.nodes)}: {finding.what}", finding.why, finding.advice)
         print(text.replace("orch: ", "note: " if finding.note else "problem: ", 1))
-    problems = sum(not finding.note for finding in findings)
     verdict = {0: "no problems found", 1: "1 problem"}.get(problems, f"{problems} problems")
-    print(f"{nodes} node{'s' * (nodes != 1)} examined, {paths} paths tested: {verdict}")
+    print(f"{', '.join(report.examined)}: {verdict}")
 
 
-NETWORK: Final = CommandHandler(_configure, _run)
+ALL: Final = CommandHandler(_configure, partial(_run, etcd=True, network=True))
+ETCD: Final = CommandHandler(_configure, partial(_run, etcd=True, network=False))
+NETWORK: Final = CommandHandler(_configure, partial(_run, etcd=False, network=True))

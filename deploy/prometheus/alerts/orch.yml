@@ -15,7 +15,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "The managers have no leader, so deploys and rescheduling are blocked"
-          action: "Check which managers are running: orch --stale node ls. A majority of them must be up."
+          action: "Run orch --stale cluster info on a manager. It names the cause and what to do."
       - alert: OrchObjectFaulted
         expr: max by (kind, name) (orch_object_faulted) == 1
         for: 2m
@@ -43,7 +43,53 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The p99 write latency is {{ $value | humanizeDuration }} on {{ $labels.instance }}"
-          action: "Move the manager's state directory to a faster disk, or reduce other I/O on it."
+          action: "Move the state to a faster disk, or reduce other I/O on it. It is in the managers' state directories, or in etcd if the cluster uses that."
+  # These series exist only in a cluster on etcd.
+  - name: orch-datastore
+    rules:
+      - alert: OrchDatastoreUnusable
+        expr: orch_datastore_usable == 0 unless orch_datastore_full == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "The manager at {{ $labels.instance }} cannot use etcd"
+          action: "Run orch doctor etcd on that manager. It names the cause and what to do. Tasks keep running."
+      - alert: OrchDatastoreFull
+        expr: max(orch_datastore_full) == 1
+        labels: {severity: page}
+        annotations:
+          summary: "etcd is full, so deploys and rescheduling are blocked"
+          action: "Compact and defragment etcd, then disarm its alarm. orch doctor etcd prints the commands."
+      - alert: OrchDatastoreSpaceLow
+        expr: max by (endpoint) (orch_datastore_size_bytes / orch_datastore_quota_bytes) > 0.8
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "etcd at {{ $labels.endpoint }} has used {{ $value | humanizePercentage }} of its space"
+          action: "Compact and defragment etcd, or raise its quota. orch doctor etcd prints the commands."
+      - alert: OrchDatastoreMemberDown
+        # A manager that can use no endpoint says nothing about a single member.
+        expr: >-
+          min by (endpoint) (
+            orch_datastore_endpoint_up and on (instance) max by (instance) (orch_datastore_endpoint_up) == 1) == 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The etcd member at {{ $labels.endpoint }} is unusable"
+          action: "Start or replace it before another one fails. orch doctor etcd shows the error, and which managers get it."
+      - alert: OrchDatastoreSlow
+        expr: max by (endpoint) (quantile_over_time(0.5, orch_datastore_latency_seconds[5m])) > 0.1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "A read from etcd at {{ $labels.endpoint }} takes {{ $value | humanizeDuration }}"
+          action: "Check the load, the disk and the network of etcd's hosts."
+      - alert: OrchDatastoreCertificateExpiring
+        expr: orch_datastore_certificate_expiry_timestamp_seconds - time() < 10 * 86400
+        labels: {severity: ticket}
+        annotations:
+          summary: "The manager at {{ $labels.instance }} has a client certificate for etcd that expires in {{ $value | humanizeDuration }}"
+          action: "Replace the certificate and key files on that host. The manager reads them again by itself."
   - name: orch-services
     rules:
       - alert: OrchServiceBelowDesired

@@ -11,10 +11,13 @@ from dataclasses import replace
 from typing import Final
 
 from orch_consensus.engine import Suffrage
+from orch_consensus.errors import DatastoreFull
 from orch_manager.admission.quotas import quota_usage
 from orch_manager.authorization.ownership import is_visible
 from orch_manager.clock import Clock
+from orch_manager.control import datastore_health
 from orch_manager.control.autolock import UnlockKeys
+from orch_manager.errors import explain, sees_datastore
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
@@ -71,7 +74,52 @@ class ClusterApi:
 
     # ---- status --------------------------------------------------------------------------------------
 
-    async def info(self, *, stale: bool) -> control.ClusterInfoResponse:
+    async def info(self, *, stale: bool, all_managers: bool = False) -> control.ClusterInfoResponse:
+        """Returns the status of the cluster, with this manager's view of etcd if the caller may see it."""
+        response = await self._cluster_view(stale=stale)
+        status, caller = self._store.engine.status(), current_call().caller
+        response.engine = "embedded" if status.datastore is None else "etcd"
+        if status.datastore is None:
+            return response
+        datastore = datastore_health.describe(status.datastore, status.problem, self._clock.unix_ms())
+        warnings = [each.what for each in datastore.findings if not each.note]
+        if sees_datastore(caller):
+            response.datastore.CopyFrom(datastore)
+            await self._gather_findings(response, self._peers if all_managers else None)
+        else:
+            problem = DatastoreFull("", "") if datastore.full else status.problem
+            warnings = [explain(problem, caller)[0]] if problem else []
+        if not caller.forwarded_by:  # otherwise the manager that asks adds its own
+            response.warnings.extend(
+                f"{text} (see orch doctor etcd)" for text in warnings if text != response.no_leader_reason
+            )
+        return response
+
+    async def _gather_findings(self, response: control.ClusterInfoResponse, peers: Peers | None) -> None:
+        """Adds the other managers' findings about etcd, and notes on each finding who has it."""
+        findings = response.datastore.findings
+        names = {member.node_id: member.hostname or member.node_id for member in response.members}
+        for finding in findings:
+            finding.managers.append(names.get(self._node_id, "this manager"))
+
+        async def ask(peers: Peers, address: str) -> Sequence[control.DatastoreFinding]:
+            try:
+                return (await peers.cluster_info(address)).datastore.findings
+            except OrchError:
+                what, advice = "the manager does not answer", "check orchd and its log on that host"
+                return [control.DatastoreFinding(subject="manager", what=what, advice=advice)]
+
+        if peers is None:
+            return
+        others = [member for member in response.members if member.node_id != self._node_id]
+        answers = await asyncio.gather(*(ask(peers, member.address) for member in others))
+        for member, answer in zip(others, answers, strict=True):
+            for found in answer:
+                if (same := next((each for each in findings if each.what == found.what), None)) is None:
+                    same = findings.add(subject=found.subject, what=found.what, advice=found.advice, note=found.note)
+                same.managers.append(names[member.node_id])
+
+    async def _cluster_view(self, *, stale: bool) -> control.ClusterInfoResponse:
         """Returns the leader's view of the cluster, or the local view if `stale` is set or there is no leader."""
         found = self._leader.locate()
         if self._peers is None or (found is not None and found.here):
@@ -124,7 +172,7 @@ class ClusterApi:
                 leader=item.is_leader,
                 learner=member.suffrage is Suffrage.LEARNER,
                 reachable=item.reachable,
-                match_index=item.match,
+                match_index=item.match if status.datastore is None else 0,
                 hostname=node.description.hostname if node is not None else "",
             )
             if item.is_leader:
@@ -155,7 +203,10 @@ class ClusterApi:
         if not response.leader_node_id:
             reason = response.no_leader_reason
             warnings.append(f"there is no leader: {reason}. Tasks keep running, but nothing can be changed")
-            warnings.append("the counts of nodes and tasks may be out of date")
+            if self._store.engine.status().problem is not None:
+                warnings.append(response.no_leader_advice)
+            if response.raft_index:
+                warnings.append("the counts of nodes and tasks may be out of date")
             if response.cluster.spec.autolock:
                 warnings.append("a restarted manager stays unreachable until you run `orch cluster unlock` on its host")
         else:

@@ -185,8 +185,7 @@ class ControlService(ControlServicer):
 
     async def ClusterInfo(self, request: control.ClusterInfoRequest, context: _Context) -> control.ClusterInfoResponse:
         """Returns the status of the cluster."""
-        del request
-        return await self._cluster.info(stale=is_stale(context))
+        return await self._cluster.info(stale=is_stale(context), all_managers=request.all_managers)
 
     async def AuditLog(self, request: control.AuditLogRequest, context: _Context) -> control.AuditLogResponse:
         """Returns a page of audit records."""

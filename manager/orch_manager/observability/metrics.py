@@ -6,14 +6,15 @@ Histograms and counters are updated as events occur. Gauges are read from the st
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from prometheus_client import CollectorRegistry, Histogram
 from prometheus_client import Counter as CounterMetric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from orch_consensus.engine import Observer, Role, Suffrage
+from orch_consensus.engine import EndpointStatus, EngineStatus, Observer, Role, Suffrage
+from orch_consensus.errors import DatastoreFull
 from orch_manager.clock import Clock
 from orch_manager.members.view import members_of
 from orch_manager.state import task_states
@@ -92,6 +93,11 @@ class ManagerMetrics:
 
     def _histogram(self, name: str, text: str) -> Histogram:
         return Histogram(name, text, buckets=_FAST, registry=self.registry)
+
+    def drop_own_log(self) -> None:
+        """Stops exporting what only applies to a manager that stores and replicates the log itself."""
+        for metric in (self.fsync_duration, self.log_bytes, self.snapshots_sent):
+            self.registry.unregister(metric)
 
     # ---- hooks ---------------------------------------------------------------------------------------
 
@@ -206,12 +212,17 @@ class StateCollector:
         )
         info.add_metric([self._version, self._node_id, "manager"], 1)
         yield info
+        status = self._store.engine.status()
+        yield from self._raft(status)
+        yield from _datastore(status)
+        if not status.applied_index:
+            return  # a manager without the state would report an empty cluster
+        yield from self._members(status)
         yield from self._nodes()
         yield from self._tasks()
         yield from self._services()
         yield self._task_failures()
         yield self._faulted()
-        yield from self._raft()
         objects = GaugeMetricFamily("orch_store_objects", "Objects in the store.", labels=["kind"])
         for kind, count in self._store.counts().items():
             objects.add_metric([SCHEMA[kind].label], count)
@@ -321,8 +332,8 @@ class StateCollector:
                 family.add_metric([*self._labels_of(service), reason], count)
         return family
 
-    def _raft(self) -> Iterator[Metric]:
-        status = self._store.engine.status()
+    @staticmethod
+    def _raft(status: EngineStatus) -> Iterator[Metric]:
         for name, text, value in (
             ("orch_raft_has_leader", "1 when a leader is known.", status.leader_id is not None),
             ("orch_raft_is_leader", "1 on the leader.", status.role is Role.LEADER),
@@ -332,20 +343,14 @@ class StateCollector:
             ("orch_raft_last_index", "Index of the last entry of the log.", status.last_index),
             ("orch_raft_snapshot_index", "Index of the newest snapshot.", status.last_snapshot_index),
             ("orch_raft_proposals_pending", "Writes waiting to be committed.", status.waiting_proposals),
-            (
-                "orch_raft_failure_tolerance",
-                "Further manager failures tolerated (leader only).",
-                _failure_tolerance(self._store),
-            ),
         ):
             yield GaugeMetricFamily(name, text, value=float(value))
         role = GaugeMetricFamily("orch_raft_role", "1 for the role of this manager.", labels=["role"])
         for item in Role:
             role.add_metric([item.value], float(item is status.role))
         yield role
-        yield from self._members()
 
-    def _members(self) -> Iterator[Metric]:
+    def _members(self, status: EngineStatus) -> Iterator[Metric]:
         """Yields the member counts and, on the leader, the status of each peer."""
         members = members_of(self._store.engine)
         total = GaugeMetricFamily("orch_raft_members", "Managers by suffrage.", labels=["suffrage"])
@@ -354,12 +359,45 @@ class StateCollector:
         yield total
         match = GaugeMetricFamily("orch_raft_peer_match_index", "Last index on a manager's disk.", labels=["peer"])
         reach = GaugeMetricFamily("orch_raft_peer_reachable", "1 if the leader can reach the peer.", labels=["peer"])
-        for item in members if self._store.engine.status().peers else ():
-            match.add_metric([item.member.node_id], item.match)
-            reach.add_metric([item.member.node_id], float(item.reachable))
-        yield match
+        tolerance = GaugeMetricFamily("orch_raft_failure_tolerance", "Further manager failures tolerated.")
+        if status.role is Role.LEADER:
+            quorum = self._store.engine.quorum
+            tolerance.add_metric([], quorum.failure_tolerance(member.quorum_status for member in members))
+            for item in members if status.peers else ():
+                match.add_metric([item.member.node_id], item.match)
+                reach.add_metric([item.member.node_id], float(item.reachable))
+        yield tolerance
         yield reach
+        if status.datastore is None:
+            yield match
 
 
-def _failure_tolerance(store: Store) -> int:
-    return store.engine.quorum.failure_tolerance(member.quorum_status for member in members_of(store.engine))
+def _datastore(status: EngineStatus) -> Iterator[Metric]:
+    """Yields the health of etcd. A value that is unknown has no series."""
+    if (datastore := status.datastore) is None:
+        return
+    is_full = datastore.is_full or isinstance(status.problem, DatastoreFull)
+    tolerance = datastore.failure_tolerance if datastore.voters else None
+    expiry_s = datastore.certificate_expiry_unix_ms / 1000
+    for name, text, value in (
+        ("usable", "1 while this manager can read and write its state in etcd.", not (status.problem or is_full)),
+        ("full", "1 while etcd refuses writes for lack of space.", is_full),
+        ("members", "Voting members of etcd.", datastore.voters or None),
+        ("failure_tolerance", "Further failures of etcd's members tolerated.", tolerance),
+        ("certificate_expiry_timestamp_seconds", "Expiry of the client certificate.", expiry_s or None),
+    ):
+        yield GaugeMetricFamily(f"orch_datastore_{name}", text, value=value)
+    gauges: tuple[tuple[str, str, Callable[[EndpointStatus], float | None]], ...] = (
+        ("endpoint_up", "1 if the endpoint is healthy.", lambda each: not each.problem),
+        ("endpoint_is_leader", "1 for the leader of etcd.", lambda each: None if each.problem else each.is_leader),
+        ("latency_seconds", "Duration of the last read.", lambda each: None if each.problem else each.latency_s),
+        ("size_bytes", "Size of the database file.", lambda each: each.size_bytes or None),
+        ("in_use_bytes", "What defragmentation cannot free.", lambda each: each.in_use_bytes or None),
+        ("quota_bytes", "The size at which etcd refuses writes.", lambda each: each.quota_bytes or None),
+    )
+    for name, text, read in gauges:
+        family = GaugeMetricFamily(f"orch_datastore_{name}", text, labels=["endpoint"])
+        for endpoint in datastore.endpoints:
+            if (measured := read(endpoint)) is not None:
+                family.add_metric([endpoint.url], measured)
+        yield family

@@ -198,6 +198,8 @@ class Manager:
         """
         await self.store.start()
         try:
+            if self.store.engine.status().datastore is not None:
+                self.metrics.drop_own_log()
             self.metrics.registry.register(
                 StateCollector(
                     self.store,

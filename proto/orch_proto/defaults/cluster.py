@@ -174,3 +174,12 @@ PROPOSAL_TIMEOUT_MS: Final = _group.add(
     "default",
     "a write never hangs (Swarm: no timeout); the error says that the outcome is unknown",
 )
+DATASTORE_SPACE_WARNING_PERCENT: Final = _group.add(
+    "percentage of etcd's quota that causes a warning", 80, "count", "default", "a full etcd refuses all changes"
+)
+DATASTORE_SLOW_MS: Final = _group.add(
+    "read from etcd that counts as slow", 100, "ms", "default", "etcd's own threshold for a slow request"
+)
+DATASTORE_CERTIFICATE_WARNING_MS: Final = _group.add(
+    "warning before etcd's client certificate expires", 864_000_000, "ms", "default", "time to issue a new one"
+)

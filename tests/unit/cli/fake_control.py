@@ -22,7 +22,7 @@ from orch_model.builds.session import BuildSession
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer, add_ControlServicer_to_server
 from orch_proto.node_pb2 import LogLine, LogLines, NodeCallResult, RelayOutput, RelayResult
-from orch_proto.objects_pb2 import Node, Object, Service, Stack, StackVersion, Task
+from orch_proto.objects_pb2 import Cluster, Node, Object, Service, Stack, StackVersion, Task
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import (
     OBJECT_KIND_NODE,
@@ -180,7 +180,13 @@ class FakeControl(ControlServicer):
             yield await queue.get()
 
     async def ClusterInfo(self, request: Any, context: Any) -> Any:
-        return control.ClusterInfoResponse(version="0.1.0", node_id="node1", nodes_by_state={"ready": 1})
+        return control.ClusterInfoResponse(
+            version="0.1.0",
+            node_id="node1",
+            nodes_by_state={"ready": 1},
+            cluster=Cluster(id="cluster1"),
+            engine="embedded",
+        )
 
     async def CallNodes(self, request: Any, context: Any) -> Any:
         result = NodeCallResult()

@@ -15,7 +15,7 @@ from orch_proto.version import VERSION
         ("stack down", "stack rm"),
         ("container list", "task ls"),
         ("swarm init", "cluster init"),
-        ("doctor --format json", "doctor network"),
+        ("doctor --format json", "doctor all"),
     ],
 )
 def test_alternative_names(words: str, expected: str, capsys: pytest.CaptureFixture[str]) -> None:

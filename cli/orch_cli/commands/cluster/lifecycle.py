@@ -15,6 +15,7 @@ from orch_cli.errors import EXIT_OK, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.datastore import add_client_certificate, add_datastore, datastore
 from orch_cli.options.nodes import add_addresses, add_availability, addresses, parse_availability
+from orch_cli.output.datastore import endpoint_lines, members_summary
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import to_json
 from orch_docker.info import info_document, manager_fields
@@ -129,12 +130,33 @@ async def _run_info(arguments: argparse.Namespace) -> int:
     if arguments.format == "json":
         print(json.dumps(to_json(info), indent=4, ensure_ascii=False))
         return EXIT_OK
-    lines = [
+    print("\n".join(f"{label + ':':<14} {value}" for label, value in _info_lines(info)))
+    if len(info.members) > 1:
+        print()
+        for member in sorted(info.members, key=lambda each: (each.hostname, each.node_id)):
+            print(f"  {member.hostname or member.node_id:<20} {member.address:<22} {_member_status(member)}")
+    if info.HasField("datastore"):
+        print("", *(f"  {line}" for line in endpoint_lines(info.datastore)), sep="\n")
+    warn(*info.warnings)
+    return EXIT_OK
+
+
+def _info_lines(info: ClusterInfoResponse) -> list[tuple[str, str]]:
+    lines = [("Version", info.version), ("This manager", info.node_id), ("Leader", _leader(info))]
+    if info.HasField("datastore"):
+        lines += [
+            ("Engine", f"etcd, prefix {info.datastore.prefix}"),
+            ("etcd members", members_summary(info.datastore)),
+        ]
+    else:
+        lines.append(("Engine", info.engine))
+    if not info.cluster.id:
+        return [("Cluster", "unknown: this manager has not read the state yet"), *lines]
+    if info.engine != "etcd":
+        lines.append(("Raft", f"term {info.raft_term}, index {info.raft_index}"))
+    return [
         ("Cluster", info.cluster.id),
-        ("Version", info.version),
-        ("This manager", info.node_id),
-        ("Leader", _leader(info)),
-        ("Raft", f"term {info.raft_term}, index {info.raft_index}"),
+        *lines,
         ("Managers", _managers(info)),
         ("Locked", "yes" if info.cluster.spec.autolock else "no"),
         ("Nodes", _counts(info.nodes_by_state)),
@@ -142,13 +164,6 @@ async def _run_info(arguments: argparse.Namespace) -> int:
         ("Services", str(info.services)),
         ("Tasks", _counts(info.tasks_by_state)),
     ]
-    print("\n".join(f"{label + ':':<14} {value}" for label, value in lines))
-    if len(info.members) > 1:
-        print()
-        for member in sorted(info.members, key=lambda each: (each.hostname, each.node_id)):
-            print(f"  {member.hostname or member.node_id:<20} {member.address:<22} {_member_status(member)}")
-    warn(*info.warnings)
-    return EXIT_OK
 
 
 async def _cluster_info(arguments: argparse.Namespace) -> ClusterInfoResponse:
@@ -191,7 +206,7 @@ def _managers(info: ClusterInfoResponse) -> str:
     if unreachable:
         text += f" ({unreachable} cannot be reached)"
     if voters and (missing := info.managers_needed - (len(voters) - unreachable)) > 0:
-        return f"{text}, no quorum: {missing} more must return"
+        return f"{text}, {'no quorum: ' * (info.engine != 'etcd')}{missing} more must return"
     if info.no_leader_for_ms:
         return f"{text}, no leader elected"
     if unreachable:

@@ -1,0 +1,100 @@
+"""Describes the health of etcd for `orch cluster info` and `orch doctor`. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from orch_consensus.engine import DatastoreStatus
+from orch_consensus.errors import DatastoreError, DatastoreFull
+from orch_proto import defaults
+from orch_proto.control_pb2 import DatastoreFinding, DatastoreInfo
+
+_DAY_MS: Final = 86_400_000
+_FREE_SPACE: Final = (
+    "give etcdctl the endpoints and certificates, then run "
+    "`etcdctl compact --physical $(etcdctl get / -w fields | awk '/\"Revision\"/ {print $3}')`, "
+    "`etcdctl defrag --cluster` and `etcdctl alarm disarm`. "
+    "If that frees too little, restart the members with a higher --quota-backend-bytes and disarm the alarm again"
+)
+
+
+def describe(status: DatastoreStatus, problem: DatastoreError | None, now_ms: int) -> DatastoreInfo:
+    """Returns what one manager knows about etcd, and what is wrong with it."""
+    info = DatastoreInfo(
+        prefix=status.prefix,
+        members=status.voters,
+        tolerates=status.failure_tolerance,
+        full=status.is_full or isinstance(problem, DatastoreFull),
+        certificate_expiry_unix_ms=status.certificate_expiry_unix_ms,
+    )
+    for each in status.endpoints:
+        info.endpoints.add(
+            url=each.url,
+            problem=each.problem,
+            member_id=f"{each.member_id:x}" if each.member_id else "",
+            leader=each.is_leader,
+            version=each.version,
+            latency_us=round(each.latency_s * 1e6),
+            size_bytes=each.size_bytes,
+            in_use_bytes=each.in_use_bytes,
+            quota_bytes=each.quota_bytes,
+        )
+    if problem is not None and not isinstance(problem, DatastoreFull):
+        info.findings.add(subject="access", what=problem.reason, advice=problem.advice)
+    # If no endpoint is healthy, the problem has named them all.
+    if not info.findings or not all(each.problem for each in info.endpoints):
+        info.findings.extend(_members(info))
+    info.findings.extend([*_space(info), *_security(info, now_ms)])
+    return info
+
+
+def _space(info: DatastoreInfo) -> Iterator[DatastoreFinding]:
+    if info.full:
+        what = "etcd is full: tasks keep running, but nothing can be changed"
+        yield DatastoreFinding(subject="space", what=what, advice=_FREE_SPACE)
+        return
+    shares = [each.size_bytes / each.quota_bytes for each in info.endpoints if each.quota_bytes and each.size_bytes]
+    if (percent := 100 * max(shares, default=0)) > defaults.DATASTORE_SPACE_WARNING_PERCENT:
+        what = f"etcd has used {percent:.0f} % of its space, and refuses all changes when it is full"
+        yield DatastoreFinding(subject="space", what=what, advice=_FREE_SPACE)
+    elif not shares and not all(each.problem for each in info.endpoints):
+        what = "etcd does not report its size or quota, so orch cannot warn before it is full"
+        advice = "let the managers read the status and /metrics at etcd's client URLs, or monitor its space yourself"
+        yield DatastoreFinding(subject="space", what=what, advice=advice, note=True)
+
+
+def _members(info: DatastoreInfo) -> Iterator[DatastoreFinding]:
+    failed = [each for each in info.endpoints if each.problem]
+    for each in failed:
+        advice = "start that member, and check its log and the network between it and the managers"
+        yield DatastoreFinding(subject="member", what=f"etcd at {each.url} {each.problem}", advice=advice)
+    if info.members and not info.tolerates and len(failed) < len(info.endpoints):
+        if failed:
+            advice = "bring the failed members back, or replace them with `etcdctl member remove` and `member add`"
+        elif len(info.endpoints) < info.members:
+            advice = f"list all {info.members} members with `orch cluster migrate --datastore URL,URL,...`"
+        else:
+            advice = "run three members, and list them with `orch cluster migrate --datastore URL,URL,URL`"
+        what = "the cluster cannot tolerate the failure of another etcd member"
+        yield DatastoreFinding(
+            subject="tolerance", what=what if failed else what.replace("another", "an"), advice=advice
+        )
+    for each in info.endpoints:
+        if each.latency_us > defaults.DATASTORE_SLOW_MS * 1000:
+            what = f"etcd at {each.url} took more than {defaults.DATASTORE_SLOW_MS} ms to answer"
+            advice = "if this lasts, check the load, the disk and the network of etcd's hosts"
+            yield DatastoreFinding(subject="latency", what=what, advice=advice, note=True)
+
+
+def _security(info: DatastoreInfo, now_ms: int) -> Iterator[DatastoreFinding]:
+    if any(each.url.startswith("http://") for each in info.endpoints):
+        what = "etcd is used over plain http: the state is encrypted, but anyone who reaches etcd can delete it"
+        advice = "let etcd require TLS and client certificates, then run `orch cluster migrate --datastore https://...`"
+        yield DatastoreFinding(subject="tls", what=what, advice=advice)
+    left_ms = info.certificate_expiry_unix_ms - now_ms
+    if info.certificate_expiry_unix_ms and left_ms < defaults.DATASTORE_CERTIFICATE_WARNING_MS:
+        days = -(-left_ms // _DAY_MS)
+        when = "has expired" if left_ms <= 0 else f"expires within {days} day{'s' * (days != 1)}"
+        advice = "replace the certificate and key files on the manager's host; the manager reads them again by itself"
+        yield DatastoreFinding(subject="certificate", what=f"the client certificate for etcd {when}", advice=advice)
