@@ -9,10 +9,11 @@ import sys
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
+from socketserver import TCPServer, ThreadingMixIn
 from typing import Final
-from wsgiref.simple_server import WSGIRequestHandler
+from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
-from prometheus_client import CollectorRegistry, Metric, start_http_server
+from prometheus_client import CollectorRegistry, Metric, make_wsgi_app
 from prometheus_client.registry import Collector
 
 from orch_rpc.connection_limits import ConnectionLimiter
@@ -39,6 +40,22 @@ class _RequestHandler(WSGIRequestHandler):
 
     def log_message(self, *_: object, **__: object) -> None:
         pass
+
+
+class _Server(ThreadingMixIn, WSGIServer):
+    """Does not look up its own name. The standard server does, which takes seconds if the DNS server is silent."""
+
+    daemon_threads = True
+    request_queue_size = 128  # The default of 5 is too easy to fill.
+
+    def __init__(self, host: str, port: int) -> None:
+        self.address_family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
+        super().__init__((host, port), _RequestHandler)
+
+    def server_bind(self) -> None:
+        TCPServer.server_bind(self)
+        self.server_name, self.server_port = self.socket.getsockname()[:2]
+        self.setup_environ()
 
 
 class LoopCollector(Collector):
@@ -73,8 +90,8 @@ def serve_metrics(collector: Collector, address: str) -> Callable[[], None]:
     registry = CollectorRegistry()
     registry.register(collector)
     host, _, port = address.rpartition(":")
-    server, thread = start_http_server(int(port), host.strip("[]") or "127.0.0.1", registry)
-    server.socket.listen()  # The default backlog of 5 is too easy to fill.
+    server = _Server(host.strip("[]") or "127.0.0.1", int(port))
+    server.set_app(make_wsgi_app(registry))
     limiter = ConnectionLimiter(server.server_port)
 
     def on_accept(_request: socket.socket, _address: object) -> bool:
@@ -84,9 +101,10 @@ def serve_metrics(collector: Collector, address: str) -> Callable[[], None]:
     def on_error(_request: socket.socket, _address: object) -> None:
         _log.debug("metrics.scrape_failed", reason=sys.exception())
 
-    server.RequestHandlerClass = _RequestHandler
     server.verify_request = on_accept  # type: ignore[method-assign, assignment]
     server.handle_error = on_error  # type: ignore[method-assign, assignment]
+    thread = threading.Thread(target=server.serve_forever, name="metrics", daemon=True)
+    thread.start()
 
     def stop() -> None:
         server.shutdown()

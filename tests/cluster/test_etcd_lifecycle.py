@@ -180,8 +180,8 @@ def test_no_manager_stays_dead(bare: Playground) -> None:
     for wrong in (Keyring.generate().format(), "damaged"):
         key_file.write_text(wrong)
         bare.kill("manager")
+        wait_for(lambda: "data.key" in refusal(bare, "--stale", "config", "ls"), "the cause")
         wait_for_problem(bare, "data.key")
-        assert "data.key" in refusal(bare, "--stale", "config", "ls")
         key_file.write_text(right)
         wait_for_configs(bare, "kept")
 
@@ -246,15 +246,17 @@ def test_a_killed_manager_needs_the_current_unlock_key(bare: Playground) -> None
     assert not keys(bare)
 
 
-def test_etcd_holds_nothing_in_clear_text(bare: Playground, tmp_path: Path) -> None:
+def test_etcd_holds_nothing_in_clear_text(bare: Playground, tmp_path: Path, busybox: str) -> None:
     """Neither etcd's values nor its files contain a secret, a key, a token or an environment value."""
     init(bare)
     sealing_key = (bare.node.state_dir / "manager" / "data.key").read_text().split()[-1]
+    bare.folder = tmp_path
+    build_test_image(bare, Path(busybox))
     secret, config, variable, marker = (os.urandom(16).hex() for _ in range(4))
     bare.orch("secret", "create", "password", "-", stdin=secret)
     bare.orch("config", "create", "settings", "-", stdin=config)
-    service = f"{{image: none:1, environment: {{TOKEN: x{variable}}}, deploy: {{replicas: 0}}}}"
-    bare.deploy("hidden", f"services: {{web: {service}}}", "--detach", "--resolve-image", "never")
+    service = f"{{image: test:1, environment: {{TOKEN: x{variable}}}}}"
+    bare.deploy("hidden", f"services: {{web: {service}}}")
     unlock_key = max(bare.orch("cluster", "lock").stdout.split(), key=len)
     backup = tmp_path / "backup"
     bare.orch("cluster", "backup", str(backup))

@@ -201,3 +201,9 @@ def test_cluster_traffic_has_reserved_room() -> None:
     assert not any(connection in closed for connection in (session, reconnecting, flood[-1]))
     assert excess(everything, {"b"}, 30)[::-1] == everything[1:]
     assert parse_peer("ipv6:%5Bfd00::1%5D:7") == ("fd00::1", 7)
+
+
+def test_serving_metrics_does_not_wait_for_dns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A reverse lookup would block the event loop while a DNS server is silent, and cost a leader its lease."""
+    monkeypatch.setattr(socket, "gethostbyaddr", lambda _host: pytest.fail("the address was looked up"))
+    serve_metrics(CollectorRegistry(), f"127.0.0.1:{free_ports(1)}")()
