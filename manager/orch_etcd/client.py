@@ -109,6 +109,23 @@ class EtcdClient:
         with contextlib.suppress(Obsolete):
             await self._call(lambda channel: LeaseStub(channel).LeaseRevoke, etcd.LeaseRequest(id=lease_id))
 
+    async def check_endpoints(self, key: bytes) -> None:
+        """Checks that every endpoint can read a key, and that all belong to the same etcd cluster."""
+        await self.get(key)  # outlasts an election
+        request, failures, clusters = etcd.RangeRequest(key=key), {}, {}
+        for endpoint in self.endpoints:
+            try:
+                response = await KVStub(endpoint.channel).Range(request, timeout=_RETRY_FOR_S, metadata=REQUIRE_LEADER)
+                clusters[response.header.cluster_id] = endpoint.url
+            except grpc.aio.AioRpcError as error:
+                failures[endpoint] = error
+        if failures:
+            cause = await _explain(failures)
+            raise DatastoreError(cause.reason, f"{cause.advice}, or leave out that endpoint")
+        if len(clusters) > 1:
+            reason = f"{' and '.join(clusters.values())} belong to different etcd clusters"
+            raise DatastoreError(reason, "give all members the same --initial-cluster, or list only one cluster's")
+
     async def watch(self, key: bytes, end: bytes, notify: Callable[[list[etcd.KeyValue]], None]) -> None:
         """Reports changes of a range until cancelled.
 

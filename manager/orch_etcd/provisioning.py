@@ -44,8 +44,9 @@ async def _connected(access: DatastoreAccess) -> AsyncIterator[SharedState]:
 
 
 async def check_spec(spec: DatastoreSpec) -> str:
-    """Checks that etcd answers, and returns the ID of the state under the prefix, or "" if there is none."""
+    """Checks that all endpoints answer, and returns the ID of the state under the prefix, or "" if there is none."""
     async with _connected(new_access(spec)) as state:
+        await state.client.check_endpoints(state.keys.state)
         found = (await state.client.get(state.keys.state)).kvs
         return describe(found[0])["id"] if found else ""
 
@@ -83,6 +84,7 @@ async def create_state(
         await asyncio.to_thread(write_state, stream)
     async with _connected(access) as state:
         keys = state.keys
+        await state.client.check_endpoints(keys.state)
         term_revision = await _check_vacant(state, cluster_id, overwrite=overwrite)
         manifest = await state.write_parts(SnapshotMeta(index, term, membership), stream.getvalue())
         description = json.dumps({"format": FORMAT, "id": access.state_id, "cluster": cluster_id}).encode()
