@@ -273,7 +273,8 @@ def test_etcd_holds_nothing_in_clear_text(bare: Playground, tmp_path: Path, busy
         places = [bare.etcdctl("get", "--prefix", "").stdout.encode("latin-1")]
         for member in bare.layout.etcd_members:
             bare.etcdctl("get", "/marker", member=member.hostname)
-            places.append(b"".join(file.read_bytes() for file in member.state_dir.rglob("*") if file.is_file()))
+            files = (member.state_dir / "data" / "member").rglob("*")  # without etcd's own key for its peers
+            places.append(b"".join(file.read_bytes() for file in files if file.is_file()))
         for data in places:
             assert marker.encode() in data
             assert not [value for value in wanted if value in data]

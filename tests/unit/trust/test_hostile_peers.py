@@ -206,4 +206,8 @@ def test_cluster_traffic_has_reserved_room() -> None:
 def test_serving_metrics_does_not_wait_for_dns(monkeypatch: pytest.MonkeyPatch) -> None:
     """A reverse lookup would block the event loop while a DNS server is silent, and cost a leader its lease."""
     monkeypatch.setattr(socket, "gethostbyaddr", lambda _host: pytest.fail("the address was looked up"))
-    serve_metrics(CollectorRegistry(), f"127.0.0.1:{free_ports(1)}")()
+
+    async def serve() -> None:
+        serve_metrics(CollectorRegistry(), f"127.0.0.1:{free_ports(1)}")()
+
+    asyncio.run(serve())
