@@ -1,32 +1,46 @@
-"""Notices that another member's process has ended, without waiting for a timeout."""
+"""Notices that another member's process has ended, without waiting for a timeout.
+
+See docs/decisions/0061-failover-on-exit.md.
+"""
 
 import asyncio
 import contextlib
+from typing import Final
 
-_RETRY_S = 0.2
+#: How long one connection is held. A manager closes it after 30 s, and a partition could swallow that news.
+_HOLD_S: Final = 20.0
+_CONNECT_TIMEOUT_S: Final = 2.0
+_MIN_PAUSE_S: Final = 0.001
+_MAX_PAUSE_S: Final = 0.5
 
 
 async def wait_for_exit(host: str, port: int) -> None:
     """Waits until an address that has accepted a connection refuses the next one.
 
     The kernel closes the connections of a process that ends, and then refuses new ones. A host that is down or cut off
-    does neither. A firewall can do both, so the result is a suspicion that the caller must confirm.
+    does neither. A firewall can do both, so the result is only a suspicion. Nothing is sent on the connection.
     """
-    was_connected = False
+    loop = asyncio.get_running_loop()
+    # The IP address that accepted the last connection. A name may have others, on which the process never listened.
+    accepted_by = ""
+    pause_s = _MIN_PAUSE_S
     while True:
+        started_s = loop.time()
         try:
-            reader, writer = await asyncio.open_connection(host, port)
+            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+                reader, writer = await asyncio.open_connection(accepted_by or host, port)
         except ConnectionRefusedError:
-            if was_connected:  # a new leader may not listen yet
+            if accepted_by:  # a new leader may not listen yet
                 return
-            await asyncio.sleep(_RETRY_S)
         except ConnectionResetError:
-            continue  # the process ended between accepting the connection and closing its listener
+            pass  # the listener closed while this connection was in its backlog
         except OSError:
-            await asyncio.sleep(_RETRY_S)
+            accepted_by = ""
         else:
-            was_connected = True
             with contextlib.closing(writer), contextlib.suppress(OSError):
-                while await reader.read(4096):
-                    pass
-            await asyncio.sleep(0.002)
+                accepted_by = (writer.get_extra_info("peername") or (accepted_by,))[0]
+                async with asyncio.timeout(_HOLD_S):
+                    await reader.read(1)
+        # An ending process may close its listener last, so the first retries are quick.
+        pause_s = _MIN_PAUSE_S if loop.time() - started_s > _MAX_PAUSE_S else min(2 * pause_s, _MAX_PAUSE_S)
+        await asyncio.sleep(pause_s)

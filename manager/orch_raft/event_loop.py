@@ -34,7 +34,7 @@ from orch_consensus.leadership import LeadershipFeed
 from orch_consensus.membership import SnapshotMeta
 from orch_consensus.proposals import Proposal, ProposalTracker
 from orch_raft.barriers import ReadBarriers
-from orch_raft.core.messages import Message, MessageKind
+from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
 from orch_raft.core.node import RaftNode
 from orch_raft.core.ready import Ready, Refused
 from orch_raft.inbox import Inbox
@@ -102,6 +102,7 @@ class RaftLoop:
         self._ticks_due = 0
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._watchdog = LoopWatchdog(options)
+        self._exit_watch: asyncio.Task[None] | None = None
 
     # ---- lifecycle -------------------------------------------------------------------------------
 
@@ -143,6 +144,7 @@ class RaftLoop:
         self.running = False
         for timer in self._timers.values():
             timer.cancel()
+        self._watch_leader(NO_MEMBER)
 
     async def close(self) -> None:
         """Waits for a snapshot in progress and releases anyone blocked on the inbox."""
@@ -437,6 +439,8 @@ class RaftLoop:
     def _update_role(self, core: RaftNode) -> None:
         """Handles a role change and publishes the current leadership."""
         roles, before = self._roles, self._roles.role
+        if (core.leader_id, core.term) != (roles.leader_id, roles.term):
+            self._watch_leader(core.leader_id)
         if roles.update(core):
             if roles.role is Role.LEADER:
                 self._batch_ends.clear()
@@ -446,6 +450,22 @@ class RaftLoop:
             if roles.role is Role.PRE_CANDIDATE and before is Role.FOLLOWER:
                 self._observer.election_started()
         roles.announce(self._applier.index)
+
+    def _watch_leader(self, leader_id: int) -> None:
+        """Stops watching the previous leader's process, and watches this one's if it is another member."""
+        if self._exit_watch is not None:
+            self._exit_watch.cancel()
+        if self._transport is not None and leader_id not in {NO_MEMBER, self._core.raft_id}:
+            self._exit_watch = asyncio.create_task(self._report_exits(self._transport, leader_id), name="raft-exit")
+
+    async def _report_exits(self, transport: Transport, leader_id: int) -> None:
+        while True:
+            await transport.wait_for_exit(leader_id)
+            _log.info("raft.leader_refuses_connections", leader=f"{leader_id:x}")
+            # Behind any iteration that is scheduled, which steps the leader's last messages.
+            await asyncio.sleep(0)
+            self._core.report_exit(leader_id)
+            self._wake()
 
     def _maybe_snapshot(self, core: RaftNode) -> None:
         applier = self._applier

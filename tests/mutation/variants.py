@@ -36,6 +36,7 @@ _DISPATCH = "orch_raft/core/dispatch.py"
 _RECONFIGURATION = "orch_raft/core/reconfiguration.py"
 _REPLICATION = "orch_raft/core/replication.py"
 _ROLES = "orch_raft/core/roles.py"
+_STATE = "orch_raft/core/state.py"
 
 KNOWN_BUGS = (
     _variant(
@@ -291,4 +292,54 @@ EXTRA_BUGS = (
     ),
 )
 
-ALL = KNOWN_BUGS + EXTRA_BUGS
+EXIT_BUGS = (
+    _variant(
+        "a suspicion skips the pre-vote",
+        (
+            _ELECTION,
+            "            campaign(state)\n",
+            "            (start_election if state.suspect_id else campaign)(state)\n",
+        ),
+    ),
+    _variant(
+        "a suspicion overrides the leases of others",
+        (_ELECTION, "transfer=state.transferred,", "transfer=state.transferred or bool(state.suspect_id),"),
+    ),
+    _variant(
+        "any member's exit counts as the leader's",
+        (_ELECTION, "if raft_id == state.leader_id and not state.is_leader:", "if not state.is_leader:"),
+    ),
+    _variant(
+        "a leader suspects itself",
+        (_ELECTION, "if raft_id == state.leader_id and not state.is_leader:", "if raft_id == state.leader_id:"),
+    ),
+    _variant(
+        "a message of the suspected leader does not renew the lease",
+        (_ELECTION, "(state.leader_id != NO_MEMBER and", "(not state.suspect_id and state.leader_id and"),
+    ),
+    _variant(
+        "takes turns although it follows the leader again",
+        (_ELECTION, "state.suspect_id != NO_MEMBER and state.leader_id == NO_MEMBER", "state.suspect_id != NO_MEMBER"),
+    ),
+    _variant(
+        "a late message of the dead leader ends the suspicion",
+        (_ELECTION, "if state.suspect_id and state.leader_id and", "if False and"),
+    ),
+    _variant("a suspicion never lapses", (_STATE, " or self.now >= suspicion.until", "")),
+    _variant("a suspicion outlives its term", (_STATE, " or suspicion.term != self.term", "")),
+    _variant("all campaign at once after an exit", (_ELECTION, "timeout = _TURN_TICKS * sum(", "timeout = 0 * sum(")),
+    _variant("the dead leader has a turn", (_ELECTION, " - {state.suspect_id}", "")),
+    _variant(
+        "keeps campaigning after granting a pre-vote",
+        (
+            _ELECTION,
+            "    if granted:\n        become_follower(state, state.term, NO_MEMBER)\n",
+            "    if granted:\n        pass\n",
+        ),
+    ),
+    _variant(
+        "the longest log waits for its turn", (_ELECTION, "election_elapsed += _TURN_TICKS", "election_elapsed += 0")
+    ),
+)
+
+ALL = KNOWN_BUGS + EXTRA_BUGS + EXIT_BUGS

@@ -1,20 +1,49 @@
 """Leader election (Raft paper, sections 5.2 and 5.4.1).
 
 Includes pre-vote (thesis, section 9.6) and the leader lease (thesis, section 4.2.3).
+
+A follower that suspects that the leader has exited gives up its lease and campaigns early. The others keep theirs until
+they suspect it too, so a minority cannot depose a living leader. See docs/decisions/0061-failover-on-exit.md.
 """
 
 from orch_consensus.engine import Role
 from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
 from orch_raft.core.roles import become_candidate, become_follower, become_leader, become_pre_candidate
-from orch_raft.core.state import MemberState
+from orch_raft.core.state import MemberState, Suspicion
 
 _RESPONSES = {MessageKind.PRE_VOTE: MessageKind.PRE_VOTE_RESPONSE, MessageKind.VOTE: MessageKind.VOTE_RESPONSE}
+#: Ticks between the turns of members that suspect the leader. Their clocks are out of phase by up to one tick.
+_TURN_TICKS = 2
 
 
 def tick(state: MemberState) -> None:
     """Advances the election timer and campaigns when it expires."""
     state.election_elapsed += 1
-    if state.election_elapsed >= state.election_timeout:
+    if state.suspect_id and state.leader_id and state.election_elapsed >= 2 * state.config.heartbeat_ticks:
+        # What arrived after the report was sent before the exit.
+        become_follower(state, state.term, NO_MEMBER)
+    _campaign_if_due(state)
+
+
+def suspect_leader(state: MemberState, raft_id: int) -> None:
+    """Stops following a leader whose process seems to have ended, until its next message."""
+    if raft_id == state.leader_id and not state.is_leader:
+        state.suspicion = Suspicion(raft_id, state.term, state.now + state.config.election_ticks)
+        become_follower(state, state.term, NO_MEMBER)
+        _campaign_if_due(state)
+
+
+def _is_taking_turns(state: MemberState) -> bool:
+    """Returns whether this member campaigns in order of rank, which splits fewer votes than a short timeout."""
+    return state.suspect_id != NO_MEMBER and state.leader_id == NO_MEMBER
+
+
+def _campaign_if_due(state: MemberState) -> None:
+    timeout = state.election_timeout
+    if _is_taking_turns(state):
+        # The first in rank asks at every tick, because the others ignore it until they have noticed the exit.
+        timeout = _TURN_TICKS * sum(voter_id < state.raft_id for voter_id in state.voter_ids - {state.suspect_id})
+    if state.election_elapsed >= timeout:
         state.reset_election_timer()
         if may_campaign(state):
             campaign(state)
@@ -93,11 +122,22 @@ def handle_request(state: MemberState, message: Message) -> None:
     )
     if is_pre_vote:
         state.send(response)
+        if _is_taking_turns(state):
+            _adjust_turn(state, granted=granted)
         return
     if granted:
         state.vote = message.sender
         state.election_elapsed = 0
     state.send_after_sync(response)
+
+
+def _adjust_turn(state: MemberState, *, granted: bool) -> None:
+    """Makes way for a pre-candidate that can win, or moves up one turn because its log is behind."""
+    if granted:
+        become_follower(state, state.term, NO_MEMBER)
+    else:
+        state.election_elapsed += _TURN_TICKS
+        _campaign_if_due(state)
 
 
 def handle_response(state: MemberState, message: Message) -> None:

@@ -123,6 +123,10 @@ class RaftNode:
         """Reports that messages to a member were dropped."""
         replication.report_unreachable(self._state, raft_id)
 
+    def report_exit(self, raft_id: int) -> None:
+        """Reports that a member's process seems to have ended. A false report is harmless."""
+        election.suspect_leader(self._state, raft_id)
+
     def report_snapshot(self, raft_id: int, *, ok: bool) -> None:
         """Reports whether a snapshot was delivered. Must be called once per SNAPSHOT message."""
         replication.report_snapshot(self._state, raft_id, ok=ok)

@@ -60,6 +60,16 @@ class ReadQueue:
     index: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class Suspicion:
+    """A report that the leader's process has ended. It may be false."""
+
+    leader_id: int
+    term: int
+    #: The tick at which the suspicion lapses.
+    until: int
+
+
 @dataclass(slots=True, eq=False)
 class MemberState:
     """The Raft state of one member."""
@@ -83,6 +93,8 @@ class MemberState:
     election_elapsed: int = 0
     #: The current randomised election timeout in ticks.
     election_timeout: int = 0
+    #: The latest suspicion, which may have lapsed.
+    suspicion: Suspicion | None = None
     #: Ticks since this leader last sent heartbeats.
     heartbeat_elapsed: int = 0
     #: Responses in the current campaign, by member.
@@ -117,6 +129,14 @@ class MemberState:
     def is_leader(self) -> bool:
         """Whether this member is the leader."""
         return self.role is Role.LEADER
+
+    @property
+    def suspect_id(self) -> int:
+        """The ID of this term's leader while it is suspected to have exited, or else 0."""
+        suspicion = self.suspicion
+        if suspicion is None or suspicion.term != self.term or self.now >= suspicion.until:
+            return NO_MEMBER
+        return suspicion.leader_id
 
     @property
     def quorum(self) -> int:

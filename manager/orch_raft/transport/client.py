@@ -9,12 +9,15 @@ import grpc
 import grpc.aio
 
 from orch_consensus.engine import Member
+from orch_consensus.exit_watch import wait_for_exit
 from orch_proto import defaults, raft_pb2
 from orch_proto.raft_pb2_grpc import RaftStub
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.transport.interface import Receiver, SnapshotOpener
 from orch_raft.transport.peer import Peer
 from orch_raft.transport.wire import Encoder, encode_meta
+from orch_rpc.addresses import parse_address
+from orch_rpc.errors import InvalidArgument
 from orch_support import loggers
 
 _log = loggers.get("raft")
@@ -100,6 +103,15 @@ class GrpcTransport:
             return
         task = asyncio.get_running_loop().create_task(self._send_snapshot(peer, message, open_snapshot))
         self._snapshots[raft_id] = task
+
+    async def wait_for_exit(self, raft_id: int) -> None:
+        """Waits until a member that has accepted connections refuses them."""
+        try:
+            address = parse_address(self._address_of(raft_id))
+        except InvalidArgument:  # the address is unknown
+            await asyncio.Event().wait()
+        else:
+            await wait_for_exit(address.host, address.port)
 
     def record_address(self, raft_id: int, address: str) -> None:
         """Records the address that a peer advertised. The peer need not be in the membership."""

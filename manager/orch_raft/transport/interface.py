@@ -71,6 +71,10 @@ class Transport(Protocol):
         """Sends the latest snapshot and reports the outcome exactly once to `Receiver.snapshot_sent`."""
         ...
 
+    async def wait_for_exit(self, raft_id: int, /) -> None:
+        """Waits until a member's process seems to have ended. Never returns if the transport cannot tell."""
+        ...
+
     async def close(self) -> None:
         """Stops sending."""
         ...

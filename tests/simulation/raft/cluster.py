@@ -107,6 +107,18 @@ class SimulatedManagers:
         self.crashes += 1
         self.disks[raft_id].lose_power(torn_batches=self.mix.torn_batches)
         self.schedule(self.rng.randint(1, 20 * TICK), lambda: self._start(raft_id))
+        for other in self.members.values():
+            if self._chance(self.mix.report_exits):
+                self.report_exit(other, raft_id)
+
+    def report_exit(self, member: Member, raft_id: int) -> None:
+        """Tells a member, after a random delay, that another one's process has ended."""
+
+        def report() -> None:
+            member.node.report_exit(raft_id)
+            member.process()
+
+        self.schedule(self.rng.randint(1, self.mix.longest_delay), lambda: self._run_on(member, report))
 
     def _remove(self, member: Member) -> None:
         """Shuts a removed member down permanently."""
@@ -199,6 +211,9 @@ class SimulatedManagers:
         mix, rng = self.mix, self.rng
         if self._chance(mix.leader_crash) and (leaders := self.leaders()):
             self.crash(rng.choice(leaders).raft_id)
+        for member in self.members.values():
+            if self._chance(mix.false_exit):
+                self.report_exit(member, member.node.leader_id)
         if self._chance(mix.power_loss):
             for raft_id in list(self.members):
                 self.crash(raft_id)

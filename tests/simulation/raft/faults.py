@@ -38,7 +38,10 @@ class FaultMix:
     failed_sync: float
     #: Probability that a voter starts an election despite a live leader. This is safe and finds rare interleavings.
     forced_election: float
+    #: Probability that a member notices another's crash.
+    report_exits: float
     #: Probabilities per tick, from here through `propose`.
+    false_exit: float
     leader_crash: float
     power_loss: float
     partition: float
@@ -78,6 +81,8 @@ class FaultMix:
             torn_batches=rng.random() < 0.5,
             failed_sync=rate(0.0005, 0.003),
             forced_election=rng.choice((0.0, 0.0, 0.05, 0.25)),
+            report_exits=rng.choice((0.0, 0.5, 1.0)),
+            false_exit=rate(0.005, 0.05),
             leader_crash=rate(0.01, 0.05),
             power_loss=rate(0.002, 0.01),
             partition=rate(0.01, 0.05),
@@ -109,6 +114,8 @@ class FaultMix:
             torn_batches=True,
             failed_sync=0,
             forced_election=0,
+            report_exits=1,
+            false_exit=0,
             leader_crash=0,
             power_loss=0,
             partition=0,

@@ -52,6 +52,10 @@ class MemoryTransport:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
+    async def wait_for_exit(self, _raft_id: int) -> None:
+        """Waits forever, as if every member that stops had lost its host."""
+        await asyncio.Event().wait()
+
     async def close(self) -> None:
         """Disconnects the member and waits for its snapshot transfers."""
         self._network.receivers.pop(self._raft_id, None)

@@ -49,7 +49,8 @@ async def until(condition: Callable[[], bool], what: str) -> None:
 class Cluster:
     """Members by Raft ID. Node IDs are `node-<Raft ID>`."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, options: EngineOptions = OPTIONS) -> None:
+        self.options = options
         self.directory = directory
         self.authority = TestCluster()
         self.members: dict[int, TlsMember] = {}
@@ -64,7 +65,7 @@ class Cluster:
         source = self.source(self.authority.manager(f"node-{raft_id}"))
         port = self.ports.setdefault(raft_id, free_ports())
         self.machines[raft_id] = CountingMachine()
-        member = TlsMember(self.directory / f"raft-{raft_id}", source, port, self.machines[raft_id], OPTIONS)
+        member = TlsMember(self.directory / f"raft-{raft_id}", source, port, self.machines[raft_id], self.options)
         self.members[raft_id] = member
         await member.start()
         return member
@@ -137,6 +138,36 @@ def test_a_stopped_leader_is_replaced(tmp_path: Path) -> None:
         await cluster.start(raft_id)
         await cluster.agree()
         assert cluster.machines[raft_id].commands == [*(b"%d" % number for number in range(20)), b"after"]
+        await cluster.stop()
+
+    run(body)
+
+
+def test_a_leader_that_exits_is_replaced_without_a_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Followers notice that the leader's port has closed. The election timeout is longer than the test."""
+    watched: list[int] = []
+    open_connection = asyncio.open_connection
+
+    async def record(host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        streams = await open_connection(host, port)
+        watched.append(port)
+        return streams
+
+    monkeypatch.setattr(asyncio, "open_connection", record)
+
+    async def body() -> None:
+        cluster = Cluster(tmp_path, EngineOptions(election_ms=600_000))
+        await cluster.grow(3)
+        for _ in range(3):
+            old = await cluster.leader()
+            raft_id = old.engine.status().member_id
+            await old.engine.propose(b"before", timeout_s=TIMEOUT_S)
+            await cluster.agree()
+            await until(lambda: watched.count(cluster.ports[raft_id]) >= 2, "both followers watch")  # noqa: B023
+            watched.clear()
+            await cluster.members.pop(raft_id).exit()
+            await cluster.leader()
+            await cluster.start(raft_id)
         await cluster.stop()
 
     run(body)

@@ -49,3 +49,11 @@ class TlsMember:
     async def stop(self) -> None:
         await self.engine.stop()
         await self._server.stop(None)
+
+    async def exit(self) -> None:
+        """Stops as a killed process does, without handing over the leadership."""
+        await self.transport.close()
+        await self._server.stop(None)
+        self.engine._loop.halt()
+        self.engine._loop.mark_stopped()
+        await self.engine.stop()
