@@ -1,6 +1,6 @@
 """Notices that another member's process has ended, without waiting for a timeout.
 
-See docs/decisions/0061-failover-on-exit.md.
+See docs/decisions/0061-fast-failover.md.
 """
 
 import asyncio

@@ -1,23 +1,23 @@
 """Measures how soon the control API accepts writes after the leader is killed.
 
-    python tests/bench/failover.py [--rounds 20] [--pause]
+    python tests/bench/failover.py [--rounds 20] [--pause] [--datastore embedded|etcd]
 
-Uses three managers with default settings. A client on each follower tries to create an object every 20 ms. The clock
-stops at the first response to a write that started after the kill. --pause sends SIGSTOP instead of SIGKILL, so
-connections stay open. `raft_etcd.py --failovers` compares the Raft engine alone with etcd.
+Runs three managers with default settings on each engine, and takes one round on each in turn. A client on each follower
+starts a write every 20 ms. The clock stops at the first response to a write that started after the kill. It also
+reports when the first such write on each follower was answered, which is what a client sees that sends only one.
+--pause sends SIGSTOP instead of SIGKILL, so connections stay open.
+`raft_etcd.py --failovers` compares the Raft engine alone with etcd.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import os
+import math
 import signal
 import sys
-import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import grpc
@@ -25,27 +25,15 @@ import grpc.aio
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from bench.playground_setup import summary
+from bench.playground_setup import DATASTORES, summary, three_managers
 from cluster.consensus_faults import converged
-from cluster.playground_driver import Playground, unique_subnet
-from orch_proto import control_pb2, control_pb2_grpc, defaults
+from cluster.playground_driver import Playground
+from orch_proto import control_pb2, control_pb2_grpc
 from orch_proto.specs_pb2 import SecretSpec
 
 _TRY_EVERY_S = 0.02
 _TRY_LIMIT_S = 10.0
 _ROUND_LIMIT_S = 30.0
-
-
-@contextmanager
-def three_managers() -> Iterator[Playground]:
-    """Runs a temporary playground with three managers."""
-    with tempfile.TemporaryDirectory() as directory:
-        playground = Playground(f"bench-{os.getpid()}", unique_subnet(2), Path(directory), managers=3)
-        playground.up()
-        try:
-            yield playground
-        finally:
-            playground.down()
 
 
 class Writer:
@@ -54,8 +42,10 @@ class Writer:
     def __init__(self, socket: Path, name: str) -> None:
         self._socket = socket
         self._name = name
-        #: The completion time of the first write that started after the kill.
-        self.first_s: float | None = None
+        #: When a write that started after the kill first succeeded.
+        self.first_s = math.inf
+        #: The start and the end of the earliest such write.
+        self.oldest = (math.inf, math.inf)
 
     async def run(self, killed_s: asyncio.Future[float], stop: asyncio.Event) -> None:
         """Writes until stopped."""
@@ -77,13 +67,14 @@ class Writer:
             await control_pb2_grpc.ControlStub(channel).Create(request, timeout=_TRY_LIMIT_S)
         except grpc.aio.AioRpcError:
             return
-        if killed_s.done() and started_s >= killed_s.result() and self.first_s is None:
-            self.first_s = time.monotonic()
+        if killed_s.done() and started_s >= killed_s.result():
+            self.first_s = min(self.first_s, time.monotonic())
+            self.oldest = min(self.oldest, (started_s, time.monotonic()))
             stop.set()
 
 
-async def fail_over(playground: Playground, number: int, *, pause: bool) -> float:
-    """Returns the seconds from the kill to the first successful write."""
+async def fail_over(playground: Playground, number: int, *, pause: bool) -> tuple[float, float]:
+    """Returns the seconds from the kill to the first successful write, and to that of both followers' oldest."""
     leader = playground.leader()
     victim = playground.process("manager", leader)
     survivors = [playground.node_layout(node) for node in (1, 2, 3) if node != leader]
@@ -98,7 +89,8 @@ async def fail_over(playground: Playground, number: int, *, pause: bool) -> floa
         killed_s.set_result(time.monotonic())
     if pause:
         victim.send(signal.SIGCONT)
-    return min(writer.first_s for writer in writers if writer.first_s is not None) - killed_s.result()
+    first_s, waiting_s = min(writer.first_s for writer in writers), max(writer.oldest[1] for writer in writers)
+    return first_s - killed_s.result(), waiting_s - killed_s.result()
 
 
 def main() -> None:
@@ -106,18 +98,21 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--pause", action="store_true", help="stop the leader instead of killing it")
+    parser.add_argument("--datastore", choices=DATASTORES, help="measure only this engine")
     options = parser.parse_args()
     how = "stopped" if options.pause else "killed"
-    with three_managers() as playground:
-        found = []
+    found: dict[str, list[tuple[float, float]]] = {name: [] for name in DATASTORES if options.datastore in (None, name)}
+    with ExitStack() as stack:
+        playgrounds = {name: stack.enter_context(three_managers(name)) for name in found}
         for number in range(options.rounds):
-            converged(playground)
-            found.append(asyncio.run(fail_over(playground, number, pause=options.pause)))
-            print(f"leader {how}, round {number + 1}: {found[-1]:.3f} s", flush=True)
-    print(
-        f"leader {how} to first write, heartbeat {defaults.RAFT_HEARTBEAT_MS} ms, "
-        f"election {defaults.RAFT_ELECTION_MS} ms: {summary(found)}"
-    )
+            for name, playground in playgrounds.items():
+                first_s, waiting_s = asyncio.run(fail_over(playground, number, pause=options.pause))
+                found[name].append((first_s, waiting_s))
+                print(f"{name}, leader {how}, round {number + 1}: {first_s:.3f} s, {waiting_s:.3f} s", flush=True)
+                converged(playground)  # the restart must not compete with the next round
+    for name, rounds in found.items():
+        print(f"{name}, leader {how} to first write: {summary([first_s for first_s, _ in rounds])}")
+        print(f"{name}, leader {how} to waiting writes: {summary([waiting_s for _, waiting_s in rounds])}")
 
 
 if __name__ == "__main__":

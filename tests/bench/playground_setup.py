@@ -10,9 +10,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 
+from cluster.consensus_faults import converged
 from cluster.playground_driver import Playground, unique_subnet
 from cluster.shared_playgrounds import build_test_image
 
+DATASTORES = ("embedded", "etcd")
 #: Sleeps forever but exits promptly on SIGTERM, so the grace period does not affect the results.
 SLEEPER = """\
 services:
@@ -35,6 +37,20 @@ def bench_playground(workers: int = 0) -> Iterator[Playground]:
             busybox = shutil.which("busybox")
             assert busybox is not None, "install busybox-static"
             build_test_image(playground, Path(busybox))
+            yield playground
+        finally:
+            playground.down()
+
+
+@contextmanager
+def three_managers(datastore: str) -> Iterator[Playground]:
+    """Runs a temporary playground with three managers on one of `DATASTORES`."""
+    with tempfile.TemporaryDirectory() as directory:
+        name, subnet = f"bench-{datastore}-{os.getpid()}", unique_subnet(2 + DATASTORES.index(datastore))
+        playground = Playground(name, subnet, Path(directory), managers=3, datastore=datastore)
+        try:
+            playground.up()
+            converged(playground)
             yield playground
         finally:
             playground.down()

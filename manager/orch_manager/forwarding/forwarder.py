@@ -99,8 +99,8 @@ class Forwarder:
                     raise self._leader.no_leader_error(
                         _failure_summary(method), caller_of(context), last_failure
                     ) from error
-                await asyncio.sleep(pause_s)
-                pause_s = min(pause_s * 2, _MAX_BACKOFF_S)
+                has_moved = await self._leader.wait_for_move(found, pause_s)
+                pause_s = _MIN_BACKOFF_S if has_moved else min(pause_s * 2, _MAX_BACKOFF_S)
 
     async def _call_leader(self, method: Method, address: str, request: bytes, context: _Context) -> bytes:
         self._on_call(method.path)

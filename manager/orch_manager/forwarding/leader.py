@@ -84,6 +84,14 @@ class LeaderTracker:
                 return found
             await self._wait_for(changed, until_s)
 
+    async def wait_for_move(self, location: LeaderLocation, timeout_s: float) -> bool:
+        """Waits until the leader is no longer at `location`. Returns False if it still is after `timeout_s`."""
+        loop = asyncio.get_running_loop()
+        until_s = loop.time() + timeout_s
+        while self.locate() == location and loop.time() < until_s:
+            await self._wait_for(self._changed, until_s)
+        return self.locate() != location
+
     async def wait_until_replaced(self, address: str) -> None:
         """Waits until a manager other than the one at `address` is the leader."""
         while True:

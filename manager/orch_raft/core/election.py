@@ -3,7 +3,7 @@
 Includes pre-vote (thesis, section 9.6) and the leader lease (thesis, section 4.2.3).
 
 A follower that suspects that the leader has exited gives up its lease and campaigns early. The others keep theirs until
-they suspect it too, so a minority cannot depose a living leader. See docs/decisions/0061-failover-on-exit.md.
+they suspect it too, so a minority cannot depose a living leader. See docs/decisions/0061-fast-failover.md.
 """
 
 from orch_consensus.engine import Role

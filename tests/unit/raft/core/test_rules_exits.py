@@ -1,4 +1,4 @@
-"""Rules for reports that the leader's process has ended (docs/decisions/0061-failover-on-exit.md)."""
+"""Rules for reports that the leader's process has ended (docs/decisions/0061-fast-failover.md)."""
 
 from collections.abc import Sequence
 
