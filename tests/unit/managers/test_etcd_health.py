@@ -106,7 +106,7 @@ def test_the_advice_for_a_full_etcd_works(tmp_path: Path) -> None:
                 assert await node.names() == {"kept"}
 
             report = json.loads((await says(leader, "doctor etcd --format json", "etcd is full")).out)
-            (advice,) = (each["advice"] for each in report["findings"] if each["subject"] == "space")
+            advice = next(each["advice"] for each in report["findings"] if "is full" in each["what"])
             environment = {"PATH": os.environ["PATH"], "ETCDCTL_ENDPOINTS": etcd.endpoints[0]}
             for command in re.findall(r"`(.+?)`", advice):
                 await asyncio.to_thread(subprocess.run, ["sh", "-c", command], env=environment, check=True)
