@@ -224,7 +224,9 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "ca": Subcommand("cluster.trust:CA", "Show or rotate the root certificate"),
             "backup": Subcommand("cluster.recovery:BACKUP", "Save the cluster state to a file"),
             "restore": Subcommand("cluster.recovery:RESTORE", "Restore a cluster from a backup"),
-            "recover": Subcommand("cluster.recovery:RECOVER", "Recover from a permanent loss of quorum"),
+            "recover": Subcommand(
+                "cluster.recovery:RECOVER", "Recover from the permanent loss of most managers (not on etcd)"
+            ),
             "policy": Subcommand("cluster.policy:POLICY", "List the privileges that nodes allow or deny"),
             "lock": Subcommand("cluster.lock:LOCK", "Require an unlock key when managers start"),
             "unlock": Subcommand("cluster.recovery:UNLOCK", "Unlock the manager on this node"),

@@ -76,6 +76,7 @@ class Backend:
 
     async def explain_no_leader(self) -> NoLeader:
         """Returns the error with the cause, which only the manager knows."""
+        self._bypasses_manager = False
         try:
             info = await self.client.cluster.info()
         except OrchError:

@@ -226,6 +226,10 @@ class Coordinator:
         except DatastoreError as error:
             reason = error.reason
             raise
+        except LeadershipLost:
+            if not self.lease.remaining_s:
+                reason = "this manager could not renew its lease in etcd (see orch doctor etcd)"
+            raise
         finally:
             self.writer = None
             self._announce(None)

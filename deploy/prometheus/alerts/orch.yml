@@ -133,7 +133,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "The node at {{ $labels.instance }} has no session with a manager"
-          action: "It keeps its containers running but gets no new ones. Check the managers and the network path to them."
+          action: "It keeps its containers running but gets no new ones. Check orch --stale cluster info, and the network path to the managers."
       - alert: OrchCertificateNotRenewed
         expr: orch_certificate_expiry_timestamp_seconds - time() < 10 * 86400
         for: 1h

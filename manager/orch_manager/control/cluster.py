@@ -203,11 +203,11 @@ class ClusterApi:
         if not response.leader_node_id:
             reason = response.no_leader_reason
             warnings.append(f"there is no leader: {reason}. Tasks keep running, but nothing can be changed")
-            if self._store.engine.status().problem is not None:
+            if problem := self._store.engine.status().problem:
                 warnings.append(response.no_leader_advice)
             if response.raft_index:
                 warnings.append("the counts of nodes and tasks may be out of date")
-            if response.cluster.spec.autolock:
+            if response.cluster.spec.autolock and problem is None:
                 warnings.append("a restarted manager stays unreachable until you run `orch cluster unlock` on its host")
         else:
             lost = [member.hostname or member.node_id for member in voters if not member.reachable]

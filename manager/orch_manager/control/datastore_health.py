@@ -12,9 +12,9 @@ from orch_proto.control_pb2 import DatastoreFinding, DatastoreInfo
 
 _DAY_MS: Final = 86_400_000
 _FREE_SPACE: Final = (
-    "give etcdctl the endpoints and certificates, then run "
-    "`etcdctl compact --physical $(etcdctl get / -w fields | awk '/\"Revision\"/ {print $3}')`, "
-    "`etcdctl defrag --cluster` and `etcdctl alarm disarm`. "
+    "give etcdctl the endpoints and certificates. Discard etcd's history, unless that is done already: "
+    "`etcdctl compact --physical $(etcdctl get / -w fields | awk '/\"Revision\"/ {print $3}')`. "
+    "Then run `etcdctl defrag --cluster` and `etcdctl alarm disarm`. "
     "If that frees too little, restart the members with a higher --quota-backend-bytes and disarm the alarm again"
 )
 

@@ -85,6 +85,27 @@ def test_a_container_that_may_exist_is_not_missing(
     asyncio.run(scenario())
 
 
+def test_the_manager_says_why_there_is_no_leader(tmp_path: Path) -> None:
+    """The gateway passes on the cause and the advice, although the node's daemon has been serving the request."""
+
+    class Manager(Peer):
+        async def ClusterInfo(self, *_: object) -> control.ClusterInfoResponse:
+            return control.ClusterInfoResponse(no_leader_reason="etcd has no quorum", no_leader_advice="start it")
+
+    async def scenario() -> None:
+        info, manager = NodeInfoResponse(node_id="node"), new_server()
+        servicer: Any = Manager(info)
+        control_pb2_grpc.add_ControlServicer_to_server(servicer, manager)
+        manager.add_insecure_port(f"unix:{tmp_path / 'manager.sock'}")
+        await manager.start()
+        async with gateway(tmp_path, Peer(info), manager=False) as (client, _):
+            message = (await (await client.delete("/containers/stays?force=1")).json())["message"]
+        await manager.stop(None)
+        assert message == "the cluster has no leader: etcd has no quorum; start it"
+
+    asyncio.run(scenario())
+
+
 def test_no_retry_is_invited_after_a_write(tmp_path: Path) -> None:
     """A failure before a write is 503. One after or during a write has an unknown outcome."""
 

@@ -87,11 +87,14 @@ def test_managers_are_not_the_quorum(tmp_path: Path) -> None:
         asyncio.run(scenario(etcd))
 
 
-def test_the_advice_for_a_full_etcd_works(tmp_path: Path) -> None:
+@pytest.mark.parametrize("skip_compaction", [False, True])
+def test_the_advice_for_a_full_etcd_works(tmp_path: Path, *, skip_compaction: bool) -> None:
     """The leader keeps leading and serving reads, writes fail with the cause, and the printed commands end that."""
 
     async def scenario(etcd: EtcdServer) -> None:
-        async with managers(tmp_path, 2, etcd.spec()) as cluster:
+        spec = etcd.spec()
+        spec.skip_compaction = skip_compaction
+        async with managers(tmp_path, 2, spec) as cluster:
             leader = await cluster.leader()
             term = (await leader.info()).raft_term
             await leader.write("kept")
@@ -109,7 +112,10 @@ def test_the_advice_for_a_full_etcd_works(tmp_path: Path) -> None:
             advice = next(each["advice"] for each in report["findings"] if "is full" in each["what"])
             environment = {"PATH": os.environ["PATH"], "ETCDCTL_ENDPOINTS": etcd.endpoints[0]}
             for command in re.findall(r"`(.+?)`", advice):
-                await asyncio.to_thread(subprocess.run, ["sh", "-c", command], env=environment, check=True)
+                done = await asyncio.to_thread(
+                    subprocess.run, ["sh", "-c", command], env=environment, capture_output=True
+                )
+                assert not done.returncode or (not skip_compaction and b"has been compacted" in done.stderr), done
             await says(leader, "cluster info", r"Healthy, leader.* \S+KiB")
             await leader.write("later")
             assert (await leader.info()).raft_term == term

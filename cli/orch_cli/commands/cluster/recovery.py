@@ -62,7 +62,8 @@ async def _run_recover(arguments: argparse.Namespace) -> int:
             "cannot recover the cluster without --force",
             "this manager would continue alone; if the others still have a quorum, there would be two "
             "clusters, and changes that only they have would be lost",
-            "if most managers are permanently lost, run: orch cluster recover --force",
+            "a cluster on etcd needs no recovery. Otherwise, if most managers are permanently lost, run: "
+            "orch cluster recover --force",
         )
     async with orch.connect_daemon(arguments.host) as daemon:
         response = await daemon.recover()
