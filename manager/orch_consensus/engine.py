@@ -289,7 +289,7 @@ class ConsensusEngine(Protocol):
         """Waits until a local read is linearizable, and returns the applied index.
 
         Raises:
-            NotLeader, ReadUnconfirmed, EngineStopped: The local state may be stale.
+            NotLeader, ReadUnconfirmed, EngineStopped, DatastoreError: The local state may be stale.
         """
         ...
 

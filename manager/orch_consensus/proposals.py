@@ -1,8 +1,10 @@
 """Tracks proposals from submission until they are applied."""
 
 import asyncio
+import itertools
 import time
 from collections import deque
+from collections.abc import Iterator
 
 from orch_consensus.engine import Applied
 from orch_consensus.entries import Entry
@@ -39,6 +41,9 @@ class ProposalTracker:
 
     def __len__(self) -> int:
         return len(self.waiting) + len(self._in_flight)
+
+    def __iter__(self) -> Iterator[Proposal]:
+        return itertools.chain(self._in_flight, self.waiting)
 
     def add(self, proposal: Proposal) -> None:
         """Queues a proposal."""

@@ -44,22 +44,29 @@ class EtcdClient:
         self._current = 0
         self._watches: set[asyncio.Timeout] = set()
         self._closing: set[asyncio.Task[None]] = set()
+        self._is_closed = asyncio.Event()
 
     def configure(self, spec: DatastoreSpec, credentials: Credentials) -> None:
         """Sets the endpoints and credentials. Calls in progress may finish on the old connections."""
         if credentials == self.credentials and list(spec.endpoints) == [each.url for each in self.endpoints]:
             return
         for old in self.endpoints:
-            # Closing a channel at once would cancel the tasks that wait for its calls.
-            task = asyncio.create_task(old.channel.close(grace=BULK_ATTEMPT_S + 1))
+            task = asyncio.create_task(self._retire(old))
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
         self.endpoints = tuple(Endpoint(url, credentials) for url in spec.endpoints)
         self.credentials = credentials
         self._use(0)
 
+    async def _retire(self, endpoint: Endpoint) -> None:
+        """Closes a channel after a while. Closing cancels the tasks that wait for its calls, and fails their next."""
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._is_closed.wait(), 2 * BULK_ATTEMPT_S)
+        await endpoint.channel.close(grace=None)
+
     async def close(self) -> None:
         """Closes all connections. No call may be in progress."""
+        self._is_closed.set()
         await asyncio.gather(*self._closing, *(endpoint.channel.close(None) for endpoint in self.endpoints))
 
     async def get(

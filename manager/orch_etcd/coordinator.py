@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Coroutine
 from typing import Any
 
-from orch_consensus.engine import TERMS_AHEAD, LeadershipChange, Observer, Suffrage
+from orch_consensus.engine import TERMS_AHEAD, LeadershipChange, Member, Observer, Suffrage
 from orch_consensus.errors import DatastoreError, DatastoreFull, FatalError, NotLeader, Removed
 from orch_consensus.exit_watch import wait_for_exit
 from orch_consensus.leadership import LeadershipFeed
@@ -116,6 +116,8 @@ class Coordinator:
         def watched(items: list[etcd.KeyValue]) -> None:
             records.extend(item for item in items if item.value)
             self._wake.set()
+            if not items:
+                self.refresh()
 
         async def follow() -> Leader:
             self.refresh()
@@ -150,6 +152,10 @@ class Coordinator:
         is_own = leader is not None and leader.raft_id == self._session.member.raft_id
         is_rewound = view.term < self._session.member.term
         holds_lease = leader is not None and leader.lease_id == self.lease.id
+        if holds_lease and not self._is_voter():
+            await self.lease.revoke()  # lets a voter take over
+            self.refresh()
+            return None
         if holds_lease and self._may_lead() and not is_rewound and view.term > self._led_term:
             return leader
         self._announce(None if is_own else leader)
@@ -186,10 +192,15 @@ class Coordinator:
             leader = self.view.leader if self.view is not None and announced.leader_id else None
             member = self._replica.membership.find(leader.raft_id) if leader is not None else None
             changed = self._wait_for_change(announced)
-            if leader is None or member is None or not member.address:
+            if leader is None or member is None:
                 await changed
             else:
-                await run_together(changed, self._replace_after_exit(leader, member.address))
+                exits = [self._replace_after_exit(leader, member.address)] if member.address else []
+                await run_together(changed, self._wait_for_new_address(member), *exits)
+
+    async def _wait_for_new_address(self, member: Member) -> None:
+        while self._replica.membership.find(member.raft_id) == member:  # noqa: ASYNC110  # too rare for an event
+            await asyncio.sleep(_POLL_S)
 
     async def _wait_for_change(self, announced: LeadershipChange) -> None:
         async for change in self._feed.watch():
@@ -245,14 +256,11 @@ class Coordinator:
             await self._wait_for_work()
             readers = len(self._readers)
             view = await self._read_view()
-            if view.leader != leader:
+            if view.leader != leader or not self._is_voter():
                 await writer.wait_idle()
                 raise LeadershipLost
             if view.is_probed:
                 await state.client.delete(state.keys.probe)
-            if not self._is_voter():
-                await self.lease.revoke()
-                raise LeadershipLost
             await self._register(view)
             while readers and self._replica.applied.index < view.last_index:
                 self._applied.clear()  # the answer to the last write is on its way
@@ -280,6 +288,8 @@ class Coordinator:
     def _on_applied(self) -> None:
         self._applied.set()
         self._check_membership()
+        if not self._is_voter():
+            self.refresh()
 
     # ---- both roles ------------------------------------------------------------------------------
 

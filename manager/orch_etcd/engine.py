@@ -125,7 +125,7 @@ class EtcdEngine:
         try:
             await run_together(
                 coordinator.run(),
-                coordinator.lease.keep_alive(coordinator.refresh),
+                coordinator.lease.keep_alive(lambda: coordinator.problem is None, coordinator.refresh),
                 session.maintain(),
                 session.save_terms(),
                 self._wait_for_stop(),
@@ -226,9 +226,11 @@ class EtcdEngine:
     async def change_membership(self, change: MembershipChange, *, timeout_s: float) -> Applied:
         """Proposes a membership change and waits until it is applied."""
         self._require_leader()
-        if reason := self._replica.membership.refusal_reason(change):
+        is_busy = any(isinstance(proposal, MembershipProposal) for proposal in self._replica.proposals)
+        reason = "another membership change is in progress" if is_busy else None
+        if reason := reason or self._replica.membership.refusal_reason(change):
             what = f"{change.action.value} member {change.member.raft_id:x}"
-            raise MembershipError(f"cannot {what}: {reason}; nothing was changed")
+            raise MembershipError(f"cannot {what}: {reason}; nothing was changed", is_transient=is_busy)
         outcome = asyncio.get_running_loop().create_future()
         return await self._submit(MembershipProposal(encode_change(change), outcome, timeout_s))
 
@@ -241,19 +243,25 @@ class EtcdEngine:
         """
         leader, coordinator = self._require_leader().leader, self._coordinator
         what = f"cannot transfer leadership to member {to_raft_id:x}"
-        if (
-            all(voter.raft_id != to_raft_id for voter in self._replica.membership.voters)
-            or to_raft_id == leader.raft_id
-        ):
-            raise MembershipError(f"{what}: it is not another voter; nothing was changed")
+        if to_raft_id == leader.raft_id:
+            raise MembershipError(f"{what}: it already leads; nothing was changed")
+        if all(voter.raft_id != to_raft_id for voter in self._replica.membership.voters):
+            raise MembershipError(f"{what}: it is not a voter; nothing was changed")
+
+        async def transfer() -> None:
+            view = await self._session.state.view()
+            if view.leader == leader and to_raft_id in view.alive:
+                await coordinator.elect(view, to_raft_id, view.alive[to_raft_id])
+                async for change in self._feed.watch():
+                    if change.leader_id == to_raft_id:
+                        return
+
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                view = await self._session.state.view()
-                if view.leader == leader and to_raft_id in view.alive:
-                    await coordinator.elect(view, to_raft_id, view.alive[to_raft_id])
-                    async for change in self._feed.watch():
-                        if change.leader_id == to_raft_id:
-                            return
+                # Closing the connections would cancel the caller, if it were still waiting for etcd.
+                await run_together(transfer(), self._stopping.wait())
+        if coordinator.leadership.leader_id == to_raft_id:
+            return
         raise MembershipError(f"{what}: it did not take over; check its log and its connection to etcd")
 
     async def set_unlock_key(self, unlock_key: bytes | None) -> None:

@@ -38,11 +38,14 @@ class Lease:
         if lease_id:
             await self._client.revoke_lease(lease_id)
 
-    async def keep_alive(self, on_change: Callable[[], None]) -> None:
-        """Renews the lease until cancelled, and reports when it has expired or is valid again."""
+    async def keep_alive(self, is_healthy: Callable[[], bool], on_change: Callable[[], None]) -> None:
+        """Renews the lease until cancelled, and reports when it has expired or is valid again.
+
+        An unhealthy manager lets it expire, because it may hold the leader's key without being able to lead.
+        """
         while True:
             await asyncio.sleep(self._ttl_s / _RENEWALS_PER_TTL)
-            if not (lease_id := self.id):
+            if not (lease_id := self.id) or not is_healthy():
                 continue
             asked_s = asyncio.get_running_loop().time()
             with contextlib.suppress(DatastoreError):  # the engine's own reads find and report the cause

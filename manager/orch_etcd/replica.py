@@ -15,6 +15,9 @@ from orch_etcd.keyspace import damaged
 from orch_etcd.records import Manifest, Record, decode_change
 from orch_etcd.shared_state import SharedState, View
 from orch_proto import etcd_pb2 as etcd
+from orch_support import loggers
+
+_log = loggers.get("etcd")
 
 
 class Replica:
@@ -29,6 +32,8 @@ class Replica:
         self.proposals = ProposalTracker()
         self.applied = Applier(machine, self.proposals, index=0, term=0)
         self.membership = Membership(())
+        #: The first index of the last record that was applied.
+        self._record_index = 0
 
     def apply(self, record: Record) -> None:
         """Applies the next record and resolves its proposals.
@@ -41,6 +46,7 @@ class Replica:
         for entry in record.entries:
             if entry.kind is EntryKind.MEMBERSHIP:
                 self.membership = self.membership.after(decode_change(entry.data))
+        self._record_index = record.entries[0].index
         self.applied.add(record.entries)
         while self.applied.apply_some():
             pass
@@ -68,11 +74,20 @@ class Replica:
                 continue
             snapshot = (await state.view()).snapshot
             if snapshot.meta.index <= applied.index:
+                if not await self._is_in_etcd(state, snapshot):
+                    raise LogRewound
                 raise damaged(state.keys.record(applied.index + 1))
             if not await self._restore(state, snapshot) and (await state.view()).snapshot == snapshot:
                 raise damaged(state.keys.parts(snapshot))
         if applied.index == view.last_index and applied.term != view.last_term:
             raise LogRewound
+
+    async def _is_in_etcd(self, state: SharedState, snapshot: Manifest) -> bool:
+        """Returns whether etcd's snapshot or one of its records ends with the last entry that was applied."""
+        found = (await state.client.get(state.keys.record(self._record_index))).kvs
+        records = [Record.from_bytes(self._record_index, state.keys.open(item.key, item.value)) for item in found]
+        ends = [(record.entries[-1].index, record.entries[-1].term) for record in records]
+        return (self.applied.index, self.applied.term) in [(snapshot.meta.index, snapshot.meta.term), *ends]
 
     async def _restore(self, state: SharedState, snapshot: Manifest) -> bool:
         """Installs a snapshot. Returns False if its parts are gone."""
@@ -83,6 +98,7 @@ class Replica:
         if data:
             (await asyncio.to_thread(self.machine.restore, io.BytesIO(data)))()
             self._observer.snapshot_installed(time.monotonic() - started_s)
+            _log.info("etcd.snapshot_installed", index=snapshot.meta.index, size_bytes=len(data))
         self.applied.restored(snapshot.meta)
         self.membership = snapshot.meta.membership
         return True

@@ -137,10 +137,15 @@ class Writer:
         stream = io.BytesIO()
         await asyncio.to_thread(replica.machine.snapshot(), stream)
         try:
+            # Read first: an earlier attempt that takes effect meanwhile deletes these parts, and must fail this one.
+            view = await state.view()
             manifest = await state.write_parts(meta, stream.getvalue())
-            await state.commit_snapshot(self.leader, await state.view(), manifest)
+            await state.commit_snapshot(self.leader, view, manifest)
+            view = await state.view()
+            if view.snapshot != manifest:
+                return False
             if compact:
-                await state.client.compact((await state.view()).revision)
+                await state.client.compact(view.revision)
         except DatastoreError as error:
             _log.warning("etcd.snapshot_failed", index=meta.index, reason=error)
             self._observer.snapshot_failed()
