@@ -114,7 +114,8 @@ class EtcdServer:
         scheme = "https" if tls else "http"
         self.endpoints = [f"{scheme}://{self.host}:{_CLIENT_PORT + member}" for member in range(members)]
         self._peers = [f"{scheme}://{self.host}:{_PEER_PORT + member}" for member in range(members)]
-        self._flags = [
+        #: The arguments of members that start from now on.
+        self.flags = [
             f"--heartbeat-interval={election_ms // 10}",
             f"--election-timeout={election_ms}",
             f"--quota-backend-bytes={quota_bytes}",
@@ -130,8 +131,8 @@ class EtcdServer:
             self.cert_file, self.key_file = map(str, self.authority.issue("root"))
             cert_file, key_file = self.authority.issue("member", addresses=[self.host, "127.0.0.1"])
             options = [f"cert-file={cert_file}", f"key-file={key_file}", f"trusted-ca-file={self.ca_file}"]
-            self._flags += [f"--{side}{option}" for side in ("", "peer-") for option in (*options, "client-cert-auth")]
-        self._flags += flags
+            self.flags += [f"--{side}{option}" for side in ("", "peer-") for option in (*options, "client-cert-auth")]
+        self.flags += flags
 
     def __enter__(self) -> Self:
         try:
@@ -158,7 +159,7 @@ class EtcdServer:
         """Starts members, by default all that are not running, and waits until they answer."""
         members = members or tuple(member for member in range(len(self.endpoints)) if member not in self._processes)
         for member in members:
-            command = ["etcd", *self._identity(member), *self._flags]
+            command = ["etcd", *self._identity(member), *self.flags]
             command += [f"--{name}-client-urls={self.endpoints[member]}" for name in ("listen", "advertise")]
             with (self.directory / f"etcd{member}.log").open("ab") as log:
                 self._processes[member] = subprocess.Popen(
@@ -232,6 +233,7 @@ class EtcdServer:
                 break
             if self.ca_file:
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+                context.check_hostname = False
                 context.load_verify_locations(self.ca_file)
                 context.load_cert_chain(self.cert_file, self.key_file)
                 connection: http.client.HTTPConnection = http.client.HTTPSConnection(
@@ -260,6 +262,7 @@ class Proxy:
         target = urlsplit(endpoint)
         self._target = (target.hostname, target.port)
         self._listener = socket.create_server((str(target.hostname), 0))
+        self._listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.url = f"{target.scheme}://{target.hostname}:{self._listener.getsockname()[1]}"
         #: How many bytes of requests and of answers are being held.
         self.held_bytes = {"requests": 0, "answers": 0}

@@ -180,6 +180,10 @@ class EngineCluster(ABC, Generic[E]):
             self._created.sort(key=lambda engine: engine.status().role is Role.LEADER)
             await self._created.pop(0).stop()
 
+    async def close(self) -> None:
+        """Stops the cluster for good."""
+        await self.stop()
+
 
 Cluster = EngineCluster[TimedEngine]
 
@@ -206,7 +210,7 @@ def running(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
             async with asyncio.timeout(100), AsyncExitStack() as stack:
                 for value in kwargs.values():
                     if isinstance(value, EngineCluster):
-                        stack.push_async_callback(value.stop)
+                        stack.push_async_callback(value.close)
                 await test(*args, **kwargs)
 
         asyncio.run(bounded())

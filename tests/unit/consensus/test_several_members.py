@@ -197,6 +197,7 @@ async def test_concurrent_membership_changes_leave_a_voter(cluster: Cluster) -> 
     )
     assert not isinstance(first, BaseException)
     assert isinstance(second, MembershipError)
+    assert second.is_transient
     await propose(leader, b"next")
 
 
