@@ -31,6 +31,8 @@ _HTTP_TIMEOUT_S = 1.0
 _FILE_BYTES = 1 << 20
 _METRICS_BYTES = 4 << 20
 _QUOTA_METRIC = b"etcd_server_quota_backend_bytes "
+#: How gRPC reports that TCP failed, and that the TLS handshake timed out.
+_NO_CONNECTION = ("Failed to connect to remote host", "FD Shutdown")
 CHECK_ETCD = "check etcd with `etcdctl endpoint health`"
 
 
@@ -121,6 +123,8 @@ class Endpoint:
             return DatastoreError("does not serve etcd's API", "use etcd's client URL, not its peer URL")
         if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
             return DatastoreError("is too slow or has no quorum", CHECK_ETCD)
+        if any(text in (failure.details() or "") for text in _NO_CONNECTION):
+            return DatastoreError("was unreachable a moment ago", f"try again, and {CHECK_ETCD}")
         return DatastoreError(f"fails with {(failure.details() or '')[:200]!r}", CHECK_ETCD)
 
     def _connection_error(self, error: Exception) -> DatastoreError:  # noqa: PLR0911  # one for each cause

@@ -161,6 +161,7 @@ class EtcdNemesis(Nemesis):
         "pause_each_member",
         "cut_off_each_member",
         "cut_leader_from_etcd",
+        "cut_leader_from_managers",
         "drop_replies_to_leader",
         "compact_behind_managers",
     )
@@ -221,6 +222,11 @@ class EtcdNemesis(Nemesis):
     def cut_leader_from_etcd(self) -> None:
         """Separates the leader from etcd, but not from the other managers."""
         self._partition(f"{self._name(self.playground.leader())}|{','.join(self._members())}")
+
+    def cut_leader_from_managers(self) -> None:
+        """Separates the leader from the other managers, while all of them reach etcd."""
+        leader = self.playground.leader()
+        self._partition(f"{leader}|{','.join(str(node) for node in self._managers() if node != leader)}")
 
     def cut_managers_from_etcd(self) -> None:
         """Separates all managers from a healthy etcd."""

@@ -31,6 +31,7 @@ _Context = Any
 LocalHandler = Callable[[bytes, _Context], Awaitable[bytes]]
 #: A trailing metadata key that means the manager is not the leader and the call had no effect.
 NOT_LEADER_KEY: Final = "orch-not-leading"
+_NOT_LEADING: Final = "it is taking over or stepping down"
 _MIN_BACKOFF_S: Final = 0.01
 _MAX_BACKOFF_S: Final = 0.2
 #: How long to wait for an in-flight response from a former leader.
@@ -93,7 +94,7 @@ class Forwarder:
             except (LeaderRequired, _RetryableError) as error:
                 # The presumed leader has died, is not ready yet, or has been replaced.
                 _log.debug("forwarding.retrying", method=method.path, address=found.address, reason=error)
-                last_failure = " ".join(str(error).split())
+                last_failure = _NOT_LEADING if isinstance(error, LeaderRequired) else str(error)
                 # Always try a new leader once, even if the deadline expired while waiting for the old one.
                 if asyncio.get_running_loop().time() >= until_s and self._leader.locate() == found:
                     raise self._leader.no_leader_error(
@@ -180,7 +181,7 @@ class Forwarder:
         details = error.details() or ""
         trailing: Any = error.trailing_metadata() or ()
         if any(key == NOT_LEADER_KEY for key, _ in trailing):
-            raise _RetryableError(details) from error
+            raise _RetryableError(_NOT_LEADING) from error
         if error.code() is not grpc.StatusCode.UNAVAILABLE or "\n" in details:
             # The error came from the leader, whose messages have three lines. Pass it on unchanged.
             raise from_status(error.code(), details) from error

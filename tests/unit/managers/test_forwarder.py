@@ -280,13 +280,15 @@ def test_retries_end_at_the_wait_limit() -> None:
 
     async def scenario() -> None:
         async def reject(_request: bytes, context: Any) -> bytes:
-            await context.abort(grpc.StatusCode.UNAVAILABLE, "not ready", ((NOT_LEADER_KEY, "1"),))
+            await context.abort(
+                grpc.StatusCode.UNAVAILABLE, LeaderRequired("no").to_details(), ((NOT_LEADER_KEY, "1"),)
+            )
             return b""
 
         server, address = await serve(reject)
         scene = ForwardingSetup(address, wait_s=0.05)
         scene.leads(2)
-        with pytest.raises(Unavailable, match=r"not ready.*nothing was changed"):
+        with pytest.raises(Unavailable, match=r"\(it is taking over or stepping down\); nothing was changed"):
             await asyncio.wait_for(scene.ask(), 20)
         await server.stop(None)
 

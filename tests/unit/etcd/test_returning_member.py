@@ -1,0 +1,30 @@
+"""What is said about a member that comes back between a failed call and its explanation."""
+
+import asyncio
+from pathlib import Path
+
+import grpc.aio
+import pytest
+
+from etcd_server import EtcdServer
+from orch_etcd.endpoints import Endpoint, read_credentials
+from orch_proto.etcd_pb2 import RangeRequest
+from orch_proto.etcd_pb2_grpc import KVStub
+
+pytestmark = pytest.mark.slow
+
+
+def test_the_error_does_not_quote_grpc(tmp_path: Path) -> None:
+    """The member was unreachable, which the error says in plain words."""
+    etcd = EtcdServer(tmp_path)
+
+    async def fail() -> tuple[Endpoint, grpc.aio.AioRpcError]:
+        endpoint = Endpoint(etcd.endpoints[0], read_credentials(etcd.spec()))
+        async with endpoint.channel as channel:
+            with pytest.raises(grpc.aio.AioRpcError) as failure:
+                await KVStub(channel).Range(RangeRequest(key=b"key"), timeout=30)
+        return endpoint, failure.value
+
+    endpoint, failure = asyncio.run(fail())
+    with etcd:
+        assert endpoint.explain(failure).reason == "was unreachable a moment ago"
