@@ -6,6 +6,7 @@ exactly one of the two, however late etcd answers. Watches only wake the task; i
 
 import asyncio
 import contextlib
+import math
 from collections import deque
 from collections.abc import Coroutine
 from typing import Any
@@ -21,6 +22,7 @@ from orch_etcd.replica import Replica
 from orch_etcd.session import Session
 from orch_etcd.shared_state import Leader, View
 from orch_etcd.writer import EtcdOptions, Writer
+from orch_proto import defaults
 from orch_proto import etcd_pb2 as etcd
 from orch_rpc.addresses import parse_address
 from orch_support import loggers
@@ -29,8 +31,10 @@ _log = loggers.get("etcd")
 #: How often the meta keys are read although no watch reported a change.
 _POLL_S = 1.0
 _RETRY_S = 0.25
-#: How long a leader that refuses connections has to show that it is running.
+#: How long a leader has to show that it is running, if it refuses connections from most managers.
 _PROBE_S = 0.06
+#: The same if it refuses only a minority, which suggests a firewall. The embedded engine tolerates as long a stall.
+_MINORITY_PROBE_S = defaults.RAFT_ELECTION_MS / 1000
 _SNAPSHOT_RETRY_S = 10.0
 #: The share of etcd's quota that the entries between two snapshots may take.
 _QUOTA_SHARE = 8
@@ -210,13 +214,24 @@ class Coordinator:
     async def _replace_after_exit(self, leader: Leader, address: str) -> None:
         location = parse_address(address)
         await wait_for_exit(location.host, location.port)
+        _log.info("etcd.leader_refuses_connections", leader=f"{leader.raft_id:x}")
         view, raft_id = self.view, self._session.member.raft_id
         if view is not None and view.leader == leader and self._may_lead():
             with contextlib.suppress(DatastoreError):
                 # A firewall can refuse connections too, so the leader gets a chance to object.
                 is_unanswered = await self._session.state.probe(leader, raft_id)
-                await asyncio.sleep(_PROBE_S)
+                for _ in range(math.ceil(_MINORITY_PROBE_S / _PROBE_S)):
+                    await asyncio.sleep(_PROBE_S)
+                    if self._is_suspected_by_majority():
+                        break
                 await self.elect(view, raft_id, self.lease.id, is_unanswered)
+
+    def _is_suspected_by_majority(self) -> bool:
+        """Returns whether more than half of the running voters, among whom the leader counts, wait for its answer."""
+        if self.view is None:
+            return False
+        running = {voter.raft_id for voter in self._replica.membership.voters} & self.view.alive.keys()
+        return 2 * len(running & self.view.prober_ids) > len(running)
 
     # ---- leading ---------------------------------------------------------------------------------
 
@@ -259,8 +274,8 @@ class Coordinator:
             if view.leader != leader or not self._is_voter():
                 await writer.wait_idle()
                 raise LeadershipLost
-            if view.is_probed:
-                await state.client.delete(state.keys.probe)
+            if view.prober_ids:
+                await state.answer_probes()
             await self._register(view)
             while readers and self._replica.applied.index < view.last_index:
                 self._applied.clear()  # the answer to the last write is on its way

@@ -4,7 +4,7 @@ _meta/state          the format and the ID of this state; never changes
 _meta/term           the latest term
 _meta/leader         the leader's ID and term, under its lease; the fence of all that it writes
 _meta/alive/ID       one for each running manager, under its lease
-_meta/probe          asks the leader to show that it is running
+_meta/probe/ID       a follower asks the leader to show that it is running
 _meta/snapshot       the manifest of the latest snapshot; sealed
 _meta/written        the index and term of the last entry
 _log/INDEX           a record, under the index of its first entry; sealed
@@ -41,12 +41,16 @@ class Keyspace:
         self.term = self.meta + b"term"
         self.leader = self.meta + b"leader"
         self.alive = self.meta + b"alive/"
-        self.probe = self.meta + b"probe"
+        self.probes = self.meta + b"probe/"
         self.manifest = self.meta + b"snapshot"
         #: The last of the meta keys, so that a watch on the others can leave out the one that changes with each write.
         self.written = self.meta + b"written"
         self.log = self.root + b"log/"
         self.snapshots = self.root + b"snapshot/"
+
+    def probe(self, raft_id: int) -> bytes:
+        """Returns the key of a follower's probe."""
+        return b"%s%d" % (self.probes, raft_id)
 
     def record(self, index: int) -> bytes:
         """Returns the key of the record that starts at an index."""

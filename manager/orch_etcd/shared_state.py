@@ -45,8 +45,8 @@ class View:
     leader: Leader | None
     #: The lease of each running manager, by its Raft ID.
     alive: Mapping[int, int]
-    #: Whether a follower suspects that the leader's process has ended.
-    is_probed: bool
+    #: The followers that suspect that the leader's process has ended, and have had no answer.
+    prober_ids: frozenset[int]
     snapshot: Manifest
     snapshot_revision: int
     last_index: int
@@ -86,7 +86,7 @@ class SharedState:
                 term_revision=found[keys.term].mod_revision,
                 leader=leader,
                 alive={int(key[len(keys.alive) :]): found[key].lease for key in found if key.startswith(keys.alive)},
-                is_probed=keys.probe in found,
+                prober_ids=frozenset(int(key[len(keys.probes) :]) for key in found if key.startswith(keys.probes)),
                 snapshot=Manifest.from_bytes(keys.open(keys.manifest, found[keys.manifest].value)),
                 snapshot_revision=found[keys.manifest].mod_revision,
                 last_index=last_index,
@@ -111,15 +111,19 @@ class SharedState:
                 [
                     put(keys.term, b"%d" % leader.term),
                     put(keys.leader, leader.fence, leader.lease_id),
-                    delete(keys.probe),
+                    delete(keys.probes, end_of(keys.probes)),
                 ],
             )
 
     async def probe(self, leader: Leader, raft_id: int) -> etcd.Compare:
         """Asks a leader to show that it is running, and returns the condition that it has not done so."""
-        keys, value = self.keys, b"%d" % raft_id
-        await self.client.transact([has_value(keys.leader, leader.fence)], [put(keys.probe, value)])
-        return has_value(keys.probe, value)
+        keys = self.keys
+        await self.client.transact([has_value(keys.leader, leader.fence)], [put(keys.probe(raft_id), leader.fence)])
+        return has_value(keys.probe(raft_id), leader.fence)
+
+    async def answer_probes(self) -> None:
+        """Shows that the leader is running."""
+        await self.client.delete(self.keys.probes, end_of(self.keys.probes))
 
     # ---- the log ---------------------------------------------------------------------------------
 

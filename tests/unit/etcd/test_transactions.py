@@ -56,7 +56,7 @@ async def test_a_leader_that_answers_a_probe_stays(cluster: EtcdCluster) -> None
         leader = await elect(state, 1)
         view, candidate = await state.view(), Leader(2, leader.term + 1, lease_id=0)
         is_unanswered = await state.probe(leader, 2)
-        await state.client.delete(state.keys.probe)
+        await state.answer_probes()
         await state.elect(view, candidate, is_unanswered)
         assert (await state.view()).leader == leader
         await state.elect(view, candidate, await state.probe(leader, 2))
@@ -71,7 +71,7 @@ async def test_a_late_probe_does_not_concern_the_next_leader(cluster: EtcdCluste
         old = await elect(state, 1)
         await elect(state, 2)
         await state.probe(old, 3)
-        assert not (await state.view()).is_probed
+        assert not (await state.view()).prober_ids
 
 
 @running
