@@ -227,6 +227,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "recover": Subcommand(
                 "cluster.recovery:RECOVER", "Recover from the permanent loss of most managers (not on etcd)"
             ),
+            "migrate": Subcommand("cluster.migrate:MIGRATE", "Move the state to etcd, or back to the managers"),
             "policy": Subcommand("cluster.policy:POLICY", "List the privileges that nodes allow or deny"),
             "lock": Subcommand("cluster.lock:LOCK", "Require an unlock key when managers start"),
             "unlock": Subcommand("cluster.recovery:UNLOCK", "Unlock the manager on this node"),

@@ -10,6 +10,7 @@ from typing import BinaryIO, Final, Literal
 from orch._connection.connection import CALL_TIMEOUT_S, Connection, closing_call
 from orch._connection.notices import Notice
 from orch._connection.reconnect import ending_at, resuming, retrying
+from orch._datastore import Datastore
 from orch._objects import WriteResult, as_filters, repeat_if_out_of_date
 from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
@@ -250,6 +251,25 @@ class ClusterHandle:
                     await asyncio.to_thread(write_part, file, part)
         if not part.HasField("trailer"):
             raise Unavailable("cannot create a backup", "the manager sent an incomplete backup", "try again")
+
+    async def migrate(self, datastore: Datastore | None) -> control.MigrateResponse:
+        """Moves the state to etcd, or with None to the managers' own disks. Returns when all managers use it.
+
+        Tasks keep running, and writes wait. The state is removed from where it was. If it is at the datastore's prefix
+        already, only the managers' endpoints, files and compaction change, so the call is safe to repeat. On a cluster
+        that uses etcd, the prefix, files and compaction stay as they are unless `datastore` names them.
+
+        Raises:
+            Unavailable, FailedPrecondition: a manager or etcd cannot be reached or used, and nothing was changed.
+            OutcomeUnknown: the state may have moved. Repeat the call.
+        """
+        request = control.MigrateRequest()
+        if datastore is not None:
+            request.datastore.CopyFrom(datastore.to_spec())
+            request.overwrite_datastore = datastore.overwrite
+            request.keep_compaction = datastore.compaction is None
+        with rpc_errors("migrate the cluster"):
+            return await self._connection.control.Migrate(request, timeout=defaults.MIGRATION_TIMEOUT_MS / 1000)
 
     # ---- events ----------------------------------------------------------------------------------
 

@@ -29,7 +29,8 @@ class Datastore:
     #: What all of this cluster's keys start with. The default is ``/orch/``.
     prefix: str = ""
     #: Whether orch compacts etcd's history. Turn it off if etcd has other users and its owner compacts it.
-    compaction: bool = True
+    #: None means on, or for a migration from etcd, as before.
+    compaction: bool | None = None
     #: Whether to replace another cluster's state at the prefix. This is refused while one of its managers is running.
     overwrite: bool = False
 
@@ -42,7 +43,7 @@ class Datastore:
             ca_file=absolute_path(self.ca_file),
             cert_file=absolute_path(self.cert_file),
             key_file=absolute_path(self.key_file),
-            skip_compaction=not self.compaction,
+            skip_compaction=self.compaction is False,
         )
 
 

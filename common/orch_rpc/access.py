@@ -201,6 +201,7 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
     "ClusterInfo": _read(),
     "Backup": _write(Callers.ADMINS),
     "UnlockKey": _write(Callers.ADMINS),
+    "Migrate": _write(Callers.ADMINS),
     "CallNodes": _write(
         Callers.READERS,
         variants=Variants(lambda request: request.call.WhichOneof("call") or "", _NODE_CALLS),
@@ -249,6 +250,9 @@ _RAFT: Final[Mapping[str, AccessRule]] = {
     # Audited, because it hands out the sealing key. The handler also checks the node's desired role.
     "GetDatastore": _write(Callers.MANAGER),
 }
+_MIGRATION: Final[Mapping[str, AccessRule]] = {
+    "Step": _write(Callers.MANAGER, is_write=lambda request: request.WhichOneof("step") in ("stage", "configure")),
+}
 #: The daemon listens on a Unix socket only. Users reach it through the gateway (`act_as`).
 _DAEMON: Final[Mapping[str, AccessRule]] = {
     "NodeInfo": _read(Callers.READERS & ~Callers.MANAGER),
@@ -275,6 +279,7 @@ RULES: Final[Mapping[str, AccessRule]] = {
         "orch.v1.Dispatcher": _DISPATCHER,
         "orch.v1.Relay": _RELAY,
         "orch.v1.Raft": _RAFT,
+        "orch.v1.Migration": _MIGRATION,
         "orch.v1.Daemon": _DAEMON,
         "grpc.health.v1.Health": _HEALTH,
     }.items()

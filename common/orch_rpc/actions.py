@@ -321,6 +321,11 @@ def _join_tokens(request: ca.JoinTokensRequest, _find: Finder) -> AuditAction:
     return AuditAction(f"rotate the {rotated} join token" if rotated else "show the join tokens")
 
 
+def _migrate(request: control.MigrateRequest, _find: Finder) -> AuditAction:
+    endpoints = ",".join(each.rpartition("@")[2] for each in request.datastore.endpoints)  # without passwords
+    return AuditAction(f"migrate the state to {endpoints or 'the embedded engine'}")
+
+
 #: Every method of the access table. A text is a template for the request, with the object in square brackets.
 ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Control/ApplyStack": _apply,
@@ -342,6 +347,7 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Control/ClusterInfo": "show the cluster's status",
     "Control/Backup": "back up the cluster, keys and secrets included",
     "Control/UnlockKey": lambda request, _: AuditAction(_UNLOCK_KEY_ACTIONS.get(request.action, "show the unlock key")),
+    "Control/Migrate": _migrate,
     "Control/CallNodes": lambda request, find: _on_node(request.call, request.node, find, "all nodes"),
     "Control/Logs": _logs,
     "Control/Exec": lambda request, _: task_action(request.start),
@@ -371,6 +377,7 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Raft/Leave": "remove [member {0.raft_id:x}] from the managers",
     "Raft/ResolveAddress": "look up a manager's address",
     "Raft/GetDatastore": "get access to the datastore",
+    "Migration/Step": "take part in a migration",
     "Daemon/NodeInfo": "show this node's status",
     "Daemon/ContainerEvents": "read this node's events",
     "Daemon/InitCluster": "create a cluster",

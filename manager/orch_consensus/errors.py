@@ -143,6 +143,16 @@ class DirectoryInUse(StorageError):
         )
 
 
+class StateMoved(StorageError):
+    """The state directory belongs to an engine that the cluster has left."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(
+            f"refusing to use {directory}: the cluster has since moved to another engine with `orch cluster migrate`; "
+            "put the current directory back, or run `orch cluster leave --force` and join again or restore a backup"
+        )
+
+
 class DataKeyError(StorageError):
     """The key that decrypts the state directory is missing, unreadable or wrong."""
 

@@ -43,12 +43,16 @@ async def _connected(access: DatastoreAccess) -> AsyncIterator[SharedState]:
         await client.close()
 
 
-async def check_spec(spec: DatastoreSpec) -> str:
-    """Checks that all endpoints answer, and returns the ID of the state under the prefix, or "" if there is none."""
+async def check_spec(spec: DatastoreSpec, *, index: int = 0) -> str:
+    """Checks that all endpoints answer, and returns the ID of the state under the prefix, or "" if there is none.
+
+    A state whose log ends before `index` does not count. It is a copy, for example in a restored etcd.
+    """
     async with _connected(new_access(spec)) as state:
         await state.client.check_endpoints(state.keys.state)
         found = (await state.client.get(state.keys.state)).kvs
-        return describe(found[0])["id"] if found else ""
+        written = (await state.client.get(state.keys.written)).kvs
+        return describe(found[0])["id"] if found and written and int(written[0].value.split()[0]) >= index else ""
 
 
 async def check_access(access: DatastoreAccess) -> None:

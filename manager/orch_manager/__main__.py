@@ -26,6 +26,7 @@ from orch_consensus.errors import ConsensusError, Removed, StateLocked, StorageE
 from orch_manager.engines import is_initialised
 from orch_manager.members.channels import consensus_channels
 from orch_manager.members.joining import fetch_datastore
+from orch_manager.migration.directories import StateDirectory
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.server.readiness import ProblemFile
 from orch_manager.server.startup import StartupOptions, prepare_state
@@ -90,6 +91,8 @@ async def _run(arguments: argparse.Namespace) -> None:
     transport: GrpcTransport | None = None
     if identity is not None and advertised is not None:
         transport = GrpcTransport(consensus_channels(identity), str(advertised))
+    StateDirectory(arguments.state_dir).recover()
+    client_certificate = (arguments.datastore_certfile, arguments.datastore_keyfile)
     datastore: GetDatastoreResponse | None = None
     problems = ProblemFile(arguments.problem_file)
     if joins and identity is not None and not is_initialised(arguments.state_dir):
@@ -105,7 +108,7 @@ async def _run(arguments: argparse.Namespace) -> None:
             address=str(advertised) if advertised is not None else "",
             bootstrap=arguments.bootstrap,
             join=datastore,
-            client_certificate=(arguments.datastore_certfile, arguments.datastore_keyfile),
+            client_certificate=client_certificate,
             force_new_cluster=arguments.force_new_cluster,
             unlock_key_file=arguments.unlock_key_file,
         ),
@@ -125,6 +128,8 @@ async def _run(arguments: argparse.Namespace) -> None:
         unlock_key=prepared.unlock_key,
         transport=transport,
         problem_file=arguments.problem_file,
+        state_dir=arguments.state_dir,
+        client_certificate=client_certificate,
     )
     await Manager(options, prepared.make_engine).run(stop)
 

@@ -13,6 +13,7 @@ from typing import Any
 from orch_consensus.engine import ConsensusEngine, Member, Observer, StateMachine
 from orch_consensus.errors import DatastoreError
 from orch_consensus.membership import Membership
+from orch_consensus.replaceable import ReplaceableEngine
 from orch_etcd import directory as etcd_directory
 from orch_etcd import provisioning
 from orch_etcd.engine import EtcdEngine
@@ -86,13 +87,19 @@ def engine_factory(directory: Path, transport: Transport | None, unlock_key: byt
     )
 
 
+def _in_use(engine: ConsensusEngine) -> ConsensusEngine:
+    return engine.current if isinstance(engine, ReplaceableEngine) else engine
+
+
 def datastore_access(engine: ConsensusEngine) -> DatastoreAccess | None:
     """Returns what another manager needs to read the state, or None if the engine sends it the state itself."""
+    engine = _in_use(engine)
     return engine.access if isinstance(engine, EtcdEngine) else None
 
 
 def replication_service(engine: ConsensusEngine, transport: GrpcTransport) -> RaftService | None:
     """Returns the receiver of the engine's messages, or None if it sends none."""
+    engine = _in_use(engine)
     if not isinstance(engine, ReplicatedEngine):
         return None
     return RaftService(engine, transport, caller_node_id=lambda _context: peer_node_id())
@@ -106,6 +113,7 @@ def peer_node_id() -> str:
 
 async def rotate_data_key(engine: ConsensusEngine) -> bool:
     """Replaces the key that encrypts this manager's own copy of the state. Returns False if it has no such copy."""
+    engine = _in_use(engine)
     if isinstance(engine, ReplicatedEngine):
         await engine.rotate_data_key()
         return True

@@ -60,6 +60,9 @@ def translate_errors(what: str) -> Iterator[None]:
         raise errors.NotFound(what, str(error)) from error
     except store_errors.TransactionTooLarge as error:
         raise errors.ResourceExhausted(what, str(error)) from error
+    except store_errors.StorePaused as error:
+        why = "writes are paused while `orch cluster migrate` copies the state; nothing was changed"
+        raise errors.Unavailable(what, why, "try again soon") from error
     except (store_errors.StoreBusy, consensus_errors.ProposalQueueFull) as error:
         raise errors.Unavailable(what, "the manager's write queue is full", "try again") from error
     except consensus_errors.ProposalOutcomeUnknown as error:

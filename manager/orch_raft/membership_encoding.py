@@ -27,11 +27,20 @@ def _from_proto(member: raft_pb2.RaftMember) -> Member:
     )
 
 
+def membership_to_proto(membership: Membership) -> raft_pb2.RaftMembership:
+    """Returns the message for a membership, in a deterministic order."""
+    members = map(_to_proto, sorted(membership.members, key=lambda member: member.raft_id))
+    return raft_pb2.RaftMembership(members=members, removed=sorted(membership.removed_ids))
+
+
+def membership_from_proto(message: raft_pb2.RaftMembership) -> Membership:
+    """Returns the membership that a message describes."""
+    return Membership(tuple(map(_from_proto, message.members)), frozenset(message.removed))
+
+
 def encode_membership(membership: Membership) -> bytes:
     """Encodes a membership deterministically."""
-    members = map(_to_proto, sorted(membership.members, key=lambda member: member.raft_id))
-    message = raft_pb2.RaftMembership(members=members, removed=sorted(membership.removed_ids))
-    return message.SerializeToString(deterministic=True)
+    return membership_to_proto(membership).SerializeToString(deterministic=True)
 
 
 def decode_membership(data: bytes) -> Membership:
@@ -44,7 +53,7 @@ def decode_membership(data: bytes) -> Membership:
         message = raft_pb2.RaftMembership.FromString(data)
     except Exception as error:  # protobuf's DecodeError is not a ValueError
         raise ValueError(f"invalid membership: {error}") from error
-    return Membership(tuple(map(_from_proto, message.members)), frozenset(message.removed))
+    return membership_from_proto(message)
 
 
 def encode_change(change: MembershipChange) -> bytes:

@@ -186,9 +186,10 @@ def bootstrap_cluster(
     write_state: SnapshotWriter | None = None,
     index: int = BOOTSTRAP_INDEX,
     term: int = _BOOTSTRAP_TERM,
+    membership: Membership | None = None,
     unlock_key: bytes | None = None,
 ) -> None:
-    """Creates a single-member cluster in an empty directory.
+    """Creates a cluster in an empty directory.
 
     The initial membership is stored as a snapshot at index 1 rather than as a log entry. A joining member must
     therefore receive a snapshot, and can never replay the log from the start and conclude that it is alone.
@@ -201,6 +202,7 @@ def bootstrap_cluster(
         write_state: Writes the initial state when restoring a backup, like `StateMachine.snapshot`.
         index: The backup's index. The log continues from it, so stored indexes remain valid.
         term: The initial term. The first leader has a higher one.
+        membership: All members, if there are others. Each must be given the same state, index and term.
         unlock_key: Seals the data key.
 
     Raises:
@@ -222,7 +224,7 @@ def bootstrap_cluster(
                 log.append((), HardState(term, 0, index))
                 log.close()
             snapshots = SnapshotStore(files, directory / _SNAPSHOTS, keyring, options.snapshot_chunk_bytes)
-            meta = SnapshotMeta(index, term, Membership((member,)))
+            meta = SnapshotMeta(index, term, membership or Membership((member,)))
             snapshots.save(meta, write_state or (lambda _stream: None))
             MemberFile(member.raft_id, MemberPhase.MEMBER).write(files, directory / _MEMBER)
         finally:

@@ -12,6 +12,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from orch_proto import datastore_pb2 as _datastore_pb2
 from orch_proto import node_pb2 as _node_pb2
 from orch_proto import objects_pb2 as _objects_pb2
 from orch_proto import specs_pb2 as _specs_pb2
@@ -105,6 +106,27 @@ UNLOCK_KEY_ACTION_ROTATE: UnlockKeyAction.ValueType  # 3
 UNLOCK_KEY_ACTION_DISABLE: UnlockKeyAction.ValueType  # 4
 """turns autolock off"""
 Global___UnlockKeyAction: _TypeAlias = UnlockKeyAction  # noqa: Y015
+
+class _MigrateOutcome:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _MigrateOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MigrateOutcome.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    MIGRATE_OUTCOME_UNSPECIFIED: _MigrateOutcome.ValueType  # 0
+    MIGRATE_OUTCOME_MOVED: _MigrateOutcome.ValueType  # 1
+    MIGRATE_OUTCOME_RECONFIGURED: _MigrateOutcome.ValueType  # 2
+    """the state was there already, and only the managers' settings changed"""
+    MIGRATE_OUTCOME_UNCHANGED: _MigrateOutcome.ValueType  # 3
+
+class MigrateOutcome(_MigrateOutcome, metaclass=_MigrateOutcomeEnumTypeWrapper): ...
+
+MIGRATE_OUTCOME_UNSPECIFIED: MigrateOutcome.ValueType  # 0
+MIGRATE_OUTCOME_MOVED: MigrateOutcome.ValueType  # 1
+MIGRATE_OUTCOME_RECONFIGURED: MigrateOutcome.ValueType  # 2
+"""the state was there already, and only the managers' settings changed"""
+MIGRATE_OUTCOME_UNCHANGED: MigrateOutcome.ValueType  # 3
+Global___MigrateOutcome: _TypeAlias = MigrateOutcome  # noqa: Y015
 
 @_typing.final
 class ApplyStackRequest(_message.Message):
@@ -1969,6 +1991,68 @@ class UnlockKeyResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UnlockKeyResponse: _TypeAlias = UnlockKeyResponse  # noqa: Y015
+
+@_typing.final
+class MigrateRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATASTORE_FIELD_NUMBER: _builtins.int
+    OVERWRITE_DATASTORE_FIELD_NUMBER: _builtins.int
+    KEEP_COMPACTION_FIELD_NUMBER: _builtins.int
+    overwrite_datastore: _builtins.bool
+    """Replaces the state of a former cluster at the datastore's prefix."""
+    keep_compaction: _builtins.bool
+    """On a cluster that uses etcd, ignore `datastore.skip_compaction`."""
+    @_builtins.property
+    def datastore(self) -> _datastore_pb2.DatastoreSpec:
+        """Without endpoints, the embedded engine. On a cluster that uses etcd, an empty prefix or file stays as it is."""
+
+    def __init__(
+        self,
+        *,
+        datastore: _datastore_pb2.DatastoreSpec | None = ...,
+        overwrite_datastore: _builtins.bool = ...,
+        keep_compaction: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["datastore", b"datastore"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["datastore", b"datastore", "keep_compaction", b"keep_compaction", "overwrite_datastore", b"overwrite_datastore"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MigrateRequest: _TypeAlias = MigrateRequest  # noqa: Y015
+
+@_typing.final
+class MigrateResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    ENDPOINTS_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    outcome: Global___MigrateOutcome.ValueType
+    prefix: _builtins.str
+    @_builtins.property
+    def endpoints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Where the state is now. Both are empty for the embedded engine."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        outcome: Global___MigrateOutcome.ValueType = ...,
+        endpoints: _abc.Iterable[_builtins.str] | None = ...,
+        prefix: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "outcome", b"outcome", "prefix", b"prefix", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MigrateResponse: _TypeAlias = MigrateResponse  # noqa: Y015
 
 @_typing.final
 class CallNodesRequest(_message.Message):

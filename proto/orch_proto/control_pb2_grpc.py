@@ -130,6 +130,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.UnlockKeyRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.UnlockKeyResponse.FromString,
                 _registered_method=True)
+        self.Migrate = channel.unary_unary(
+                '/orch.v1.Control/Migrate',
+                request_serializer=orch__proto_dot_control__pb2.MigrateRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.MigrateResponse.FromString,
+                _registered_method=True)
         self.CallNodes = channel.unary_unary(
                 '/orch.v1.Control/CallNodes',
                 request_serializer=orch__proto_dot_control__pb2.CallNodesRequest.SerializeToString,
@@ -284,6 +289,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Migrate(self, request, context):
+        """Moves the state to another engine, and returns when all managers use it. It is safe to repeat.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CallNodes(self, request, context):
         """Sends a short request to one node or to all ready nodes.
         """
@@ -415,6 +427,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.UnlockKey,
                     request_deserializer=orch__proto_dot_control__pb2.UnlockKeyRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.UnlockKeyResponse.SerializeToString,
+            ),
+            'Migrate': grpc.unary_unary_rpc_method_handler(
+                    servicer.Migrate,
+                    request_deserializer=orch__proto_dot_control__pb2.MigrateRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.MigrateResponse.SerializeToString,
             ),
             'CallNodes': grpc.unary_unary_rpc_method_handler(
                     servicer.CallNodes,
@@ -955,6 +972,33 @@ class Control:
             '/orch.v1.Control/UnlockKey',
             orch__proto_dot_control__pb2.UnlockKeyRequest.SerializeToString,
             orch__proto_dot_control__pb2.UnlockKeyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Migrate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/Migrate',
+            orch__proto_dot_control__pb2.MigrateRequest.SerializeToString,
+            orch__proto_dot_control__pb2.MigrateResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -65,6 +65,8 @@ class ControlStub:
     """Streams a consistent snapshot of the state, including keys and secrets, in parts of at most 1 MiB."""
     UnlockKey: _grpc.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]
     """Manages autolock, which encrypts each manager's data key with a key held by the operator."""
+    Migrate: _grpc.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]
+    """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
     CallNodes: _grpc.UnaryUnaryMultiCallable[_control_pb2.CallNodesRequest, _control_pb2.CallNodesResponse]
     """Sends a short request to one node or to all ready nodes."""
     Logs: _grpc.UnaryStreamMultiCallable[_control_pb2.LogsRequest, _node_pb2.LogLines]
@@ -107,6 +109,8 @@ class ControlAsyncStub(ControlStub):
     """Streams a consistent snapshot of the state, including keys and secrets, in parts of at most 1 MiB."""
     UnlockKey: _aio.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]  # type: ignore[assignment]
     """Manages autolock, which encrypts each manager's data key with a key held by the operator."""
+    Migrate: _aio.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]  # type: ignore[assignment]
+    """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
     CallNodes: _aio.UnaryUnaryMultiCallable[_control_pb2.CallNodesRequest, _control_pb2.CallNodesResponse]  # type: ignore[assignment]
     """Sends a short request to one node or to all ready nodes."""
     Logs: _aio.UnaryStreamMultiCallable[_control_pb2.LogsRequest, _node_pb2.LogLines]  # type: ignore[assignment]
@@ -260,6 +264,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.UnlockKeyResponse, _abc.Awaitable[_control_pb2.UnlockKeyResponse]]:
         """Manages autolock, which encrypts each manager's data key with a key held by the operator."""
+
+    @_abc_1.abstractmethod
+    def Migrate(
+        self,
+        request: _control_pb2.MigrateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.MigrateResponse, _abc.Awaitable[_control_pb2.MigrateResponse]]:
+        """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
 
     @_abc_1.abstractmethod
     def CallNodes(

@@ -1637,9 +1637,12 @@ class StoreSnapshotHeader(_message.Message):
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     OBJECT_COUNT_FIELD_NUMBER: _builtins.int
     FRAGMENTS_FIELD_NUMBER: _builtins.int
+    RETIRED_FIELD_NUMBER: _builtins.int
     schema_version: _builtins.int
     applied_index: _builtins.int
     object_count: _builtins.int
+    retired: _builtins.bool
+    """The state has moved to another engine, and this log accepts no more writes."""
     @_builtins.property
     def fragments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The fragments received so far for a transaction that spans several log entries."""
@@ -1651,10 +1654,11 @@ class StoreSnapshotHeader(_message.Message):
         applied_index: _builtins.int = ...,
         object_count: _builtins.int = ...,
         fragments: _abc.Iterable[_builtins.bytes] | None = ...,
+        retired: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fragments", b"fragments", "object_count", b"object_count", "schema_version", b"schema_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fragments", b"fragments", "object_count", b"object_count", "retired", b"retired", "schema_version", b"schema_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -83,6 +83,189 @@ RAFT_MESSAGE_TYPE_REMOVED: RaftMessageType.ValueType  # 13
 Global___RaftMessageType: _TypeAlias = RaftMessageType  # noqa: Y015
 
 @_typing.final
+class MigrationStep(_message.Message):
+    """Without a step, the manager only reports its status."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECK_FIELD_NUMBER: _builtins.int
+    CONFIGURE_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
+    FINISH_FIELD_NUMBER: _builtins.int
+    finish: _builtins.bool
+    """Act on the outcome, and confirm that the engine has a leader."""
+    @_builtins.property
+    def check(self) -> Global___MigrationTarget:
+        """Catch up, and check that this datastore answers."""
+
+    @_builtins.property
+    def configure(self) -> Global___MigrationTarget:
+        """Use these settings for the state that is in use."""
+
+    @_builtins.property
+    def stage(self) -> Global___MigrationPlan:
+        """Write the next state directory."""
+
+    def __init__(
+        self,
+        *,
+        check: Global___MigrationTarget | None = ...,
+        configure: Global___MigrationTarget | None = ...,
+        stage: Global___MigrationPlan | None = ...,
+        finish: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "configure", b"configure", "finish", b"finish", "stage", b"stage", "step", b"step"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "configure", b"configure", "finish", b"finish", "stage", b"stage", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_step: _TypeAlias = _typing.Literal["check", "configure", "stage", "finish"]  # noqa: Y015
+    _WhichOneofArgType_step: _TypeAlias = _typing.Literal["step", b"step"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_step) -> _WhichOneofReturnType_step | None: ...
+
+Global___MigrationStep: _TypeAlias = MigrationStep  # noqa: Y015
+
+@_typing.final
+class MigrationTarget(_message.Message):
+    """As in `MigrateRequest`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SPEC_FIELD_NUMBER: _builtins.int
+    KEEP_COMPACTION_FIELD_NUMBER: _builtins.int
+    keep_compaction: _builtins.bool
+    @_builtins.property
+    def spec(self) -> _datastore_pb2.DatastoreSpec: ...
+    def __init__(
+        self,
+        *,
+        spec: _datastore_pb2.DatastoreSpec | None = ...,
+        keep_compaction: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_compaction", b"keep_compaction", "spec", b"spec"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MigrationTarget: _TypeAlias = MigrationTarget  # noqa: Y015
+
+@_typing.final
+class MigrationPlan(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    MEMBERSHIP_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    ACCESS_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    """The last entry of the old log, and the term at which the new one starts."""
+    term: _builtins.int
+    @_builtins.property
+    def membership(self) -> Global___RaftMembership:
+        """The same managers with new member IDs. The old IDs count as removed."""
+
+    @_builtins.property
+    def target(self) -> Global___MigrationTarget: ...
+    @_builtins.property
+    def access(self) -> _datastore_pb2.DatastoreAccess:
+        """The new state in etcd. Unset for the embedded engine."""
+
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        term: _builtins.int = ...,
+        membership: Global___RaftMembership | None = ...,
+        target: Global___MigrationTarget | None = ...,
+        access: _datastore_pb2.DatastoreAccess | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "membership", b"membership", "target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "index", b"index", "membership", b"membership", "target", b"target", "term", b"term"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MigrationPlan: _TypeAlias = MigrationPlan  # noqa: Y015
+
+@_typing.final
+class StagedMigration(_message.Message):
+    """What a manager stores beside its next state directory. It contains no keys."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    MEMBERSHIP_FIELD_NUMBER: _builtins.int
+    OLD_MEMBER_ID_FIELD_NUMBER: _builtins.int
+    OLD_ACCESS_FIELD_NUMBER: _builtins.int
+    NEW_ACCESS_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    old_member_id: _builtins.int
+    """This manager's member ID on the old engine."""
+    @_builtins.property
+    def membership(self) -> Global___RaftMembership: ...
+    @_builtins.property
+    def old_access(self) -> _datastore_pb2.DatastoreAccess:
+        """One of these is erased, depending on the outcome. Each is unset for the embedded engine."""
+
+    @_builtins.property
+    def new_access(self) -> _datastore_pb2.DatastoreAccess: ...
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        membership: Global___RaftMembership | None = ...,
+        old_member_id: _builtins.int = ...,
+        old_access: _datastore_pb2.DatastoreAccess | None = ...,
+        new_access: _datastore_pb2.DatastoreAccess | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["membership", b"membership", "new_access", b"new_access", "old_access", b"old_access"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "membership", b"membership", "new_access", b"new_access", "old_access", b"old_access", "old_member_id", b"old_member_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StagedMigration: _TypeAlias = StagedMigration  # noqa: Y015
+
+@_typing.final
+class MigrationStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_IDS_FIELD_NUMBER: _builtins.int
+    REMOVED_IDS_FIELD_NUMBER: _builtins.int
+    STATE_ID_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
+    WROTE_FIELD_NUMBER: _builtins.int
+    state_id: _builtins.str
+    """After `check`: the ID of the state at the target's prefix, if there is one."""
+    changed: _builtins.bool
+    """After `configure`: the settings were different."""
+    wrote: _builtins.bool
+    """After `finish`: this manager leads, and has committed an entry."""
+    @_builtins.property
+    def member_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The member IDs of this manager and of those that it knows."""
+
+    @_builtins.property
+    def removed_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        member_ids: _abc.Iterable[_builtins.int] | None = ...,
+        removed_ids: _abc.Iterable[_builtins.int] | None = ...,
+        state_id: _builtins.str = ...,
+        changed: _builtins.bool = ...,
+        wrote: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "member_ids", b"member_ids", "removed_ids", b"removed_ids", "state_id", b"state_id", "wrote", b"wrote"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MigrationStatus: _TypeAlias = MigrationStatus  # noqa: Y015
+
+@_typing.final
 class RaftMember(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -314,3 +314,78 @@ class Raft:
             timeout,
             metadata,
             _registered_method=True)
+
+
+class MigrationStub:
+    """The part of each manager in `Control.Migrate`. See docs/decisions/0060-migration.md.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Step = channel.unary_unary(
+                '/orch.v1.Migration/Step',
+                request_serializer=orch__proto_dot_raft__pb2.MigrationStep.SerializeToString,
+                response_deserializer=orch__proto_dot_raft__pb2.MigrationStatus.FromString,
+                _registered_method=True)
+
+
+class MigrationServicer:
+    """The part of each manager in `Control.Migrate`. See docs/decisions/0060-migration.md.
+    """
+
+    def Step(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_MigrationServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Step': grpc.unary_unary_rpc_method_handler(
+                    servicer.Step,
+                    request_deserializer=orch__proto_dot_raft__pb2.MigrationStep.FromString,
+                    response_serializer=orch__proto_dot_raft__pb2.MigrationStatus.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'orch.v1.Migration', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('orch.v1.Migration', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Migration:
+    """The part of each manager in `Control.Migrate`. See docs/decisions/0060-migration.md.
+    """
+
+    @staticmethod
+    def Step(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Migration/Step',
+            orch__proto_dot_raft__pb2.MigrationStep.SerializeToString,
+            orch__proto_dot_raft__pb2.MigrationStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

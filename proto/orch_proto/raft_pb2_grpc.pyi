@@ -107,3 +107,31 @@ class RaftServicer(metaclass=_abc_1.ABCMeta):
         """Tells a manager where the state is kept, and how to read it."""
 
 def add_RaftServicer_to_server(servicer: RaftServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class MigrationStub:
+    """The part of each manager in `Control.Migrate`. See docs/decisions/0060-migration.md."""
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> MigrationAsyncStub: ...
+    Step: _grpc.UnaryUnaryMultiCallable[_raft_pb2.MigrationStep, _raft_pb2.MigrationStatus]
+
+@_typing.type_check_only
+class MigrationAsyncStub(MigrationStub):
+    """The part of each manager in `Control.Migrate`. See docs/decisions/0060-migration.md."""
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Step: _aio.UnaryUnaryMultiCallable[_raft_pb2.MigrationStep, _raft_pb2.MigrationStatus]  # type: ignore[assignment]
+
+class MigrationServicer(metaclass=_abc_1.ABCMeta):
+    """The part of each manager in `Control.Migrate`. See docs/decisions/0060-migration.md."""
+
+    @_abc_1.abstractmethod
+    def Step(
+        self,
+        request: _raft_pb2.MigrationStep,
+        context: _ServicerContext,
+    ) -> _typing.Union[_raft_pb2.MigrationStatus, _abc.Awaitable[_raft_pb2.MigrationStatus]]: ...
+
+def add_MigrationServicer_to_server(servicer: MigrationServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

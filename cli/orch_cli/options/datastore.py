@@ -52,7 +52,7 @@ def datastore(arguments: argparse.Namespace) -> orch.Datastore | None:
             cert_file=arguments.datastore_certfile,
             key_file=arguments.datastore_keyfile,
             prefix=arguments.datastore_prefix,
-            compaction=arguments.datastore_compaction != "off",
+            compaction={"on": True, "off": False}.get(arguments.datastore_compaction),
             overwrite=arguments.datastore_overwrite,
         )
     for option in _ETCD_OPTIONS:

@@ -489,6 +489,8 @@ _MEMBERSHIP: Final[_Table] = {
     "RaftMembership": {"members": Many(1000), "removed": Many(100_000, UINT64)},
     "RaftMember": {"raft_id": UINT64, "node_id": WORD, "address": REFERENCE},
     "RaftJoinRequest": {"node_id": WORD, "address": REFERENCE, "raft_id": UINT64},
+    "MigrationPlan": _fields(UINT64, "index term"),
+    "DatastoreAccess": {"state_id": WORD, "sealing_key": PATH},
     "RaftLeaveRequest": {"raft_id": UINT64},
     "RaftResolveAddressRequest": {"raft_id": UINT64},
 }

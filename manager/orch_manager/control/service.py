@@ -27,6 +27,7 @@ from orch_manager.control.volume_transfers.service import VolumeTransferApi
 from orch_manager.control.watching import watch
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import LeaderRequired, translate_errors
+from orch_manager.migration.coordinator import Coordinator
 from orch_manager.state.queries import kind_of, redacted
 from orch_manager.state.registry_credentials import add_credentials
 from orch_manager.store.store import Store
@@ -59,6 +60,7 @@ class ControlService(ControlServicer):
         transfers: exports, imports and moves volumes.
         cluster: handles cluster-level requests.
         audit: reads the audit log.
+        migration: moves the state to another engine.
     """
 
     def __init__(
@@ -73,6 +75,7 @@ class ControlService(ControlServicer):
         transfers: VolumeTransferApi,
         cluster: ClusterApi,
         audit: AuditReader,
+        migration: Coordinator,
     ) -> None:
         self._store = store
         self._stacks = stacks
@@ -83,6 +86,7 @@ class ControlService(ControlServicer):
         self._transfers = transfers
         self._cluster = cluster
         self._audit = audit
+        self._migration = migration
         self.event_history = EventHistory()
 
     async def _barrier(self, *, stale: bool) -> None:
@@ -214,6 +218,11 @@ class ControlService(ControlServicer):
         """Shows or changes the unlock key."""
         del context
         return await self._cluster.unlock_key(request.action)
+
+    async def Migrate(self, request: control.MigrateRequest, context: _Context) -> control.MigrateResponse:
+        """Moves the state to another engine."""
+        del context
+        return await self._migration.migrate(request)
 
     # ---- nodes ---------------------------------------------------------------------------------------
 

@@ -94,6 +94,8 @@ class Forwarder:
             except (LeaderRequired, _RetryableError) as error:
                 # The presumed leader has died, is not ready yet, or has been replaced.
                 _log.debug("forwarding.retrying", method=method.path, address=found.address, reason=error)
+                if not last_failure:  # a migration may have held the call for a while before the election began
+                    until_s = asyncio.get_running_loop().time() + _bounded(self._wait_s, context.time_remaining())
                 last_failure = _NOT_LEADING if isinstance(error, LeaderRequired) else str(error)
                 # Always try a new leader once, even if the deadline expired while waiting for the old one.
                 if asyncio.get_running_loop().time() >= until_s and self._leader.locate() == found:
@@ -113,7 +115,7 @@ class Forwarder:
         try:
             await asyncio.wait((response, moved), return_when=asyncio.FIRST_COMPLETED)
             # A partitioned leader never responds, but its connection stays open.
-            await asyncio.wait((response,), timeout=_FORMER_LEADER_WAIT_S)
+            await asyncio.wait((response,), timeout=None if method.outlasts_leadership else _FORMER_LEADER_WAIT_S)
             if not response.done():
                 self._channels.drop(parse_address(address))
                 self._raise_no_response(method, address, "another manager has taken over")

@@ -36,6 +36,11 @@ class Method:
     #: Whether the method streams in either direction.
     streams: bool
 
+    @property
+    def outlasts_leadership(self) -> bool:
+        """Whether the manager that took the call answers it even after another has become the leader."""
+        return self.path.endswith("/Migrate")
+
 
 _HERE: Final = (
     "Control/Get",
@@ -60,6 +65,7 @@ _HERE: Final = (
     "Raft/ResolveAddress",
     # The sealing key goes only to the manager whose own certificate asks for it.
     "Raft/GetDatastore",
+    "Migration/Step",
     # Every manager has the root certificate, which a joining node verifies against its token.
     "CA/GetRootCertificate",
     # The response contains a private key, which must not leave the host.
@@ -83,6 +89,7 @@ _LEADER_WRITES: Final = (
     "Control/ScaleServices",
     "Control/ShareNetwork",
     "Control/UnlockKey",
+    "Control/Migrate",
     # These need the leader's agent sessions, and some of them remove images or volumes.
     "Control/CallNodes",
     "Control/Exec",
@@ -106,6 +113,7 @@ _NO_LEADER_CHECK: Final = frozenset(
         "Control/Exec",
         "Control/SendToNode",
         "Control/TransferVolume",
+        "Control/Migrate",
         "Raft/Join",
         "Raft/Leave",
     )

@@ -52,7 +52,7 @@ class MembershipHandler(RaftServicer):
         roles: compares desired roles with Raft membership.
         channels: used to check that a joining manager is reachable.
         own_address: this manager's advertised address.
-        replication: receives the embedded engine's messages. None on etcd.
+        replication: returns the receiver of the embedded engine's messages, or None on etcd.
         unlock_key: returns the cluster's unlock key, which is empty if autolock is off.
     """
 
@@ -65,7 +65,7 @@ class MembershipHandler(RaftServicer):
         *,
         channels: ManagerChannels,
         own_address: str,
-        replication: RaftService | None,
+        replication: Callable[[], RaftService | None],
         unlock_key: Callable[[], bytes],
     ) -> None:
         self._store = store
@@ -89,9 +89,9 @@ class MembershipHandler(RaftServicer):
         return await self._require_replication().Snapshot(request_iterator, context)
 
     def _require_replication(self) -> RaftService:
-        if self._replication is None:
+        if (service := self._replication()) is None:
             raise Unavailable("cannot accept Raft messages", "this manager keeps the state in etcd")
-        return self._replication
+        return service
 
     # ---- join ----------------------------------------------------------------------------------------
 

@@ -44,6 +44,7 @@ class ManagerMetrics:
         self.commit_duration = self._histogram(
             "orch_raft_commit_duration_seconds", "Time to commit and apply a proposal."
         )
+        self._exports_own_log = True
         self.fsync_duration = self._histogram("orch_raft_wal_fsync_duration_seconds", "Time to write and sync the log.")
         self.faults = CounterMetric(
             "orch_faults_total", "Failed attempts to process an object.", ["stage"], registry=self.registry
@@ -94,10 +95,12 @@ class ManagerMetrics:
     def _histogram(self, name: str, text: str) -> Histogram:
         return Histogram(name, text, buckets=_FAST, registry=self.registry)
 
-    def drop_own_log(self) -> None:
-        """Stops exporting what only applies to a manager that stores and replicates the log itself."""
-        for metric in (self.fsync_duration, self.log_bytes, self.snapshots_sent):
-            self.registry.unregister(metric)
+    def export_own_log(self, *, enabled: bool) -> None:
+        """Sets whether to export what only applies to a manager that stores and replicates the log itself."""
+        if enabled != self._exports_own_log:
+            self._exports_own_log = enabled
+            for metric in (self.fsync_duration, self.log_bytes, self.snapshots_sent):
+                (self.registry.register if enabled else self.registry.unregister)(metric)
 
     # ---- hooks ---------------------------------------------------------------------------------------
 

@@ -12,7 +12,9 @@ from typing import Final
 
 import grpc.aio
 
+from orch_consensus.engine import ConsensusEngine
 from orch_consensus.errors import ConsensusError
+from orch_consensus.replaceable import ReplaceableEngine
 from orch_manager import engines
 from orch_manager.audit.files import AuditFiles
 from orch_manager.audit.log import AuditLog
@@ -42,12 +44,15 @@ from orch_manager.forwarding.interceptor import ForwardingInterceptor
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.forwarding.leader_check import LeaderCheck
 from orch_manager.members.changes import MembershipChanger
+from orch_manager.members.channels import consensus_channels
 from orch_manager.members.handler import MembershipHandler
 from orch_manager.members.joining import JoinClient
 from orch_manager.members.peers import Peers
 from orch_manager.members.reconciler import MembershipReconciler
 from orch_manager.members.roles import Roles
 from orch_manager.members.view import is_leader
+from orch_manager.migration.coordinator import Coordinator
+from orch_manager.migration.participant import Participant
 from orch_manager.observability.health import Health
 from orch_manager.observability.metrics import ManagerMetrics, RaftObserver, StateCollector
 from orch_manager.observability.object_events import record_object_events
@@ -64,7 +69,7 @@ from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
 from orch_proto.control_pb2_grpc import add_ControlServicer_to_server
 from orch_proto.dispatcher_pb2_grpc import add_DispatcherServicer_to_server, add_RelayServicer_to_server
 from orch_proto.objects_pb2 import Cluster, StoreChanges
-from orch_proto.raft_pb2_grpc import add_RaftServicer_to_server
+from orch_proto.raft_pb2_grpc import add_MigrationServicer_to_server, add_RaftServicer_to_server
 from orch_raft.transport.client import GrpcTransport
 from orch_rpc.addresses import Address
 from orch_rpc.audit import recording_to
@@ -107,6 +112,10 @@ class ManagerOptions:
     transport: GrpcTransport | None = None
     #: Where to tell orchd about a datastore that cannot be used.
     problem_file: Path | None = None
+    #: The engine's directory, whose contents a migration replaces.
+    state_dir: Path = Path()
+    #: The paths of the client certificate and key for etcd with which this node joined, if any.
+    client_certificate: tuple[str, str] = ("", "")
 
 
 class Manager:
@@ -132,7 +141,21 @@ class Manager:
         self._ids = ids or IdSource()
         self.metrics = ManagerMetrics()
         observer = RaftObserver(self.metrics)
-        self.store = Store(lambda machine: make_engine(machine, observer), clock_unix_ms=self._clock.unix_ms)
+        self.store = Store(
+            lambda machine: ReplaceableEngine(make_engine(machine, observer)), clock_unix_ms=self._clock.unix_ms
+        )
+
+        def open_engine(unlock_key: bytes | None) -> ConsensusEngine:
+            return engines.engine_factory(options.state_dir, options.transport, unlock_key)(self.store, observer)
+
+        self._migration = Participant(
+            self.store,
+            options.state_dir,
+            open_engine=open_engine,
+            current_key=lambda: current_key(self.store.all(Cluster)),
+            dial=consensus_channels(options.identity) if options.identity is not None else None,
+            client_certificate=options.client_certificate,
+        )
         self.registry = SessionRegistry(self.store, clock=self._clock, ids=self._ids)
         self.leader = LeaderTracker(self.store.engine, clock=self._clock)
         self._health = Health(self.leader)
@@ -184,6 +207,7 @@ class Manager:
                 peers=peers,
             ),
             audit=AuditReader(self.store, audit_files, options.node_id, peers),
+            migration=Coordinator(self.store, self._migration),
         )
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids)
         self._dispatcher = DispatcherService(self.registry, self.leader, version=options.version)
@@ -198,8 +222,7 @@ class Manager:
         """
         await self.store.start()
         try:
-            if self.store.engine.status().datastore is not None:
-                self.metrics.drop_own_log()
+            self._migration.resume(self._options.unlock_key)
             self.metrics.registry.register(
                 StateCollector(
                     self.store,
@@ -261,10 +284,11 @@ class Manager:
                 self._roles,
                 channels=self._channels,
                 own_address=str(self._options.advertise_address or ""),
-                replication=engines.replication_service(self.store.engine, self._options.transport),
+                replication=partial(engines.replication_service, self.store.engine, self._options.transport),
                 unlock_key=lambda: current_key(self.store.all(Cluster)),
             )
             add_RaftServicer_to_server(handler, server)
+            add_MigrationServicer_to_server(self._migration, server)
 
     async def _serve(self, stop: asyncio.Event) -> None:
         listening = self._servers()
@@ -280,6 +304,8 @@ class Manager:
             asyncio.create_task(self._audit.run(), name="audit"),
             asyncio.create_task(listening.close_revoked(self._certificates.is_revoked_user), name="revoked"),
             asyncio.create_task(record_object_events(self.store, self.control.event_history), name="events"),
+            asyncio.create_task(self._migration.run(), name="migration"),
+            asyncio.create_task(self._migration.keep_erasing(), name="old-states"),
         ]
         try:
             if (initial_objects := self._options.initial_objects) is not None:
@@ -287,9 +313,8 @@ class Manager:
             has_datastore = self.store.engine.status().datastore is not None
             if has_datastore or initial_objects is not None:
                 await wait_for_state(self.store)  # An embedded joiner gets it only once it listens.
-            if has_datastore:
-                problems = ProblemFile(self._options.problem_file)
-                others.append(asyncio.create_task(problems.follow(self.store.engine), name="problems"))
+            problems = ProblemFile(self._options.problem_file)
+            others.append(asyncio.create_task(problems.follow(self.store.engine), name="problems"))
             await self._wait_for_leader_services()
             await listening.start()
             self._serve_metrics()
@@ -362,12 +387,13 @@ class Manager:
                 desired = current_key(clusters) or None
                 if clusters and desired != sealed_with:
                     rotated = bool(desired and sealed_with)
-                    await engine.set_unlock_key(desired)
-                    sealed_with = desired
-                    _log.info("data_keys.sealed" if desired else "data_keys.unsealed", node=self._options.node_id)
-                    # The old unlock key and a copy of the disk would reveal the old data key.
-                    if rotated and await engines.rotate_data_key(engine):
-                        _log.info("data_keys.rotated", node=self._options.node_id)
+                    async with self._migration.lock:
+                        await engine.set_unlock_key(desired)
+                        sealed_with = desired
+                        _log.info("data_keys.sealed" if desired else "data_keys.unsealed", node=self._options.node_id)
+                        # The old unlock key and a copy of the disk would reveal the old data key.
+                        if rotated and await engines.rotate_data_key(engine):
+                            _log.info("data_keys.rotated", node=self._options.node_id)
                 await signal.wait(_SEAL_CHECK_S)
 
     # ---- leadership ----------------------------------------------------------------------------------
@@ -376,6 +402,7 @@ class Manager:
         """Starts and stops the leader services as leadership changes, until the engine stops."""
         async for change in self.store.engine.leadership():
             self.metrics.leader_changes.inc()
+            self.metrics.export_own_log(enabled=self.store.engine.status().datastore is None)
             self.leader.changed(is_local=False)
             await self.leader_services.stop()
             if change.is_leader:

@@ -69,6 +69,10 @@ class StoreBusy(StoreError):
         super().__init__(f"cannot write to the store: {why}; nothing was written, try again later")
 
 
+class StorePaused(StoreBusy):
+    """The write waited in vain for the end of a migration. Nothing was written."""
+
+
 class SnapshotUnreadable(StoreError):
     """A snapshot is incomplete or was written by a newer version."""
 

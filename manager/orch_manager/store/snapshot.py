@@ -18,7 +18,9 @@ _LENGTH = struct.Struct(">I")
 _MAX_OBJECT_BYTES = TRANSACTION_BYTES
 
 
-def snapshot_writer(state: State, applied_index: int, fragments: Sequence[bytes] = ()) -> Callable[[BinaryIO], None]:
+def snapshot_writer(
+    state: State, applied_index: int, fragments: Sequence[bytes] = (), *, retired: bool = False
+) -> Callable[[BinaryIO], None]:
     """Captures the current state and returns a function that writes it, possibly in another thread.
 
     Stored objects are immutable, so a list of them is a consistent view.
@@ -27,7 +29,11 @@ def snapshot_writer(state: State, applied_index: int, fragments: Sequence[bytes]
 
     def write(stream: BinaryIO) -> None:
         header = StoreSnapshotHeader(
-            schema_version=SCHEMA_VERSION, applied_index=applied_index, object_count=len(items), fragments=fragments
+            schema_version=SCHEMA_VERSION,
+            applied_index=applied_index,
+            object_count=len(items),
+            fragments=fragments,
+            retired=retired,
         )
         _put(stream, header.SerializeToString())
         for item in items:

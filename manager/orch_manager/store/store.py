@@ -8,16 +8,17 @@ object's version is the entry's index, so a second write to the same object wait
 import asyncio
 import contextvars
 import inspect
+import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, BinaryIO, TypeVar
 
-from orch_consensus.engine import ConsensusEngine, StateMachine
+from orch_consensus.engine import Applied, ConsensusEngine, StateMachine
 from orch_consensus.errors import (
     DatastoreError,
     EngineStopped,
@@ -28,7 +29,7 @@ from orch_consensus.errors import (
 )
 from orch_manager.store import fragments
 from orch_manager.store.changes import FRAME_BYTES, Event, apply_transaction, decode_entry, encode_entry
-from orch_manager.store.errors import StoreBusy, TransactionError, TransactionTooLarge
+from orch_manager.store.errors import StoreBusy, StorePaused, TransactionError, TransactionTooLarge
 from orch_manager.store.schema import AnyKind, Kind, T
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State, StoreReader
@@ -58,6 +59,9 @@ _BATCH_BUDGET_S = 0.01
 _SETTLE_RETRY_S = 0.1
 #: The delay before the leader repeats a write that the datastore could not take.
 DATASTORE_RETRY_S = 2.0
+#: The entry that retires the log: a marker that is neither a length nor a fragment's, and the index before its own.
+_RETIRE = struct.Struct(">4sQ")
+_RETIRE_MARKER = b"\xff\xff\xff\xfe"
 
 
 @dataclass(slots=True, eq=False)
@@ -131,6 +135,11 @@ class Store:
         self._waiting: deque[_Update] = deque()
         self._work = asyncio.Event()
         self._stopping = False
+        #: Held while a batch is run and committed, and during a pause.
+        self._writing = asyncio.Lock()
+        self._is_paused = False
+        #: Whether the state has moved to another engine. Nothing is applied until that engine has replaced this one.
+        self.is_retired = False
         self._writer: asyncio.Task[None] | None = None
         self._threads = ThreadPools()
         self._view = _ThreadView()
@@ -203,7 +212,11 @@ class Store:
         """Waits until reads are linearizable. Raises ProposalError if that cannot be confirmed in time."""
         try:
             async with asyncio.timeout(LEADER_WAIT_MS / 1000):
-                return await self.engine.read_barrier()
+                index = await self.engine.read_barrier()
+                while self.is_retired:  # the next engine may have taken writes
+                    await asyncio.sleep(_SETTLE_RETRY_S)
+                    index = await self.engine.read_barrier()
+                return index
         except (TimeoutError, ReadUnconfirmed) as error:
             raise self._problem() or ReadUnconfirmed(self.engine.status().leader_id) from error
 
@@ -331,7 +344,8 @@ class Store:
         if update.is_running:  # its caller may share data with the thread, and must not go on
             update.timer = asyncio.get_running_loop().call_later(timeout_s, self._expire, update, timeout_s)
         elif update in self._waiting:
-            _fail(update, self._problem() or StoreBusy(f"the write was still queued after {timeout_s:g} s"))
+            kind = StorePaused if self._is_paused else StoreBusy
+            _fail(update, self._problem() or kind(f"the write was still queued after {timeout_s:g} s"))
         else:
             _fail(update, ProposalOutcomeUnknown(f"it was not committed within {timeout_s:g} s"))
 
@@ -341,13 +355,17 @@ class Store:
             await self._work.wait()
             self._work.clear()
             while self._waiting and not self._stopping:
-                # A follower, or a leader that is being replaced, applies entries while a function runs in a thread.
-                with self._frozen_state() if self._waiting[0].in_thread else nullcontext() as frozen:
-                    batch = await self._run_waiting(frozen)
-                if batch.transactions:
-                    await self._commit(batch)
-                else:
-                    await asyncio.sleep(0)
+                async with self._writing:
+                    await self._write_batch()
+
+    async def _write_batch(self) -> None:
+        # A follower, or a leader that is being replaced, applies entries while a function runs in a thread.
+        with self._frozen_state() if self._waiting[0].in_thread else nullcontext() as frozen:
+            batch = await self._run_waiting(frozen)
+        if batch.transactions:
+            await self._commit(batch)
+        else:
+            await asyncio.sleep(0)
 
     async def _run_waiting(self, frozen: FrozenState | None) -> _Batch:
         """Runs queued updates until they fill a log entry. Without a frozen state, none of them can use a thread."""
@@ -402,7 +420,7 @@ class Store:
     async def _commit(self, batch: _Batch) -> None:
         """Proposes a batch and delivers the outcome to its writers."""
         try:
-            applied = await fragments.propose(self.engine, encode_entry(batch.transactions))
+            applied = await self._propose(encode_entry(batch.transactions))
         except ProposalError as error:
             for update in batch.updates:
                 _fail(update, error)
@@ -420,6 +438,14 @@ class Store:
             self._run_again(batch)
         for update, result, refusal in batch.deferred_results:
             _resolve(update, result, refusal)
+
+    async def _propose(self, data: bytes) -> Applied:
+        """Commits an entry. A retired log refuses it with `NotLeader`, so that its writer turns to the next leader."""
+        if not self.is_retired:
+            applied = await fragments.propose(self.engine, data)
+            if applied.result is not None:
+                return applied
+        raise NotLeader(None, self.engine.status().member_id)
 
     def _run_again(self, batch: _Batch) -> None:
         """Requeues the read-only updates that depended on changes which may not have been committed."""
@@ -446,11 +472,47 @@ class Store:
             else:
                 return
 
+    # ---- moving to another engine --------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def paused(self) -> AsyncIterator[int]:
+        """Makes writes wait, and yields the index of an empty entry that follows all earlier ones.
+
+        Raises:
+            ProposalError: that entry could not be committed.
+        """
+        async with self._writing:
+            self._is_paused = True
+            try:
+                yield (await self._propose(b"")).index
+            finally:
+                self._is_paused = False
+
+    async def retire(self, index: int) -> None:
+        """Sets `is_retired` on every member, unless any entry has followed the one at `index`.
+
+        Writes may resume whatever the outcome: the first one either prevents this or is refused.
+
+        Raises:
+            ProposalError: see `ConsensusEngine.propose`.
+        """
+        await self._propose(_RETIRE.pack(_RETIRE_MARKER, index))
+
     # ---- the engine's state machine ------------------------------------------------------------------
 
-    def apply(self, index: int, term: int, data: bytes) -> tuple[TransactionError | None, ...]:
-        """Applies a log entry. Returns each transaction's error, or None where it succeeded."""
+    def apply(self, index: int, term: int, data: bytes) -> tuple[TransactionError | None, ...] | None:
+        """Applies a log entry. Returns each transaction's error, or None where it succeeded.
+
+        A retired log ignores the entry, and returns no outcomes but None.
+        """
         del term
+        if self.is_retired:
+            return None
+        if data.startswith(_RETIRE_MARKER):
+            self.is_retired = data == _RETIRE.pack(_RETIRE_MARKER, index - 1)
+            if self.is_retired:
+                return ()
+            data = b""
         outcomes: list[TransactionError | None] = []
         events: list[Event] = []
         transactions = decode_entry(self._reassembler.add(data, self._index))
@@ -470,7 +532,7 @@ class Store:
 
     def snapshot(self) -> Callable[[BinaryIO], None]:
         """Captures the current state and returns a function that writes it from another thread."""
-        return snapshot_writer(self._state, self._index, self._reassembler.fragments)
+        return snapshot_writer(self._state, self._index, self._reassembler.fragments, retired=self.is_retired)
 
     def restore(self, stream: BinaryIO) -> Callable[[], None]:
         """Reads a snapshot in a worker thread and returns a function that installs it."""
@@ -485,6 +547,7 @@ class Store:
                 self._state, self._index = state, index
                 self._frozen.clear()  # they keep the old state, which no longer changes
             self._reassembler = fragments.Reassembler(header.fragments)
+            self.is_retired = header.retired
             self._feed.resync(index)
 
         return install

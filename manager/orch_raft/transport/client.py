@@ -69,7 +69,10 @@ class GrpcTransport:
         self._closed = False
 
     def start(self, raft_id: int, receiver: Receiver) -> None:
-        """Starts the transport for the local member."""
+        """Starts the transport for the local member. After `close`, it can be started for another."""
+        self._closed = False
+        self._encoder = Encoder()
+        self._advertised_addresses.clear()
         self._raft_id = raft_id
         self._receiver = receiver
 

@@ -5,7 +5,7 @@ from orch_consensus.membership import SnapshotMeta
 from orch_proto import raft_pb2
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.log.records import BatchFormatError, WriteBatch, decode_batch, encode_batch
-from orch_raft.membership_encoding import decode_membership, encode_membership
+from orch_raft.membership_encoding import membership_from_proto, membership_to_proto
 
 
 class WireFormatError(ValueError):
@@ -80,10 +80,10 @@ def encode_meta(meta: SnapshotMeta) -> raft_pb2.RaftSnapshotMeta:
     return raft_pb2.RaftSnapshotMeta(
         index=meta.index,
         term=meta.term,
-        membership=raft_pb2.RaftMembership.FromString(encode_membership(meta.membership)),
+        membership=membership_to_proto(meta.membership),
     )
 
 
 def decode_meta(wire: raft_pb2.RaftSnapshotMeta) -> SnapshotMeta:
     """Converts snapshot metadata from its wire format."""
-    return SnapshotMeta(wire.index, wire.term, decode_membership(wire.membership.SerializeToString()))
+    return SnapshotMeta(wire.index, wire.term, membership_from_proto(wire.membership))

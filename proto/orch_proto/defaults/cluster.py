@@ -107,6 +107,10 @@ MANAGER_PROBE_TIMEOUT_MS: Final = _group.add(
     "probe of another manager", 2000, "ms", "limit", "`cluster info` must work without a quorum"
 )
 NODE_CALL_TIMEOUT_MS: Final = _group.add("call to a node", 5_000, "ms", "default", "Swarm's dispatcher timeout")
+MIGRATION_TIMEOUT_MS: Final = _group.add("`orch cluster migrate`", 600_000, "ms", "limit", "covers all of its steps")
+MIGRATION_STEP_TIMEOUT_MS: Final = _group.add(
+    "step of a migration", 60_000, "ms", "limit", "a manager may have to write the whole state"
+)
 CLIENT_PROBE_INTERVAL_MS: Final = _group.add(
     "silence before `orch` probes its manager", 500, "ms", "default", "a probe is one empty read"
 )

@@ -100,7 +100,7 @@ def test_metrics_leave_out_what_is_unknown() -> None:
     async def scrape(**changes: object) -> str:
         cluster = await on_etcd(with_third(DOWN[2]), **changes)
         metrics, clock = cluster.manager.metrics, cluster.manager.registry.clock
-        metrics.drop_own_log()
+        metrics.export_own_log(enabled=False)
         metrics.registry.register(
             StateCollector(cluster.store, clock=clock, version="", node_id="", dropped=Counter(), failures={})
         )

@@ -1,0 +1,99 @@
+"""Replaces the contents of a manager's state directory, in steps that survive a crash.
+
+DIR/next/       the next engine's files. `plan` is written last; without it they are leftovers
+DIR/incoming/   the same once the old engine's files are gone
+DIR/obsolete/   one file for each state in etcd that is still to be erased
+DIR.retired     this node's member IDs on former engines. It is outside, so that it outlives a copy put back
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from orch_proto.datastore_pb2 import DatastoreAccess
+from orch_proto.raft_pb2 import StagedMigration
+from orch_support.state_files import remove_file, sync_directory, write_file
+
+_PLAN: Final = "plan"
+_NOT_THE_ENGINES: Final = ("audit", "next", "obsolete")
+
+
+class StateDirectory:
+    """A manager's state directory. All methods block, and raise OSError if the disk fails."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._next = path / "next"
+        self._incoming = path / "incoming"
+        self._obsolete = path / "obsolete"
+        self._retired = path.with_name(f"{path.name}.retired")
+
+    def stage(self, staged: StagedMigration, write: Callable[[Path], None]) -> None:
+        """Has `write` create the next engine's directory."""
+        try:
+            write(self._next)
+            write_file(self._next / _PLAN, staged.SerializeToString())
+        except BaseException:
+            shutil.rmtree(self._next, ignore_errors=True)
+            raise
+
+    def discard(self, staged: StagedMigration) -> None:
+        """Removes what was staged."""
+        self._mark_obsolete(staged.new_access)
+        remove_file(self._next / _PLAN)
+        shutil.rmtree(self._next)
+
+    def switch(self, staged: StagedMigration) -> None:
+        """Replaces the files of the stopped engine with the staged ones. After the first step, `recover` resumes it."""
+        retired = self.retired_ids() | {staged.old_member_id}
+        write_file(self._retired, "".join(f"{member_id}\n" for member_id in sorted(retired)).encode())
+        self._mark_obsolete(staged.old_access)
+        for old in self.path.iterdir():
+            if old.name not in _NOT_THE_ENGINES:
+                shutil.rmtree(old) if old.is_dir() else old.unlink()
+        sync_directory(self.path)
+        self._next.rename(self._incoming)
+        sync_directory(self.path)
+        self._move_in()
+
+    def recover(self) -> StagedMigration | None:
+        """Completes an interrupted switch. Returns the migration whose outcome is still unknown, if there is one."""
+        if self._incoming.exists():
+            self._move_in()
+        try:
+            staged = StagedMigration.FromString((self._next / _PLAN).read_bytes())
+        except FileNotFoundError:
+            shutil.rmtree(self._next, ignore_errors=True)
+            return None
+        if staged.old_member_id not in self.retired_ids():
+            return staged
+        self.switch(staged)
+        return None
+
+    def retired_ids(self) -> set[int]:
+        """Returns the member IDs that this node had before its migrations."""
+        return set(map(int, self._retired.read_text().split())) if self._retired.exists() else set()
+
+    def obsolete_states(self) -> list[DatastoreAccess]:
+        """Returns the states in etcd that are still to be erased."""
+        return [DatastoreAccess.FromString(path.read_bytes()) for path in self._obsolete.glob("[!.]*")]
+
+    def mark_erased(self, access: DatastoreAccess) -> None:
+        """Removes a state from `obsolete_states`."""
+        remove_file(self._obsolete / access.state_id.encode().hex())
+
+    def _mark_obsolete(self, access: DatastoreAccess) -> None:
+        if access.state_id:
+            self._obsolete.mkdir(mode=0o700, exist_ok=True)
+            write_file(self._obsolete / access.state_id.encode().hex(), access.SerializeToString())
+            sync_directory(self.path)
+
+    def _move_in(self) -> None:
+        remove_file(self._incoming / _PLAN)
+        for new in list(self._incoming.iterdir()):
+            new.rename(self.path / new.name)
+        sync_directory(self.path)
+        self._incoming.rmdir()

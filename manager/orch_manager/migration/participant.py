@@ -1,0 +1,298 @@
+"""Each manager's part in a migration: it stages its next directory, and then switches to it or discards it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import grpc.aio
+
+from orch_consensus.engine import ConsensusEngine, Member
+from orch_consensus.errors import ConsensusError, DatastoreError, DurabilityLost, ProposalError, Removed, StateMoved
+from orch_consensus.keys import Keyring
+from orch_consensus.replaceable import ReplaceableEngine
+from orch_etcd import provisioning
+from orch_etcd.directory import write_directory, write_spec
+from orch_manager.engines import datastore_access
+from orch_manager.members.view import is_leader, own_member
+from orch_manager.migration.directories import StateDirectory
+from orch_manager.migration.settings import merged_spec
+from orch_manager.store.store import Store
+from orch_proto import defaults
+from orch_proto.datastore_pb2 import DatastoreAccess, DatastoreSpec
+from orch_proto.raft_pb2 import MigrationPlan, MigrationStatus, MigrationStep, MigrationTarget, StagedMigration
+from orch_proto.raft_pb2_grpc import MigrationServicer, MigrationStub
+from orch_raft.membership_encoding import membership_from_proto
+from orch_raft.storage import bootstrap_cluster
+from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable, rpc_errors
+from orch_support import loggers
+
+_log = loggers.get("migration")
+#: How often a manager that has staged a migration looks for its outcome.
+POLL_S: Final = 0.1
+_IDLE_S: Final = 5.0
+_WHAT: Final = "cannot take part in the migration"
+#: The first part of the error when a manager does not answer.
+NO_ANSWER: Final = "cannot reach it"
+
+
+class Participant(MigrationServicer):
+    """The servicer of `orch.v1.Migration`, and the loop that acts on the outcome.
+
+    Args:
+        store: the cluster state. Its engine must be a `ReplaceableEngine`.
+        directory: the state directory.
+        open_engine: creates the engine to which the directory belongs, given the unlock key.
+        current_key: returns the cluster's unlock key, which is empty if autolock is off.
+        dial: opens a channel to another manager. None for a standalone manager.
+        client_certificate: the paths of the certificate and key for etcd with which this node joined, if any.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        directory: Path,
+        *,
+        open_engine: Callable[[bytes | None], ConsensusEngine],
+        current_key: Callable[[], bytes],
+        dial: Callable[[str], grpc.aio.Channel] | None,
+        client_certificate: tuple[str, str],
+    ) -> None:
+        self._store = store
+        assert isinstance(store.engine, ReplaceableEngine)
+        self._engine = store.engine
+        self._directory = StateDirectory(directory)
+        self._open_engine = open_engine
+        self._current_key = current_key
+        self._dial = dial
+        self._client_certificate = client_certificate
+        self._staged: StagedMigration | None = None
+        self._unlock_key: bytes | None = None
+        self._has_staged = asyncio.Event()
+        self._may_erase = asyncio.Event()
+        #: Held while the state directory is changed.
+        self.lock = asyncio.Lock()
+
+    def resume(self, unlock_key: bytes | None) -> None:
+        """Takes up a migration from before a restart. The engine must have started.
+
+        Raises:
+            StateMoved: the directory is a copy from before a migration.
+        """
+        if self._engine.status().member_id in self._directory.retired_ids():
+            raise StateMoved(self._directory.path)
+        self._staged, self._unlock_key = self._directory.recover(), unlock_key
+
+    def own_spec(self, target: MigrationTarget) -> DatastoreSpec:
+        """Returns this manager's settings for a datastore. Raises `InvalidArgument` if they are not valid."""
+        return merged_spec(target, self._access().spec, self._client_certificate)
+
+    def _access(self) -> DatastoreAccess:
+        return datastore_access(self._engine) or DatastoreAccess()
+
+    # ---- steps ---------------------------------------------------------------------------------------
+
+    async def call(self, member: Member, step: MigrationStep, timeout_s: float) -> MigrationStatus:
+        """Runs a step on a manager, which may be this one. Raises `OrchError` if it fails."""
+        own = own_member(self._engine.status())
+        if self._dial is None or (own is not None and own.node_id == member.node_id):
+            return await self.Step(step, None)
+        async with self._dial(member.address) as channel:  # A shared channel might be waiting to reconnect.
+            with rpc_errors(NO_ANSWER.removeprefix("cannot ")):
+                return await MigrationStub(channel).Step(step, timeout=timeout_s)
+
+    async def Step(self, request: MigrationStep, context: Any) -> MigrationStatus:  # noqa: N802  # gRPC method name
+        """Runs a step on this manager."""
+        del context
+        response = MigrationStatus()
+        try:
+            match request.WhichOneof("step"):
+                case "check":
+                    response.state_id = await self._check(request.check)
+                case "configure":
+                    response.changed = await self._exclusively(partial(self._configure, request.configure))
+                case "stage":
+                    await self._exclusively(partial(self._stage, request.stage))
+                case "finish":
+                    response.wrote = await self._finish()
+        except DatastoreError as error:
+            raise FailedPrecondition(_WHAT, error.reason, error.advice) from error
+        except (ConsensusError, OSError) as error:
+            raise Unavailable(_WHAT, str(error).partition("; ")[0], "check its log, and try again") from error
+        status = self._engine.status()
+        response.member_ids.extend({status.member_id, *(member.raft_id for member in status.members)})
+        response.removed_ids.extend(status.removed_ids)
+        return response
+
+    async def _exclusively(self, change: Callable[[], Awaitable[Any]]) -> Any:
+        """Changes the directory. A thread cannot be cancelled, so this goes on if the caller gives up."""
+
+        async def run() -> Any:
+            async with self.lock:
+                return await change()
+
+        return await asyncio.shield(run())
+
+    async def _check(self, target: MigrationTarget) -> str:
+        await self._store.read_barrier()
+        await self._exclusively(self._discard_if_overtaken)
+        if not target.spec.endpoints:
+            return ""
+        return await provisioning.check_spec(self.own_spec(target), index=self._store.index)
+
+    async def _configure(self, target: MigrationTarget) -> bool:
+        """Changes the settings, and waits until the engine has read them. Returns whether they were different."""
+        spec = provisioning.new_access(self.own_spec(target)).spec  # with the CA, as the engine has it
+        is_different = spec != self._access().spec
+        await asyncio.to_thread(write_spec, self._directory.path, spec)
+        async with asyncio.timeout(defaults.MIGRATION_STEP_TIMEOUT_MS / 1000):
+            while spec != self._access().spec:  # noqa: ASYNC110  # the engine polls the file
+                await asyncio.sleep(POLL_S)
+        return is_different
+
+    async def _stage(self, plan: MigrationPlan) -> None:
+        await self._store.read_barrier()
+        await self._discard_if_overtaken()
+        own = own_member(self._engine.status())
+        membership = membership_from_proto(plan.membership)
+        member = next((each for each in membership.members if own and each.node_id == own.node_id), None)
+        if own is None or member is None or self._staged is not None or self._store.index != plan.index:
+            raise Unavailable(_WHAT, "the state has changed meanwhile", "try again")
+        unlock_key = self._current_key() or None
+        write: Callable[[Path], None]
+        if plan.HasField("access"):
+            plan.access.spec.CopyFrom(self.own_spec(plan.target))
+            write = partial(write_directory, access=plan.access, raft_id=member.raft_id, unlock_key=unlock_key)
+        else:
+            write = partial(
+                bootstrap_cluster,
+                member=member,
+                write_state=self._store.snapshot(),
+                index=plan.index,
+                term=plan.term,
+                membership=membership,
+                unlock_key=unlock_key,
+            )
+        staged = StagedMigration(
+            index=plan.index,
+            membership=plan.membership,
+            old_member_id=own.raft_id,
+            old_access=_without_key(self._access()),
+            new_access=_without_key(plan.access),
+        )
+        await asyncio.to_thread(self._directory.stage, staged, write)
+        self._staged, self._unlock_key = staged, unlock_key
+        self._has_staged.set()
+        _log.info("migration.staged", index=plan.index)
+
+    async def _finish(self) -> bool:
+        await self._store.read_barrier()
+        if self._staged is not None:
+            raise Unavailable(_WHAT, "it has not switched yet", "check its log")
+        return await self._write_if_leading()
+
+    async def _write_if_leading(self) -> bool:
+        if not is_leader(self._engine.status()):
+            return False
+        async with self._store.paused():
+            return True
+
+    # ---- the outcome ---------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Acts on the outcome of each migration, until cancelled.
+
+        Raises:
+            StorageError, FatalError: the manager has no engine to go on with, and must exit.
+        """
+        if self._staged is None:
+            status = self._engine.status()
+            if any(status.member_id in each.removed_ids for each in await self._ask(status.members) if each):
+                raise Removed(status.member_id)  # Its whole disk may be a copy from before a migration.
+        while True:
+            if self._staged is not None:
+                await self._resolve(self._staged)
+                await asyncio.sleep(POLL_S)
+            elif self._store.is_retired:
+                raise StateMoved(self._directory.path)
+            else:
+                await _wait(self._has_staged)
+
+    async def _resolve(self, staged: StagedMigration) -> None:
+        members = membership_from_proto(staged.membership).members
+        with suppress(ProposalError):
+            await self._write_if_leading()  # This waits for the end of the pause, and then settles the outcome.
+        # The old engine may have lost its quorum to those who have switched.
+        answers = [] if self._store.is_retired else await self._ask(members)
+        in_use = {member_id for each in answers if each for member_id in each.member_ids}
+        async with self.lock:
+            try:
+                await self._discard_if_overtaken()
+                if self._staged is staged and (self._store.is_retired or any(m.raft_id in in_use for m in members)):
+                    await self._engine.replace(partial(self._switch, staged))
+                    self._staged = None
+                    self._may_erase.set()
+            except OSError as error:
+                raise DurabilityLost(f"finish the migration in {self._directory.path}", error) from error
+
+    async def _switch(self, staged: StagedMigration) -> ConsensusEngine:
+        await asyncio.to_thread(self._directory.switch, staged)
+        self._store.is_retired = False
+        _log.info("migration.switched", index=staged.index)
+        return self._open_engine(self._unlock_key)
+
+    async def _discard_if_overtaken(self) -> None:
+        """Discards a staged migration once the old engine has gone on, after which it can no longer be retired."""
+        if (staged := self._staged) is not None and self._store.index > staged.index:
+            await asyncio.to_thread(self._directory.discard, staged)
+            self._staged = None
+            self._may_erase.set()
+            _log.warning("migration.discarded", index=staged.index)
+
+    async def _ask(self, members: Iterable[Member]) -> Sequence[MigrationStatus | None]:
+        async def ask(member: Member) -> MigrationStatus | None:
+            with suppress(OrchError):
+                return await self.call(member, MigrationStep(), defaults.MANAGER_PROBE_TIMEOUT_MS / 1000)
+            return None
+
+        return await asyncio.gather(*map(ask, members))
+
+    # ---- old data in etcd ----------------------------------------------------------------------------
+
+    async def keep_erasing(self) -> None:
+        """Retries `erase_obsolete` until cancelled."""
+        while True:
+            await self.erase_obsolete()
+            await _wait(self._may_erase)
+
+    async def erase_obsolete(self) -> str:
+        """Erases the states that migrations have left in etcd. Returns a warning if that fails."""
+        warning = ""
+        for access in self._directory.obsolete_states():
+            status = self._engine.status()
+            answers = await self._ask(status.members)
+            if not answers or not all(each and status.member_id in each.member_ids for each in answers):
+                break  # A manager may still need the old log to learn the outcome.
+            try:
+                access.sealing_key = Keyring.generate().format()  # Any key will do.
+                await provisioning.erase_state(access)
+                await asyncio.to_thread(self._directory.mark_erased, access)
+            except (DatastoreError, OSError) as error:
+                reason = error.reason if isinstance(error, DatastoreError) else error
+                warning = f"the old state at {access.spec.prefix} is not erased yet: {reason}; the managers keep trying"
+                _log.debug("migration.erase_failed", prefix=access.spec.prefix, reason=reason)
+        return warning
+
+
+def _without_key(access: DatastoreAccess) -> DatastoreAccess:
+    return DatastoreAccess(spec=access.spec, state_id=access.state_id)
+
+
+async def _wait(event: asyncio.Event) -> None:
+    with suppress(TimeoutError):
+        await asyncio.wait_for(event.wait(), _IDLE_S)
+    event.clear()

@@ -1,0 +1,41 @@
+"""Combines the settings that a migration names with those that a manager has."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from orch_model.datastore import InvalidDatastore, checked_spec
+from orch_proto.datastore_pb2 import DatastoreSpec
+from orch_proto.raft_pb2 import MigrationTarget
+from orch_rpc.errors import InvalidArgument
+
+
+def merged_spec(target: MigrationTarget, current: DatastoreSpec, joined_with: tuple[str, str]) -> DatastoreSpec:
+    """Returns a manager's settings for the target, which are empty for the embedded engine.
+
+    Args:
+        target: what the user named.
+        current: the manager's present settings, which fill the gaps.
+        joined_with: the client certificate and key with which the node joined. They apply if it lacks the named ones.
+
+    Raises:
+        InvalidArgument: the result is not valid.
+    """
+    spec = DatastoreSpec()
+    if target.spec == spec:
+        return spec
+    spec.CopyFrom(target.spec)
+    spec.prefix = spec.prefix or current.prefix
+    if target.keep_compaction:
+        spec.skip_compaction = current.skip_compaction
+    if all(endpoint.lower().startswith("https:") for endpoint in spec.endpoints):
+        if not spec.ca_file:
+            spec.ca_file, spec.ca_pem = current.ca_file, current.ca_pem
+        if not spec.cert_file and not spec.key_file:
+            spec.cert_file, spec.key_file = current.cert_file, current.key_file
+        elif all(joined_with) and not Path(spec.cert_file).exists():
+            spec.cert_file, spec.key_file = joined_with
+    try:
+        return checked_spec(spec)
+    except InvalidDatastore as error:
+        raise InvalidArgument(error.what, error.why, error.advice) from error
