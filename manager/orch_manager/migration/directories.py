@@ -75,7 +75,8 @@ class StateDirectory:
 
     def retired_ids(self) -> set[int]:
         """Returns the member IDs that this node had before its migrations."""
-        return set(map(int, self._retired.read_text().split())) if self._retired.exists() else set()
+        words = self._retired.read_bytes().split() if self._retired.exists() else []
+        return {int(word) for word in words if word.isdigit()}
 
     def obsolete_states(self) -> list[DatastoreAccess]:
         """Returns the states in etcd that are still to be erased."""
