@@ -50,6 +50,6 @@ def test_there_and_back_under_a_service_and_a_writer(tmp_path: Path, busybox: st
         assert "node.down" not in playground.log_tail(100_000)
         assert not playground.etcdctl("get", "--prefix", "/").stdout
 
-        playground.orch("node", "promote", playground.nodes[2].name)
+        playground.orch("node", "promote", playground.nodes[2].hostname)
         wait_for(lambda: [member.learner for member in playground.info().members] == [False] * 3, "three voters", 60)
         playground.orch("service", "scale", "kept_web=4")
