@@ -112,8 +112,8 @@ class ManagerOptions:
     transport: GrpcTransport | None = None
     #: Where to tell orchd about a datastore that cannot be used.
     problem_file: Path | None = None
-    #: The engine's directory, whose contents a migration replaces.
-    state_dir: Path = Path()
+    #: The engine's directory, whose contents a migration replaces. An engine in memory has none.
+    state_dir: Path = Path("/nonexistent")
     #: The paths of the client certificate and key for etcd with which this node joined, if any.
     client_certificate: tuple[str, str] = ("", "")
 
