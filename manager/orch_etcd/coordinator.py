@@ -16,6 +16,7 @@ from orch_consensus.errors import DatastoreError, DatastoreFull, FatalError, Not
 from orch_consensus.exit_watch import wait_for_exit
 from orch_consensus.leadership import LeadershipFeed
 from orch_etcd.errors import LeadershipLost, LogRewound
+from orch_etcd.isolation import wait_for_isolation
 from orch_etcd.keyspace import end_of
 from orch_etcd.lease import Lease
 from orch_etcd.replica import Replica
@@ -248,6 +249,7 @@ class Coordinator:
                 self._confirm_leadership(writer),
                 self._save_snapshots(writer),
                 self._wait_for_lease_end(),
+                self._hand_over_when_isolated(leader),
             )
         except DatastoreError as error:
             reason = error.reason
@@ -281,6 +283,18 @@ class Coordinator:
                 self._applied.clear()  # the answer to the last write is on its way
                 await self._applied.wait()
             self._release_readers(readers)
+
+    async def _hand_over_when_isolated(self, leader: Leader) -> None:
+        def followers() -> list[Member]:
+            alive = self.view.alive if self.view is not None else {}
+            return [each for each in self._replica.membership.voters if each.raft_id in alive.keys() - {leader.raft_id}]
+
+        while True:
+            successor = (await wait_for_isolation(followers)).raft_id
+            _log.warning("etcd.leader_isolated", successor=f"{successor:x}")
+            if self.view is not None and self.view.leader == leader:
+                with contextlib.suppress(DatastoreFull):
+                    await self.elect(self.view, successor, self.view.alive[successor])
 
     async def _wait_for_lease_end(self) -> None:
         while remaining_s := self.lease.remaining_s:  # noqa: ASYNC110  # each renewal moves the deadline

@@ -72,3 +72,15 @@ def test_a_full_etcd_loses_nothing(trio: Playground, tmp_path: Path, fault: str)
         wait_for_writes(history, acknowledged(history) + 11)
 
     run(trio, disturb, f"full-{fault.replace('_', '-')}", tmp_path, history)
+
+
+def test_a_leader_that_reaches_only_etcd_gives_way(trio: Playground) -> None:
+    """The majority of the managers accepts writes again, although the leader could go on renewing its lease."""
+    leader = trio.leader()
+    first, second = (node for node in (1, 2, 3) if node != leader)
+    trio.partition(f"{leader}|{first},{second}")
+    try:
+        update = ("node", "update", "--label-add", "side=majority", f"node-{first}")
+        wait_for(lambda: trio.orch(*update, node=first, ok=False).status == 0, "a write by the majority", 60)
+    finally:
+        trio.recover()
