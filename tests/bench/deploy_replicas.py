@@ -1,9 +1,10 @@
 """Measures how long it takes to deploy and remove 50 and 100 replicas of a sleeping container.
 
-    python tests/bench/deploy_replicas.py [--rounds 3] [--replicas 50 100] [--peer]
+    python tests/bench/deploy_replicas.py [--rounds 3] [--replicas 50 100] [--peer | --engines]
 
 `orch deploy` is timed until it reports that all replicas are running, which excludes the 5 s monitor period. `orch
-stack rm` is timed until it exits. --peer alternates with `docker stack deploy` and prints the ratio.
+stack rm` is timed until it exits. --peer alternates with `docker stack deploy` and prints the ratio. --engines
+alternates between two clusters of three managers, one on each engine.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from statistics import median
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench import dockerd
-from bench.playground_setup import SLEEPER, bench_playground, summary
+from bench.playground_setup import SLEEPER, bench_playground, build_image, summary, three_managers
 from cluster.playground_driver import ORCH, Playground
 
 
@@ -45,13 +46,36 @@ def timed_deploy(playground: Playground, replicas: int) -> tuple[float, float]:
     return deployed, time.monotonic() - started
 
 
+def compare_engines(rounds: int, counts: list[int]) -> None:
+    """Deploys on both engines in turns, and prints the ratio of their speeds."""
+    with three_managers("embedded") as embedded, three_managers("etcd") as on_etcd:
+        playgrounds = {"embedded": embedded, "etcd": on_etcd}
+        for playground in playgrounds.values():
+            build_image(playground)
+            timed_deploy(playground, 6)  # warm-up: each node fetches the image
+        for replicas in counts:
+            times_s: dict[str, list[tuple[float, float]]] = {name: [] for name in playgrounds}
+            for number in range(rounds):
+                for name in sorted(playgrounds, reverse=number % 2 == 1):
+                    times_s[name].append(timed_deploy(playgrounds[name], replicas))
+            for index, label in enumerate(("deploy", "rm")):
+                ours, theirs = ([pair[index] for pair in times_s[name]] for name in ("etcd", "embedded"))
+                print(f"{label} of {replicas}: embedded {summary(theirs)}")
+                print(f"{label} of {replicas}: etcd     {summary(ours)}  ratio {median(theirs) / median(ours):.2f}")
+
+
 def main() -> None:
     """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--replicas", type=int, nargs="+", default=[50, 100])
-    parser.add_argument("--peer", action="store_true", help="measure Docker Swarm alternately with orch")
+    baseline = parser.add_mutually_exclusive_group()
+    baseline.add_argument("--engines", action="store_true", help="compare the etcd engine with the embedded engine")
+    baseline.add_argument("--peer", action="store_true", help="measure Docker Swarm alternately with orch")
     options = parser.parse_args()
+    if options.engines:
+        compare_engines(options.rounds, options.replicas)
+        return
     if options.peer and (reason := dockerd.unavailable_reason()):
         sys.exit(f"no peer: {reason}")
     with ExitStack() as stack:

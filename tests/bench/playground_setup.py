@@ -27,6 +27,13 @@ services:
 """
 
 
+def build_image(playground: Playground) -> None:
+    """Builds the image of `SLEEPER`."""
+    busybox = shutil.which("busybox")
+    assert busybox is not None, "install busybox-static"
+    build_test_image(playground, Path(busybox))
+
+
 @contextmanager
 def bench_playground(workers: int = 0) -> Iterator[Playground]:
     """Runs a temporary playground with one manager."""
@@ -34,9 +41,7 @@ def bench_playground(workers: int = 0) -> Iterator[Playground]:
         playground = Playground(f"bench-{os.getpid()}", unique_subnet(2), Path(directory), workers=workers)
         playground.up()
         try:
-            busybox = shutil.which("busybox")
-            assert busybox is not None, "install busybox-static"
-            build_test_image(playground, Path(busybox))
+            build_image(playground)
             yield playground
         finally:
             playground.down()

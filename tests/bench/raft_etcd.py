@@ -1,16 +1,16 @@
-"""Compares the commit rate of a three-member cluster with etcd.
+"""Compares the commit rate of three members of the embedded engine with etcd, or with orch's engine on etcd.
 
-Usage: python tests/bench/raft_etcd.py [--rounds N] [--seconds S] [--failovers N] [--directory DIRECTORY]
+Usage: python tests/bench/raft_etcd.py [--engines] [--rounds N] [--seconds S] [--failovers N] [--directory DIRECTORY]
 
 Members are separate processes on loopback, with mutual TLS, 480-byte values and synced writes. Each result is the
 median of interleaved rounds. orch proposes inside the leader process, as its control loops do. etcd's writes come over
-one TLS connection from `h2load`, which uses less CPU than etcd's own client. Needs `etcd`, `etcdctl` and `h2load` (apt:
-etcd-server, etcd-client, nghttp2-client).
+one TLS connection from `h2load`, which uses less CPU than etcd's own client. With --engines, they come from the leader
+of three members of the etcd engine instead. Needs `etcd`, `etcdctl` and, without --engines, `h2load` (apt: etcd-server,
+etcd-client, nghttp2-client).
 """
 
 import argparse
 import asyncio
-import ipaddress
 import json
 import os
 import re
@@ -22,19 +22,21 @@ import sys
 import tempfile
 import time
 from asyncio.subprocess import PIPE, Process
-from datetime import UTC, datetime, timedelta
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import grpc.aio
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from etcd_server import EtcdServer
 from orch_consensus.engine import Member
+from orch_consensus.membership import Membership
+from orch_etcd.directory import write_directory
+from orch_etcd.provisioning import create_state, new_access
+from orch_model.datastore import checked_spec
 from orch_raft.storage import bootstrap_cluster, prepare_joiner
 from unit.trust.servers import TestCluster, store_with
 
@@ -42,7 +44,10 @@ MEMBERS = (1, 2, 3)
 WRITERS = (1, 16, 256)
 VALUE_BYTES = 480
 TIMEOUT_S = 30.0
+#: The targets for the embedded engine against etcd, and for the etcd engine against the embedded one.
 REQUIRED = {1: 0.9, 16: 2.5, 256: 5.0}
+REQUIRED_ON_ETCD = 0.5
+HEARTBEAT_MS, ELECTION_MS = 100, 1000
 
 
 def free_port() -> int:
@@ -53,11 +58,11 @@ def free_port() -> int:
 
 
 class Orch:
-    """A three-member cluster of orch's Raft engine."""
+    """A three-member cluster of orch's embedded engine, or of its etcd engine if an etcd is given."""
 
-    def __init__(self, directory: Path, heartbeat_ms: int, election_ms: int) -> None:
+    def __init__(self, directory: Path, etcd: EtcdServer | None = None) -> None:
         self._directory = directory
-        self._timers = (heartbeat_ms, election_ms)
+        self._access = None if etcd is None else new_access(checked_spec(etcd.spec()))
         self._ports = {raft_id: free_port() for raft_id in MEMBERS}
         self.processes: dict[int, Process] = {}
         self._lines: asyncio.Queue[dict[str, Any]] = asyncio.Queue(1000)
@@ -69,11 +74,19 @@ class Orch:
         authority = TestCluster()
         for raft_id in MEMBERS:
             store_with(self._directory / f"identity-{raft_id}", authority.manager(f"node-{raft_id}"))
-        bootstrap_cluster(self._directory / "raft-1", Member(1, "node-1", f"127.0.0.1:{self._ports[1]}"))
+        first = Member(1, "node-1", f"127.0.0.1:{self._ports[1]}")
+        if self._access is None:
+            bootstrap_cluster(self._directory / "raft-1", first)
+        else:
+            write_directory(self._directory / "raft-1", self._access, 1)
+            await create_state(self._access, Membership((first,)))
         await self.run(1)
         await self.wait("leads")
         for raft_id in MEMBERS[1:]:
-            prepare_joiner(self._directory / f"raft-{raft_id}", raft_id)
+            if self._access is None:
+                prepare_joiner(self._directory / f"raft-{raft_id}", raft_id)
+            else:
+                write_directory(self._directory / f"raft-{raft_id}", self._access, raft_id)
             await self.run(raft_id)
             self.send(1, add=raft_id, address=f"127.0.0.1:{self._ports[raft_id]}")
             await self.wait("added")
@@ -81,7 +94,7 @@ class Orch:
     async def run(self, raft_id: int) -> None:
         """Starts a member's process."""
         script = Path(__file__).with_name("raft_member.py")
-        arguments = [str(self._directory), str(raft_id), str(self._ports[raft_id]), *map(str, self._timers)]
+        arguments = map(str, (self._directory, raft_id, self._ports[raft_id], HEARTBEAT_MS, ELECTION_MS))
         process = await asyncio.create_subprocess_exec(
             sys.executable, str(script), *arguments, stdin=PIPE, stdout=PIPE, stderr=asyncio.subprocess.DEVNULL
         )
@@ -155,122 +168,21 @@ def put_request() -> bytes:
     return b"\x0a" + _varint(len(key)) + key + b"\x12" + _varint(len(value)) + value
 
 
-def make_etcd_certificates(directory: Path) -> None:
-    """Creates a root CA and a certificate for both servers and clients, with the IP address that etcd requires."""
-    now = datetime.now(UTC)
-    day = timedelta(days=1)
-    keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(2)]
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "bench")])
-
-    def builder(key: ec.EllipticCurvePrivateKey, *, ca: bool) -> x509.CertificateBuilder:
-        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "bench" if ca else "member")])
-        return (
-            x509.CertificateBuilder()
-            .subject_name(subject)
-            .issuer_name(name)
-            .public_key(key.public_key())
-            .serial_number(x509.random_serial_number())
-            .not_valid_before(now - day)
-            .not_valid_after(now + day)
-            .add_extension(x509.BasicConstraints(ca=ca, path_length=None), critical=True)
-        )
-
-    root = builder(keys[0], ca=True).sign(keys[0], hashes.SHA256())
-    usages = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
-    addresses = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
-    member = (
-        builder(keys[1], ca=False)
-        .add_extension(usages, critical=False)
-        .add_extension(addresses, critical=False)
-        .sign(keys[0], hashes.SHA256())
-    )
-    (directory / "root.crt").write_bytes(root.public_bytes(serialization.Encoding.PEM))
-    (directory / "member.crt").write_bytes(member.public_bytes(serialization.Encoding.PEM))
-    (directory / "member.key").write_bytes(
-        keys[1].private_bytes(
-            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-        )
-    )
-
-
 class Etcd:
-    """A three-member etcd cluster."""
+    """Writes straight to a three-member etcd."""
 
-    def __init__(self, directory: Path, heartbeat_ms: int, election_ms: int) -> None:
-        self._directory = directory
-        self._timers = [f"--heartbeat-interval={heartbeat_ms}", f"--election-timeout={election_ms}"]
-        self._client_ports = {number: free_port() for number in MEMBERS}
-        self._peer_ports = {number: free_port() for number in MEMBERS}
-        self.processes: dict[int, Process] = {}
-        self.leader = 1
+    def __init__(self, server: EtcdServer) -> None:
+        self._server = server
         self._channels: dict[int, grpc.aio.Channel] = {}
-        make_etcd_certificates(directory)
-        (directory / "put").write_bytes(b"\0" + len(put_request()).to_bytes(4, "big") + put_request())
-
-    async def start(self) -> None:
-        """Starts all members and waits for a leader."""
-        for number in MEMBERS:
-            await self.run(number)
-        await self.find_leader()
-
-    async def run(self, number: int) -> None:
-        """Starts a member's process."""
-        client, peer = (f"https://127.0.0.1:{ports[number]}" for ports in (self._client_ports, self._peer_ports))
-        cluster = ",".join(f"m{item}=https://127.0.0.1:{port}" for item, port in self._peer_ports.items())
-        tls = {"cert-file": "member.crt", "key-file": "member.key"}
-        peer_tls = {**tls, "trusted-ca-file": "root.crt"}
-        self.processes[number] = await asyncio.create_subprocess_exec(
-            "etcd",
-            f"--name=m{number}",
-            f"--data-dir={self._directory / f'm{number}'}",
-            f"--listen-client-urls={client}",
-            f"--advertise-client-urls={client}",
-            f"--listen-peer-urls={peer}",
-            f"--initial-advertise-peer-urls={peer}",
-            f"--initial-cluster={cluster}",
-            "--initial-cluster-token=bench",
-            "--logger=zap",
-            "--log-level=error",
-            "--pre-vote=true",
-            *self._timers,
-            *(f"--{option}={self._directory / file}" for option, file in tls.items()),
-            *(f"--peer-{option}={self._directory / file}" for option, file in peer_tls.items()),
-            "--peer-client-cert-auth",
-            stdout=asyncio.subprocess.DEVNULL,
-            stderr=asyncio.subprocess.DEVNULL,
-        )
-
-    async def find_leader(self) -> None:
-        """Polls until all members know the leader."""
-        async with asyncio.timeout(TIMEOUT_S):
-            while True:
-                endpoints = ",".join(f"https://127.0.0.1:{port}" for port in self._client_ports.values())
-                process = await asyncio.create_subprocess_exec(
-                    "etcdctl",
-                    f"--endpoints={endpoints}",
-                    f"--cacert={self._directory / 'root.crt'}",
-                    "endpoint",
-                    "status",
-                    "-w=json",
-                    env={**os.environ, "ETCDCTL_API": "3"},
-                    stdout=PIPE,
-                    stderr=asyncio.subprocess.DEVNULL,
-                )
-                output, _ = await process.communicate()
-                statuses = json.loads(output or b"[]")
-                for status in statuses if len(statuses) == len(MEMBERS) else ():
-                    if status["Status"]["leader"] == status["Status"]["header"]["member_id"]:
-                        port = int(status["Endpoint"].rsplit(":", 1)[1])
-                        self.leader = next(item for item, known in self._client_ports.items() if known == port)
-                        return
-                await asyncio.sleep(0.1)
+        self._request = server.directory / "put"
+        self._request.write_bytes(b"\0" + len(put_request()).to_bytes(4, "big") + put_request())
 
     async def load(self, writers: int, seconds: float) -> tuple[float, float, float]:
         """Returns the rate, and the mean latency in milliseconds twice, since h2load reports no percentiles."""
         process = await asyncio.create_subprocess_exec(
             *("h2load", f"-D{round(seconds * 1000)}ms", "--warm-up-time=300ms", "-c1", "-t1", f"-m{writers}"),
-            *("-d", str(self._directory / "put"), "-H", "content-type: application/grpc", "-H", "te: trailers"),
-            f"https://127.0.0.1:{self._client_ports[self.leader]}/etcdserverpb.KV/Put",
+            *("-d", str(self._request), "-H", "content-type: application/grpc", "-H", "te: trailers"),
+            f"{self._server.endpoints[self._server.leader()]}/etcdserverpb.KV/Put",
             stdout=PIPE,
         )
         output = (await process.communicate())[0].decode()
@@ -284,19 +196,19 @@ class Etcd:
 
     def _put(self, number: int, timeout_s: float) -> Any:
         if number not in self._channels:
-            credentials = grpc.ssl_channel_credentials((self._directory / "root.crt").read_bytes())
-            address = f"127.0.0.1:{self._client_ports[number]}"
+            credentials = grpc.ssl_channel_credentials(self._server.authority.ca_file.read_bytes())
+            address = self._server.endpoints[number].removeprefix("https://")
             self._channels[number] = grpc.aio.secure_channel(address, credentials)
         return self._channels[number].unary_unary("/etcdserverpb.KV/Put")(put_request(), timeout=timeout_s)
 
     async def fail_over(self) -> float:
         """Kills the leader and returns the seconds until a survivor commits an entry."""
-        killed = self.leader
-        survivors = [number for number in MEMBERS if number != killed]
+        killed = self._server.leader()
+        survivors = [number for number in range(len(MEMBERS)) if number != killed]
         for number in survivors:
             await self._put(number, TIMEOUT_S)
         at_s = time.monotonic()
-        self.processes[killed].send_signal(signal.SIGKILL)
+        self._server.kill(killed)
         done = asyncio.Event()
 
         async def try_until_done(number: int) -> None:
@@ -312,72 +224,64 @@ class Etcd:
         async with asyncio.timeout(TIMEOUT_S):
             await asyncio.gather(*(try_until_done(number) for number in survivors))
         elapsed_s = time.monotonic() - at_s
-        await self.processes[killed].wait()
-        await self.run(killed)
-        await self.find_leader()
+        self._server.start(killed)
         await asyncio.sleep(1.0)
         return elapsed_s
 
     async def stop(self) -> None:
-        """Stops all members."""
+        """Closes the connections."""
         for channel in self._channels.values():
             await channel.close()
-        for process in self.processes.values():
-            process.terminate()
-        for process in self.processes.values():
-            await process.wait()
 
 
-async def compare_rates(directory: Path, rounds: int, seconds: float) -> None:
+@asynccontextmanager
+async def systems(directory: Path, *, engines: bool) -> AsyncIterator[dict[str, Orch | Etcd]]:
+    """Runs the system to measure and its baseline, and yields them by name in that order."""
+    # h2load cannot present a client certificate.
+    flags = [] if engines else ["--client-cert-auth=false", "--trusted-ca-file="]
+    async with AsyncExitStack() as stack:
+        server = EtcdServer(directory / "etcd", members=len(MEMBERS), tls=True, election_ms=ELECTION_MS, flags=flags)
+        stack.enter_context(server)
+        embedded = Orch(directory / "embedded")
+        pair: dict[str, Orch | Etcd] = (
+            {"on etcd": Orch(directory / "on-etcd", server), "embedded": embedded}
+            if engines
+            else {"embedded": embedded, "etcd": Etcd(server)}
+        )
+        for system in pair.values():
+            stack.push_async_callback(system.stop)
+            if isinstance(system, Orch):
+                await system.start()
+        yield pair
+
+
+async def compare_rates(directory: Path, rounds: int, seconds: float, *, engines: bool) -> None:
     """Compares the rates with 1, 16 and 256 writes in flight."""
-    orch, etcd = await start_clusters(directory, 100, 1000)
     figures: dict[tuple[str, int], list[tuple[float, float, float]]] = {}
-    try:
+    async with systems(directory, engines=engines) as pair:
         for _ in range(rounds):
             for writers in WRITERS:
-                for name, system in (("orch", orch), ("etcd", etcd)):
+                for name, system in pair.items():
                     figures.setdefault((name, writers), []).append(await system.load(writers, seconds))
                     await asyncio.sleep(0.2)
-    finally:
-        await orch.stop()
-        await etcd.stop()
-    print(
-        f"{'in flight':>9} {'orch /s':>9} {'p50 ms':>7} {'p99 ms':>7} {'etcd /s':>9} {'mean ms':>8} "
-        f"{'ratio':>6} {'wanted':>7}"
-    )
+    headings = "".join(f"{name + ' /s':>13} {'p50 ms':>7} {'p99 ms':>7}" for name in pair)
+    print(f"{'in flight':>9}{headings} {'ratio':>6} {'wanted':>7}")
     for writers in WRITERS:
-        ours, theirs = (
-            [statistics.median(item[column] for item in figures[name, writers]) for column in range(3)]
-            for name in ("orch", "etcd")
-        )
-        print(
-            f"{writers:9} {ours[0]:9.0f} {ours[1]:7.2f} {ours[2]:7.2f} {theirs[0]:9.0f} {theirs[1]:8.2f} "
-            f"{ours[0] / theirs[0]:6.2f} {REQUIRED[writers]:7.1f}"
-        )
+        rows = [[statistics.median(column) for column in zip(*figures[name, writers], strict=True)] for name in pair]
+        columns = "".join(f"{per_s:13.0f} {p50_ms:7.2f} {p99_ms:7.2f}" for per_s, p50_ms, p99_ms in rows)
+        wanted = REQUIRED_ON_ETCD if engines else REQUIRED[writers]
+        print(f"{writers:9}{columns} {rows[0][0] / rows[1][0]:6.2f} {wanted:7.1f}")
+    if not engines:
+        print("Both of etcd's latencies are the mean, because h2load reports no percentiles.")
 
 
-async def start_clusters(directory: Path, heartbeat_ms: int, election_ms: int) -> tuple[Orch, Etcd]:
-    """Starts both clusters."""
-    for name in ("orch", "etcd"):
-        (directory / name).mkdir(parents=True)
-    orch = Orch(directory / "orch", heartbeat_ms, election_ms)
-    etcd = Etcd(directory / "etcd", heartbeat_ms, election_ms)
-    await orch.start()
-    await etcd.start()
-    return orch, etcd
-
-
-async def compare_failovers(directory: Path, trials: int) -> None:
-    """Compares the time from killing the leader to the next commit, with equal timeouts."""
-    orch, etcd = await start_clusters(directory, 100, 1000)
-    times_s: dict[str, list[float]] = {"orch": [], "etcd": []}
-    try:
+async def compare_failovers(directory: Path, trials: int, *, engines: bool) -> None:
+    """Compares the time from killing the leader to the next commit."""
+    times_s: dict[str, list[float]] = {}
+    async with systems(directory, engines=engines) as pair:
         for _ in range(trials):
-            times_s["orch"].append(await orch.fail_over())
-            times_s["etcd"].append(await etcd.fail_over())
-    finally:
-        await orch.stop()
-        await etcd.stop()
+            for name, system in pair.items():
+                times_s.setdefault(name, []).append(await system.fail_over())
     for name, found_s in times_s.items():
         print(
             f"failover {name}: min {min(found_s):.2f} median {statistics.median(found_s):.2f} max {max(found_s):.2f} s"
@@ -388,18 +292,20 @@ def main() -> None:
     """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--directory", type=Path, help="a directory on the disk to measure")
+    parser.add_argument("--engines", action="store_true", help="compare the etcd engine with the embedded engine")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=1.5)
     parser.add_argument("--failovers", type=int, default=0, help="number of leader failovers to measure")
     arguments = parser.parse_args()
-    for tool in ("etcd", "etcdctl", "h2load"):
+    engines = arguments.engines
+    for tool in ("etcd", "etcdctl") if engines else ("etcd", "etcdctl", "h2load"):
         if shutil.which(tool) is None:
             parser.error(f"{tool} is missing: apt-get install etcd-server etcd-client nghttp2-client")
     with tempfile.TemporaryDirectory(dir=arguments.directory) as name:
         if arguments.rounds:
-            asyncio.run(compare_rates(Path(name) / "rates", arguments.rounds, arguments.seconds))
+            asyncio.run(compare_rates(Path(name) / "rates", arguments.rounds, arguments.seconds, engines=engines))
         if arguments.failovers:
-            asyncio.run(compare_failovers(Path(name) / "failovers", arguments.failovers))
+            asyncio.run(compare_failovers(Path(name) / "failovers", arguments.failovers, engines=engines))
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""A Raft member for `raft_etcd.py`, controlled through JSON lines on standard input and output.
+"""A member of either engine for `raft_etcd.py`, controlled through JSON lines on standard input and output.
 
 Usage: python tests/bench/raft_member.py DIRECTORY RAFT_ID PORT HEARTBEAT_MS ELECTION_MS
 
-DIRECTORY contains `raft-RAFT_ID` (bootstrapped or ready to join) and `identity-RAFT_ID`. On becoming leader, the member
-commits one entry and reports the time on the system-wide clock.
+DIRECTORY contains `raft-RAFT_ID` (bootstrapped or ready to join, for either engine) and `identity-RAFT_ID`. On becoming
+leader, the member commits one entry and reports the time on the system-wide clock.
 """
 
 import asyncio
@@ -21,8 +21,17 @@ import orch_manager  # noqa: F401  # first: how managers set grpc up
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from orch_consensus.engine import Member, MembershipAction, MembershipChange, SnapshotInstaller, SnapshotWriter
+from orch_consensus.engine import (
+    ConsensusEngine,
+    Member,
+    MembershipAction,
+    MembershipChange,
+    SnapshotInstaller,
+    SnapshotWriter,
+)
 from orch_consensus.errors import ProposalError
+from orch_etcd.directory import is_initialised as is_on_etcd
+from orch_etcd.engine import EtcdEngine
 from orch_raft.limits import EngineOptions
 from orch_rpc.identity import IdentitySource, IdentityStore
 from unit.raft.tls_member import TlsMember
@@ -52,10 +61,9 @@ def send(**message: object) -> None:
     sys.stdout.flush()
 
 
-async def add(member: TlsMember, raft_id: int, address: str) -> None:
+async def add(engine: ConsensusEngine, raft_id: int, address: str) -> None:
     """Adds a learner and promotes it once it has caught up."""
     other = Member(raft_id, f"node-{raft_id}", address)
-    engine = member.engine
     await engine.change_membership(MembershipChange(MembershipAction.ADD_LEARNER, other), timeout_s=TIMEOUT_S)
     async with asyncio.timeout(TIMEOUT_S):
         while not all(peer.caught_up for peer in engine.status().peers):  # noqa: ASYNC110  # nothing tells of it
@@ -64,10 +72,9 @@ async def add(member: TlsMember, raft_id: int, address: str) -> None:
     send(added=raft_id)
 
 
-async def load(member: TlsMember, writers: int, seconds: float) -> None:
+async def load(engine: ConsensusEngine, writers: int, seconds: float) -> None:
     """Runs concurrent writers, each with one proposal in flight."""
     data = os.urandom(VALUE_BYTES)
-    engine = member.engine
     until_s = time.perf_counter() + seconds
     durations_ms: list[float] = []
 
@@ -83,34 +90,41 @@ async def load(member: TlsMember, writers: int, seconds: float) -> None:
     send(per_s=len(durations_ms) / elapsed_s, p50_ms=percentiles[49], p99_ms=percentiles[98])
 
 
-async def report_leadership(member: TlsMember) -> None:
+async def report_leadership(engine: ConsensusEngine) -> None:
     """Commits and reports one entry whenever this member becomes leader."""
-    async for change in member.engine.leadership():
+    async for change in engine.leadership():
         if change.is_leader:
             try:
-                await member.engine.propose(b"x", timeout_s=TIMEOUT_S)
+                await engine.propose(b"x", timeout_s=TIMEOUT_S)
             except ProposalError as error:
                 send(lost=str(error))
             else:
-                send(leads=member.engine.status().member_id, at_s=time.monotonic(), term=change.term)
+                send(leads=engine.status().member_id, at_s=time.monotonic(), term=change.term)
 
 
 async def main(directory: Path, raft_id: int, port: int, heartbeat_ms: int, election_ms: int) -> None:
     """Runs until standard input is closed."""
-    options = EngineOptions(heartbeat_ms=heartbeat_ms, election_ms=election_ms)
-    source = IdentitySource(IdentityStore(directory / f"identity-{raft_id}"))
-    member = TlsMember(directory / f"raft-{raft_id}", source, port, NoState(), options)
+    state = directory / f"raft-{raft_id}"
+    member: EtcdEngine | TlsMember
+    engine: ConsensusEngine
+    if is_on_etcd(state):
+        member = engine = EtcdEngine(state, NoState())
+    else:
+        options = EngineOptions(heartbeat_ms=heartbeat_ms, election_ms=election_ms)
+        source = IdentitySource(IdentityStore(directory / f"identity-{raft_id}"))
+        member = TlsMember(state, source, port, NoState(), options)
+        engine = member.engine
     await member.start()
     send(started=raft_id)
-    leadership = asyncio.create_task(report_leadership(member))
+    leadership = asyncio.create_task(report_leadership(engine))
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
     while line := await reader.readline():
         command = json.loads(line)
         if "add" in command:
-            await add(member, command["add"], command["address"])
+            await add(engine, command["add"], command["address"])
         else:
-            await load(member, command["load"], command["seconds"])
+            await load(engine, command["load"], command["seconds"])
     leadership.cancel()
     await member.stop()
 

@@ -1,4 +1,4 @@
-"""Injects a bug into a copy of `orch_raft` and `orch_consensus`, and runs tests against the copy."""
+"""Injects a bug into a copy of the consensus engines, and runs tests against the copy."""
 
 import os
 import re
@@ -13,7 +13,8 @@ from mutation.variants import Variant
 TESTS = Path(__file__).resolve().parent.parent
 RULES = sorted(str(path) for path in (TESTS / "unit/raft/core").glob("test_rules_*.py"))
 SIMULATION = [str(TESTS / "simulation/raft")]
-_PACKAGES = ("orch_raft", "orch_consensus")
+TRANSACTIONS = [str(TESTS / "unit/etcd/test_transactions.py")]
+_PACKAGES = ("orch_raft", "orch_etcd", "orch_consensus")
 _SOURCE = Path(orch_raft.__path__[0]).parent
 
 
