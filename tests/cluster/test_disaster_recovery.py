@@ -65,6 +65,7 @@ def test_nodes_join_after_a_restore_on_another_host(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.embedded  # on etcd, the second manager would carry on when the first leaves
 def test_nodes_rejoin_a_backup_from_before_a_rotation(tmp_path: Path, busybox: str) -> None:
     """Nodes distrust the retired root until they join again, with their tasks. Users are those of the backup."""
     playground = Playground(f"retired-{os.getpid()}", unique_subnet(7), tmp_path, managers=2, workers=1)
