@@ -90,7 +90,10 @@ def _members(info: DatastoreInfo) -> Iterator[DatastoreFinding]:
 def _security(info: DatastoreInfo, now_ms: int) -> Iterator[DatastoreFinding]:
     if any(each.url.startswith("http://") for each in info.endpoints):
         what = "etcd is used over plain http: the state is encrypted, but anyone who reaches etcd can delete it"
-        advice = "let etcd require TLS and client certificates, then run `orch cluster migrate --datastore https://...`"
+        advice = (
+            "give etcd https URLs that require client certificates, switch to them with `orch cluster migrate "
+            "--datastore URL,...` and its options for the files, then close the http URLs"
+        )
         yield DatastoreFinding(subject="tls", what=what, advice=advice)
     left_ms = info.certificate_expiry_unix_ms - now_ms
     if info.certificate_expiry_unix_ms and left_ms < defaults.DATASTORE_CERTIFICATE_WARNING_MS:
