@@ -56,7 +56,7 @@ validation:
 # hooks.py expands each pattern to the pages that are not listed elsewhere, so new pages appear automatically.
 nav:
   - Home: [README.md, Quick start: repository/README.md]
-  - Guides: [guides/first-stack.md, guides/playground.md, guides/install.md, guides/*.md]
+  - Guides: [guides/first-stack.md, guides/playground.md, guides/install.md, guides/etcd.md, guides/etcd-operations.md, guides/*.md]
   - Reference: [cli.md, compose.md, python-reference.md, "*.md"]
   - Decisions: [decisions/README.md, decisions/*.md]
   - Project: [repository/*.md, development.md, dependencies.md]

@@ -6,14 +6,26 @@ set -o pipefail
 sudo() { [ "$1" = -s ] || "$@"; }
 export -f sudo
 
-# on NODE COMMAND...: runs a command on a node of the playground, or as `ordinary-user`, whose home is ~/user/home.
+# on NODE,... COMMAND...: runs a command on nodes of the playground, or as `ordinary-user`, whose home is ~/user/home.
 on() {
+  local node
   if [ "$1" = ordinary-user ]; then
     python "$REPOSITORY/tests/cluster/ordinary_user.py" /run/user "${@:2}"
   else
-    orch playground exec "$1" -- "${@:2}"
+    for node in ${1//,/ }; do orch playground exec "$node" -- "${host_wrapper[@]}" "${@:2}" || return; done
   fi
 }
+
+# Lets a page set up etcd: from here on, /etc is a throwaway copy, and `on` runs commands through host.sh.
+separate_hosts() {
+  mkdir -p /run/hosts/{upper,work} &&
+    mount -t overlay -o lowerdir=/etc,upperdir=/run/hosts/upper,workdir=/run/hosts/work etc /etc &&
+    cp --remove-destination /run/resolv.conf /etc/resolv.conf &&
+    host_wrapper=(unshare --mount bash "$REPOSITORY/tests/journeys/host.sh")
+}
+
+# Stands in for `scp -r DIRECTORY HOST:`. The nodes share their home directory.
+copy_to_host() { cp -r "$2" ~; }
 
 add_ordinary_user() {
   mkdir ~/user /run/user && mount --bind ~/user /run/user

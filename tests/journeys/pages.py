@@ -105,6 +105,9 @@ def read_page(path: Path) -> Page:
                 page.steps += _commands(comment, line + 1, prompts=True)
             elif comment.startswith("playground "):
                 page.playground = comment.removeprefix("playground ")
+            elif comment.startswith("after "):
+                earlier = read_page(path.with_name(comment.removeprefix("after ")))
+                page.playground, page.steps = earlier.playground, earlier.steps + page.steps
             else:
                 rules += [rule.strip() for rule in comment.splitlines()]
         except PageError as error:
