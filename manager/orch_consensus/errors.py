@@ -55,10 +55,7 @@ class ProposalOutcomeUnknown(ProposalError):
     """A proposal may or may not have been committed."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(
-            f"the outcome of the write is unknown: {reason}; "
-            "it may still take effect, so check the state before retrying"
-        )
+        super().__init__(f"the outcome of the write is unknown: {reason}; it may still take effect")
 
 
 class EngineStopped(ProposalError):
