@@ -10,7 +10,7 @@ import pytest
 
 from etcd_server import Authority, EtcdServer
 from orch_consensus.engine import Role
-from orch_consensus.errors import DatastoreError
+from orch_consensus.errors import DatastoreError, DatastoreFull
 from orch_consensus.membership import Membership
 from orch_etcd import provisioning
 from orch_etcd.directory import write_key, write_spec
@@ -182,6 +182,19 @@ async def test_a_role_that_is_limited_to_the_prefix_is_enough(with_users: EtcdCl
     await cluster.stop()
     await erase_state(cluster.access)
     assert not etcd.ctl("get", "--prefix", "/orch/")
+
+
+@pytest.mark.long
+@running
+async def test_a_limited_role_learns_that_etcd_is_full(with_users: EtcdCluster) -> None:
+    """A manager that gets no lease says why, although etcd may reserve some calls for its administrators."""
+    cluster = with_users
+    await cluster.bootstrap()
+    with pytest.raises(DatastoreFull):  # noqa: PT012
+        for _ in range(1000):
+            await cluster.put({b"/orch/filler": bytes(1 << 18)})
+    await cluster.start(1)
+    await cluster.problem(1, "etcd is out of space")
 
 
 # ---- sealing -------------------------------------------------------------------------------------

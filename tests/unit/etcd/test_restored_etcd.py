@@ -21,7 +21,7 @@ async def back_up_and_continue(cluster: EtcdCluster) -> int:
 
 
 @running
-@pytest.mark.parametrize("are_running", [True, False])
+@pytest.mark.parametrize("are_running", [True, pytest.param(False, marks=pytest.mark.long)])
 async def test_managers_continue_from_a_restored_etcd(on_own: EtcdCluster, *, are_running: bool) -> None:
     """Running managers stop rather than mix two histories. Once restarted, they lead in a term that nobody has seen."""
     cluster = on_own
@@ -37,7 +37,9 @@ async def test_managers_continue_from_a_restored_etcd(on_own: EtcdCluster, *, ar
 
 
 @running
-@pytest.mark.parametrize(("count", "at_once"), [(2, 1), (5, 1), (5, 5)])
+@pytest.mark.parametrize(
+    ("count", "at_once"), [(5, 5), *(pytest.param(count, 1, marks=pytest.mark.long) for count in (2, 5))]
+)
 async def test_a_manager_that_missed_the_restore_notices(on_own: EtcdCluster, count: int, at_once: int) -> None:
     """The new log has reached or passed a manager's position, with or without a record that starts there."""
     cluster = on_own
