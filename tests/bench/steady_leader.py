@@ -7,6 +7,8 @@ clients, which create and remove 480-byte configs without a pause. Every electio
 even changes that are undone at once.
 """
 
+from __future__ import annotations
+
 import argparse
 import asyncio
 import os
@@ -15,6 +17,9 @@ import sys
 import time
 from collections import Counter
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+import grpc.aio
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -22,28 +27,38 @@ import orch
 from bench.playground_setup import DATASTORES, three_managers
 from cluster.consensus_faults import converged
 from cluster.playground_driver import Playground
+from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec
+from orch_proto.specs_pb2 import ConfigSpec
+from orch_proto.types_pb2 import OBJECT_KIND_CONFIG
+
+if TYPE_CHECKING:
+    from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 VALUE_BYTES = 480
+CALL_LIMIT_S = 30
 
 
 async def load(playground: Playground, seconds: float, clients: int) -> tuple[int, Counter[str]]:
-    """Returns the number of acknowledged writes, and the errors by type."""
+    """Returns the number of acknowledged writes, and the errors by status code."""
     writes, errors, until_s = 0, Counter[str](), time.monotonic() + seconds
 
-    async def write(cluster: orch.Client) -> None:
+    async def write(control: ControlAsyncStub) -> None:
         nonlocal writes
         while time.monotonic() < until_s:
+            name, spec = f"load-{secrets.token_hex(8)}", Spec(config=ConfigSpec(data=os.urandom(VALUE_BYTES)))
+            spec.config.annotations.name = name
             try:
-                created = await cluster.configs.create(f"load-{secrets.token_hex(8)}", os.urandom(VALUE_BYTES))
+                await control.Create(CreateRequest(spec=spec), timeout=CALL_LIMIT_S)
                 writes += 1
-                await cluster.configs.remove(created.value.id)
+                await control.Remove(RemoveRequest(kind=OBJECT_KIND_CONFIG, reference=name), timeout=CALL_LIMIT_S)
                 writes += 1
-            except orch.OrchError as error:
-                errors[type(error).__name__] += 1
+            except grpc.aio.AioRpcError as error:
+                errors[error.code().name] += 1
 
     async def through(socket: Path) -> None:
-        async with orch.connect(f"unix://{socket}") as cluster:
-            await asyncio.gather(*(write(cluster) for _ in range(clients)))
+        # The plain stub, because `orch.connect` adds reads that probe the manager during each slow call.
+        async with orch.connect_control(f"unix://{socket}") as control:
+            await asyncio.gather(*(write(control) for _ in range(clients)))
 
     await asyncio.gather(*(through(node.manager_socket) for node in playground.nodes))
     return writes, errors
