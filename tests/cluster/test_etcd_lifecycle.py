@@ -15,6 +15,7 @@ import pytest
 from cluster.playground_driver import Playground, task_processes, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from etcd_server import Authority
+from gateway.clients import DockerCli
 from orch_consensus.keys import Keyring
 from orch_manager.control.autolock import parse_key
 from orch_manager.restore import restore
@@ -57,7 +58,6 @@ def init(playground: Playground, *options: str, node: int = 1) -> None:
 def refusal(playground: Playground, *args: str, node: int = 1) -> str:
     result = playground.orch(*args, node=node, ok=False)
     assert result.status, result
-    print(result.stderr)
     return result.stderr
 
 
@@ -140,6 +140,7 @@ def test_managers_come_and_go(bare: Playground, tmp_path: Path) -> None:
     init(bare, "--datastore-certfile", str(cert_file))
     bare.orch("config", "create", "kept", "-", stdin="x")
     assert "managers need no quorum" in refusal(bare, "cluster", "recover", "--force")
+    assert "managers need no quorum" in DockerCli(bare)("swarm", "init", "--force-new-cluster", ok=False).stderr
     cert_file.unlink()  # The first manager has read it.
     assert str(cert_file) in refusal(bare, *join_command(bare, "manager"), node=2)
     wait_for_problem(bare, str(cert_file), node=2)
@@ -182,6 +183,8 @@ def test_no_manager_stays_dead(bare: Playground) -> None:
         bare.kill("manager")
         wait_for(lambda: "data.key" in refusal(bare, "--stale", "config", "ls"), "the cause")
         wait_for_problem(bare, "data.key")
+        status = bare.orch("cluster", "info", ok=False)
+        assert "data.key" in status.stdout + status.stderr
         key_file.write_text(right)
         wait_for_configs(bare, "kept")
 
