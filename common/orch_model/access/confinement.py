@@ -277,6 +277,7 @@ _REQUESTS: Final[_Table] = {
     "RemoveRequest": _allowed("kind reference force container_only"),
     "ScaleServicesRequest": _allowed("scales"),
     "ServiceScale": _allowed("service replicas"),
+    "ClusterInfoRequest": _allowed("all_managers"),  # ignored unless the caller may see the datastore
     "GetRequest": _allowed("kind reference stale"),
     "ListRequest": _allowed("kind filters stale paged page_token brief changed_since"),
     "Filter": _allowed("key values"),
