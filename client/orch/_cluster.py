@@ -20,7 +20,7 @@ from orch_proto.specs_pb2 import ClusterSpec, PortRange, Quota
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 from orch_rpc.backups import write_part
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument, NotFound, Unauthenticated, Unavailable, rpc_errors
+from orch_rpc.errors import InvalidArgument, NotFound, OutcomeUnknown, Unauthenticated, Unavailable, rpc_errors
 from orch_support.clock import now_unix_ms
 
 _POLL_S: Final = 0.5
@@ -268,8 +268,12 @@ class ClusterHandle:
             request.datastore.CopyFrom(datastore.to_spec())
             request.overwrite_datastore = datastore.overwrite
             request.keep_compaction = datastore.compaction is None
-        with rpc_errors("migrate the cluster"):
-            return await self._connection.control.Migrate(request, timeout=defaults.MIGRATION_TIMEOUT_MS / 1000)
+        try:
+            with rpc_errors("migrate the cluster"):
+                return await self._connection.control.Migrate(request, timeout=defaults.MIGRATION_TIMEOUT_MS / 1000)
+        except OutcomeUnknown as error:
+            advice = "repeat the command when all managers run: it moves the state, or confirms that it has moved"
+            raise OutcomeUnknown(error.what, error.why, advice) from error
 
     # ---- events ----------------------------------------------------------------------------------
 

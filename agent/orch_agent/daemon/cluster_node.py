@@ -262,6 +262,7 @@ class ClusterNode:
             notes += await erase_state(self._paths.state_dir)
         for directory in ("manager", "logs", "snapshots", "uploads", "finished-jobs"):
             await asyncio.to_thread(shutil.rmtree, self._paths.state_dir / directory, ignore_errors=True)
+        (self._paths.state_dir / "manager.retired").unlink(missing_ok=True)
         for directory in ("tasks", "runtime", "network"):
             await asyncio.to_thread(shutil.rmtree, self._paths.run_dir / directory, ignore_errors=True)
         return notes

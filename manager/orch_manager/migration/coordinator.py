@@ -139,8 +139,11 @@ class Coordinator:
             except FailedPrecondition as error:
                 problem = error.why
             await asyncio.sleep(POLL_S)
+        is_switched = any(member.raft_id == self._store.engine.status().member_id for member in members)
         raise OutcomeUnknown(
-            "the migration is not complete",
+            "the state has moved, but not all managers have confirmed it"
+            if is_switched
+            else "the state may have moved",
             problem,
             "each manager completes it as soon as it can; then repeat the command to confirm it",
         )

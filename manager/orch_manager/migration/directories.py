@@ -11,7 +11,9 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
+
+from google.protobuf.message import DecodeError
 
 from orch_proto.datastore_pb2 import DatastoreAccess
 from orch_proto.raft_pb2 import StagedMigration
@@ -19,6 +21,7 @@ from orch_support.state_files import remove_file, sync_directory, write_file
 
 _PLAN: Final = "plan"
 _NOT_THE_ENGINES: Final = ("audit", "next", "obsolete")
+_Message = TypeVar("_Message", DatastoreAccess, StagedMigration)
 
 
 class StateDirectory:
@@ -63,9 +66,8 @@ class StateDirectory:
         """Completes an interrupted switch. Returns the migration whose outcome is still unknown, if there is one."""
         if self._incoming.exists():
             self._move_in()
-        try:
-            staged = StagedMigration.FromString((self._next / _PLAN).read_bytes())
-        except FileNotFoundError:
+        staged = _read(self._next / _PLAN, StagedMigration)
+        if not staged.old_member_id:
             shutil.rmtree(self._next, ignore_errors=True)
             return None
         if staged.old_member_id not in self.retired_ids():
@@ -80,7 +82,8 @@ class StateDirectory:
 
     def obsolete_states(self) -> list[DatastoreAccess]:
         """Returns the states in etcd that are still to be erased."""
-        return [DatastoreAccess.FromString(path.read_bytes()) for path in self._obsolete.glob("[!.]*")]
+        states = (_read(path, DatastoreAccess) for path in self._obsolete.glob("[!.]*"))
+        return [access for access in states if access.state_id]
 
     def mark_erased(self, access: DatastoreAccess) -> None:
         """Removes a state from `obsolete_states`."""
@@ -98,3 +101,11 @@ class StateDirectory:
             new.rename(self.path / new.name)
         sync_directory(self.path)
         self._incoming.rmdir()
+
+
+def _read(path: Path, kind: type[_Message]) -> _Message:
+    """Returns the message in a file, or an empty one if the file is missing or damaged."""
+    try:
+        return kind.FromString(path.read_bytes())
+    except (FileNotFoundError, DecodeError):
+        return kind()

@@ -83,10 +83,15 @@ def test_a_crash_at_any_point_leaves_one_engine(tmp_path: Path, *, is_switched: 
 
 
 def test_a_half_staged_directory_is_removed(tmp_path: Path) -> None:
-    """Staged files without their plan are leftovers."""
+    """Staged files without a readable plan are leftovers, and a damaged note does not stop the manager."""
     fill(tmp_path / "next", "new")
     assert StateDirectory(tmp_path).recover() is None
     assert not contents(tmp_path)
+    for name in ("next/plan", "obsolete/note"):
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_bytes(b"\xff")
+    assert StateDirectory(tmp_path).recover() is None
+    assert not StateDirectory(tmp_path).obsolete_states()
 
 
 def test_settings_that_are_not_named_stay(tmp_path: Path) -> None:
