@@ -96,6 +96,8 @@ def manager_fields(status: ClusterInfoResponse) -> Json:
     if status.leader_node_id:
         # The manager is usable even while the node's agent is still reconnecting.
         swarm |= {"LocalNodeState": "active", "Error": ""}
+    elif status.no_leader_reason:
+        swarm["Error"] = f"the cluster has no leader: {status.no_leader_reason}; {status.no_leader_advice}"
     return swarm | {
         "RemoteManagers": [{"NodeID": member.node_id, "Addr": member.address} for member in status.members],
         "Nodes": sum(status.nodes_by_state.values()),

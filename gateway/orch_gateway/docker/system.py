@@ -48,6 +48,8 @@ async def info(request: ApiRequest) -> web.Response:
             document["Swarm"] |= manager_fields(await request.backend.client.cluster.info())
         except OrchError as error:
             document["Swarm"] |= {"ControlAvailable": True, "Error": str(error)}
+    if warnings := document["Swarm"].get("Warnings"):  # the Docker CLI prints only those at the top level
+        document["Warnings"] = [*(document["Warnings"] or ()), *(f"WARNING: {text}" for text in warnings)]
     return web.json_response(document)
 
 

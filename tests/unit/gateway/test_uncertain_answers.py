@@ -106,6 +106,25 @@ def test_the_manager_says_why_there_is_no_leader(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+def test_info_shows_what_is_wrong_with_the_cluster(tmp_path: Path) -> None:
+    """``docker info`` prints ``Swarm.Error`` and the top-level warnings, but not ``Swarm.Warnings``."""
+
+    class Manager(Peer):
+        async def ClusterInfo(self, *_: object) -> control.ClusterInfoResponse:
+            return control.ClusterInfoResponse(
+                no_leader_reason="etcd has no quorum", no_leader_advice="start it", warnings=["etcd is full"]
+            )
+
+    async def scenario() -> None:
+        peer = Manager(NodeInfoResponse(node_id="node", error="this manager is not the leader"))
+        async with gateway(tmp_path, peer, manager=True) as (client, _):
+            info = await (await client.get("/info")).json()
+        assert info["Swarm"]["Error"] == "the cluster has no leader: etcd has no quorum; start it"
+        assert info["Warnings"] == ["WARNING: etcd is full"]
+
+    asyncio.run(scenario())
+
+
 def test_no_retry_is_invited_after_a_write(tmp_path: Path) -> None:
     """A failure before a write is 503. One after or during a write has an unknown outcome."""
 
