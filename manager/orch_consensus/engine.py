@@ -133,6 +133,8 @@ class EndpointStatus:
     in_use_bytes: int = 0
     #: The size at which the datastore refuses writes, or 0 if it does not tell.
     quota_bytes: int = 0
+    #: What to do about the problem.
+    advice: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -59,7 +59,8 @@ async def _measure(endpoint: Endpoint, keys: Keyspace, quota_bytes: int | None) 
         cause = refusal_of(error)
         if cause is None:
             cause = await asyncio.to_thread(endpoint.explain, error)
-        return DatastoreStatus(keys.prefix, (EndpointStatus(endpoint.url, cause.reason.removeprefix("etcd ")),))
+        failed = EndpointStatus(endpoint.url, cause.reason.removeprefix("etcd "), advice=cause.advice)
+        return DatastoreStatus(keys.prefix, (failed,))
     own = EndpointStatus(endpoint.url, member_id=response.header.member_id, latency_s=time.monotonic() - started_s)
     status, members = etcd.StatusResponse(), etcd.MemberListResponse()
     with contextlib.suppress(grpc.aio.AioRpcError):  # etcd may reserve these calls for its administrators

@@ -44,7 +44,7 @@ def describe(status: DatastoreStatus, problem: DatastoreError | None, now_ms: in
         info.findings.add(subject="access", what=problem.reason, advice=problem.advice)
     # If no endpoint is healthy, the problem has named them all.
     if not info.findings or not all(each.problem for each in info.endpoints):
-        info.findings.extend(_members(info))
+        info.findings.extend(_members(info, status))
     info.findings.extend([*_space(info), *_security(info, now_ms)])
     return info
 
@@ -64,11 +64,10 @@ def _space(info: DatastoreInfo) -> Iterator[DatastoreFinding]:
         yield DatastoreFinding(subject="space", what=what, advice=advice, note=True)
 
 
-def _members(info: DatastoreInfo) -> Iterator[DatastoreFinding]:
-    failed = [each for each in info.endpoints if each.problem]
-    for each in failed:
-        advice = "start that member, and check its log and the network between it and the managers"
-        yield DatastoreFinding(subject="member", what=f"etcd at {each.url} {each.problem}", advice=advice)
+def _members(info: DatastoreInfo, status: DatastoreStatus) -> Iterator[DatastoreFinding]:
+    failed = [each for each in status.endpoints if each.problem]
+    for lost in failed:
+        yield DatastoreFinding(subject="member", what=f"etcd at {lost.url} {lost.problem}", advice=lost.advice)
     if info.members and not info.tolerates and len(failed) < len(info.endpoints):
         if failed:
             advice = "bring the failed members back, or replace them with `etcdctl member remove` and `member add`"

@@ -21,7 +21,7 @@ from simulation.virtual_time import run
 
 DAY_MS = 86_400_000
 UP = [EndpointStatus(f"https://etcd-{n}:2379", "", n, n == 1, "3.4.23", 0.002, 100, 50, 1000) for n in range(1, 6)]
-DOWN = [EndpointStatus(each.url, "does not answer") for each in UP]
+DOWN = [EndpointStatus(each.url, "does not answer", advice="check the URL") for each in UP]
 HEALTHY = DatastoreStatus("/orch/", tuple(UP[:3]), voters=3, certificate_expiry_unix_ms=30 * DAY_MS)
 AWAY = DatastoreError("etcd at https://etcd-1:2379 does not answer", "start it")
 
@@ -43,7 +43,11 @@ def test_tolerance_needs_a_quorum_and_an_endpoint(voters: int, up: int, down: in
     ("status", "problem", "expected"),
     [
         (HEALTHY, None, []),
-        (with_third(DOWN[2]), None, ["etcd-3:2379 does not answer", "another etcd member.*bring the failed"]),
+        (
+            with_third(DOWN[2]),
+            None,
+            ["etcd-3:2379 does not answer; check the URL", "another etcd member.*bring the failed"],
+        ),
         (replace(HEALTHY, endpoints=tuple(DOWN[:3])), AWAY, ["does not answer; start it"]),
         (replace(HEALTHY, endpoints=tuple(UP[:1])), None, ["an etcd member.*list all 3 members"]),
         (replace(HEALTHY, endpoints=tuple(UP[:1]), voters=1), None, ["an etcd member.*run three members"]),
