@@ -266,6 +266,8 @@ class Proxy:
         self.url = f"{target.scheme}://{target.hostname}:{self._listener.getsockname()[1]}"
         #: How many bytes of requests and of answers are being held.
         self.held_bytes = {"requests": 0, "answers": 0}
+        #: How long each answer takes longer.
+        self.delay_s = 0.0
         self._open = {"requests": asyncio.Event(), "answers": asyncio.Event()}
         self._is_cut = False
         self._connections: set[asyncio.Task[None]] = set()
@@ -288,6 +290,10 @@ class Proxy:
         """Stops forwarding, but accepts connections: a black hole. `heal` delivers what was held."""
         for direction, is_held in (("requests", requests), ("answers", answers)):
             self._call(self._open[direction].clear if is_held else self._open[direction].set)
+
+    def redirect(self, endpoint: str) -> None:
+        """Sends new connections to another endpoint."""
+        self._target = (urlsplit(endpoint).hostname, urlsplit(endpoint).port)
 
     def cut(self) -> None:
         """Breaks all connections, and every new one until `heal`. What was held is lost."""
@@ -339,7 +345,10 @@ class Proxy:
                     await self._open[direction].wait()
                 finally:
                     self.held_bytes[direction] -= len(data)
-                writer.write(data)
+                if self.delay_s and direction == "answers":
+                    asyncio.get_running_loop().call_later(self.delay_s, writer.write, data)
+                else:
+                    writer.write(data)
                 await writer.drain()
 
     async def _close(self) -> None:

@@ -28,6 +28,8 @@ ATTEMPT_S = 1.5
 BULK_ATTEMPT_S = 10.0
 #: How long a call is repeated. An election in etcd takes up to 2 s.
 _RETRY_FOR_S = 3.0
+#: How long a connection is kept although its calls fail. A new one may lead to another member behind the same URL.
+_RECONNECT_S = 3.0
 _PAUSE_S = 0.05
 _DENIED = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
 
@@ -42,6 +44,8 @@ class EtcdClient:
         self.endpoints: tuple[Endpoint, ...] = ()
         self.credentials: Credentials | None = None
         self._current = 0
+        #: How long the last answer took.
+        self._latency_s = 0.0
         self._watches: set[asyncio.Timeout] = set()
         self._closing: set[asyncio.Task[None]] = set()
         self._is_closed = asyncio.Event()
@@ -51,18 +55,22 @@ class EtcdClient:
         if credentials == self.credentials and list(spec.endpoints) == [each.url for each in self.endpoints]:
             return
         for old in self.endpoints:
-            task = asyncio.create_task(self._retire(old))
-            self._closing.add(task)
-            task.add_done_callback(self._closing.discard)
+            self._retire(old.channel)
         self.endpoints = tuple(Endpoint(url, credentials) for url in spec.endpoints)
         self.credentials = credentials
         self._use(0)
 
-    async def _retire(self, endpoint: Endpoint) -> None:
+    def _retire(self, channel: grpc.aio.Channel) -> None:
         """Closes a channel after a while. Closing cancels the tasks that wait for its calls, and fails their next."""
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._is_closed.wait(), 2 * BULK_ATTEMPT_S)
-        await endpoint.channel.close(grace=None)
+
+        async def close() -> None:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._is_closed.wait(), 2 * BULK_ATTEMPT_S)
+            await channel.close(grace=None)
+
+        task = asyncio.create_task(close())
+        self._closing.add(task)
+        task.add_done_callback(self._closing.discard)
 
     async def close(self) -> None:
         """Closes all connections. No call may be in progress."""
@@ -104,12 +112,22 @@ class EtcdClient:
 
         def method(channel: grpc.aio.Channel) -> Any:
             # Each renewal has a stream of its own, so that it has a time limit.
-            async def renew(request: etcd.LeaseRequest, **options: Any) -> list[int]:
-                return [each.ttl_s async for each in LeaseStub(channel).LeaseKeepAlive(iter([request]), **options)]
+            async def renew(request: etcd.LeaseRequest, **options: Any) -> int:
+                stub: Any = LeaseStub(channel)
+                stream = stub.LeaseKeepAlive(**options)
+                stream.add_done_callback(lambda _: None)  # lets it end by itself; etcd counts cancellations as failures
+                with contextlib.suppress(asyncio.InvalidStateError):  # `read` raises the cause
+                    await stream.write(request)
+                response = await stream.read()
+                with contextlib.suppress(grpc.aio.InternalError):  # the connection has just broken
+                    await stream.done_writing()  # any sooner, and etcd's gRPC proxy would not answer
+                return response.ttl_s if response else 0
 
             return renew
 
-        return int(max([0, *await self._call(method, etcd.LeaseRequest(id=lease_id), ATTEMPT_S / 2)]))
+        # A member that hangs must be left well before the lease ends, but a slow etcd must get the time that it needs.
+        attempt_s = min(ATTEMPT_S, ATTEMPT_S / 2 + self._latency_s)
+        return int(max(0, await self._call(method, etcd.LeaseRequest(id=lease_id), attempt_s)))
 
     async def revoke_lease(self, lease_id: int) -> None:
         """Ends a lease and deletes its keys."""
@@ -162,14 +180,20 @@ class EtcdClient:
         until_s = loop.time() + _RETRY_FOR_S
         failures: dict[Endpoint, grpc.aio.AioRpcError] = {}
         for attempt in itertools.count(1):
-            endpoint = self.endpoints[self._current]
+            endpoint, started_s = self.endpoints[self._current], loop.time()
             try:
-                return await method(endpoint.channel)(request, timeout=attempt_s, metadata=REQUIRE_LEADER)
+                response = await method(endpoint.channel)(request, timeout=attempt_s, metadata=REQUIRE_LEADER)
             except grpc.aio.AioRpcError as error:
                 if refusal := refusal_of(error, was_repeated=attempt > 1):
                     raise refusal from None
                 failures[endpoint] = error
+            else:
+                self._latency_s = loop.time() - started_s
+                return response
             if endpoint is self.endpoints[self._current]:
+                if attempt >= len(self.endpoints) and endpoint.connected_s + _RECONNECT_S < started_s:
+                    self._retire(endpoint.channel)
+                    endpoint.connect()
                 self._use((self._current + 1) % len(self.endpoints))
             if attempt >= len(self.endpoints):
                 if loop.time() >= until_s:

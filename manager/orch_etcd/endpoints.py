@@ -1,6 +1,8 @@
 """Connections to etcd's members, and explanations of why they fail."""
 
+import asyncio
 import http.client
+import re
 import socket
 import ssl
 from contextlib import closing
@@ -26,6 +28,8 @@ _OPTIONS = [
     # The library would otherwise share a connection between the channels from before and after a change of files.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.dns_min_time_between_resolutions_ms", 1000),
+    # A name may have an address for each member, and the first may be the sick one.
+    ("grpc.service_config", '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}'),
 ]
 _HTTP_TIMEOUT_S = 1.0
 _FILE_BYTES = 1 << 20
@@ -56,10 +60,11 @@ def read_credentials(spec: DatastoreSpec) -> Credentials:
     """
     has_ca_file = spec.ca_file and (not spec.ca_pem or Path(spec.ca_file).exists())
     ca = _read(spec.ca_file, "CA certificate") if has_ca_file else spec.ca_pem.encode()
+    ca = re.sub(rb"[^\0-\x7f]", b"?", ca)  # Python refuses such characters even in the comments of a bundle
     certificate, key = _read(spec.cert_file, "client certificate"), _read(spec.key_file, "client key")
     try:
         context = ssl.create_default_context(cadata=ca.decode("ascii") or None)
-    except (ssl.SSLError, UnicodeDecodeError):
+    except ssl.SSLError:
         reason = f"{spec.ca_file} is not a certificate in PEM format"
         raise DatastoreError(reason, "use the certificate of the CA that signed etcd's") from None
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as in gRPC
@@ -94,6 +99,11 @@ class Endpoint:
         self.url = url
         self._parts = urlsplit(url)
         self._credentials = credentials
+        self.connect()
+
+    def connect(self) -> None:
+        """Creates a new channel, which looks up the host name again. The caller must close the previous one."""
+        self.connected_s, credentials = asyncio.get_running_loop().time(), self._credentials
         target = f"dns:///{self._parts.netloc}"
         if self._parts.scheme == "https":
             tls = grpc.ssl_channel_credentials(
@@ -111,10 +121,12 @@ class Endpoint:
         except (OSError, http.client.HTTPException, ValueError, OverflowError):
             return 0
 
-    def explain(self, failure: grpc.aio.AioRpcError) -> DatastoreError:
+    def explain(self, failure: grpc.aio.AioRpcError) -> DatastoreError:  # noqa: PLR0911  # one for each cause
         """Returns why a call failed. It connects again, because gRPC reports most causes alike. Blocks."""
         if "no leader" in (failure.details() or ""):
             return DatastoreError("has no quorum", "start or reconnect more than half of etcd's members")
+        if "for learner" in (failure.details() or ""):
+            return DatastoreError("is a learner", "promote it with `etcdctl member promote`")
         try:
             is_etcd = b"etcdserver" in self._get("/version")
         except (OSError, http.client.HTTPException) as error:

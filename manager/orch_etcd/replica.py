@@ -77,8 +77,10 @@ class Replica:
                 if not await self._is_in_etcd(state, snapshot):
                     raise LogRewound
                 raise damaged(state.keys.record(applied.index + 1))
-            if not await self._restore(state, snapshot) and (await state.view()).snapshot == snapshot:
-                raise damaged(state.keys.parts(snapshot))
+            # A snapshot alone may be older than what this manager knew before its restart.
+            missing = await self._restore(state, snapshot, 0 if applied.index else view.last_index)
+            if missing and (await state.view()).snapshot == snapshot:
+                raise damaged(missing)
         if applied.index == view.last_index and applied.term != view.last_term:
             raise LogRewound
 
@@ -89,16 +91,26 @@ class Replica:
         ends = [(record.entries[-1].index, record.entries[-1].term) for record in records]
         return (self.applied.index, self.applied.term) in [(snapshot.meta.index, snapshot.meta.term), *ends]
 
-    async def _restore(self, state: SharedState, snapshot: Manifest) -> bool:
-        """Installs a snapshot. Returns False if its parts are gone."""
+    async def _restore(self, state: SharedState, snapshot: Manifest, last_index: int) -> bytes | None:
+        """Installs a snapshot and the log up to `last_index` in one step. If a key is gone, returns it instead."""
         started_s = time.monotonic()
         data = await state.read_snapshot(snapshot)
         if data is None:
-            return False
+            return state.keys.parts(snapshot)
+        records, index = [], snapshot.meta.index + 1
+        while (first := index) <= last_index:
+            for item in await state.records_from(first):
+                if item.value and item.key == state.keys.record(index):
+                    records.append(Record.from_bytes(index, state.keys.open(item.key, item.value)))
+                    index += len(records[-1].entries)
+            if index == first:
+                return state.keys.record(index)
         if data:
             (await asyncio.to_thread(self.machine.restore, io.BytesIO(data)))()
             self._observer.snapshot_installed(time.monotonic() - started_s)
             _log.info("etcd.snapshot_installed", index=snapshot.meta.index, size_bytes=len(data))
         self.applied.restored(snapshot.meta)
         self.membership = snapshot.meta.membership
-        return True
+        for record in records:
+            self.apply(record)
+        return None

@@ -5,6 +5,7 @@ import contextlib
 from dataclasses import replace
 from pathlib import Path
 
+from orch_consensus.engine import DatastoreStatus, EndpointStatus
 from orch_consensus.errors import (
     DatastoreError,
     DirectoryInUse,
@@ -63,6 +64,10 @@ class Session:
             DatastoreError: A file cannot be used.
             StateLocked: The key file was replaced by a sealed one. The process must exit, so that it can be unlocked.
         """
+        if not self._is_open.is_set():  # shown until the first measurement, which needs all the files
+            spec = await asyncio.to_thread(files.read_spec, self._directory)
+            unasked = tuple(EndpointStatus(url, "has not been asked yet") for url in spec.endpoints)
+            self.monitor.status = DatastoreStatus(spec.prefix, unasked)
         try:
             async with self._key_file:
                 access = await asyncio.to_thread(files.read_access, self._directory, self._unlock_key)
@@ -73,6 +78,8 @@ class Session:
         await self._configure(access.spec)
         self.access = access
         self.state = SharedState(self.client, Keyspace(self.access))
+        if not self._is_open.is_set():
+            self.monitor.status = DatastoreStatus(access.spec.prefix, ())
         self._is_open.set()
         return self.state
 
