@@ -236,6 +236,9 @@ class Orchd:
                 return [*notes, "the cluster still lists this node: remove it on a manager with orch node rm --force"]
             member = self._require_member("cannot leave")
             notes, is_last = [], False
+            if not force and member.manager is not None and member.manager.locked:
+                advice = "run orch cluster unlock first, or use --force to leave without notifying the other managers"
+                raise FailedPrecondition("cannot leave", "this node's manager is locked", advice)
             if member.is_manager:
                 try:
                     note, is_last = await step_down(
@@ -258,6 +261,7 @@ class Orchd:
             FailedPrecondition: the manager is not locked.
             InvalidArgument: the key is wrong.
         """
+        await self._wait_for_manager()  # one that has just started does not know yet that it is locked
         member = self._require_member("cannot unlock")
         manager = member.manager
         if manager is None or not manager.locked:

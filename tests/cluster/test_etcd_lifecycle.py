@@ -240,8 +240,10 @@ def test_a_killed_manager_needs_the_current_unlock_key(bare: Playground) -> None
     for node in (2, 1):
         bare.orch("node", "ls", node=node)
         bare.kill("manager", node)
-        wait_for_problem(bare, "orch cluster unlock", node)
+        # The manager has not yet found out that it is locked.
         assert "does not unlock" in bare.orch("cluster", "unlock", stdin=old, node=node, ok=False).stderr
+        wait_for_problem(bare, "orch cluster unlock", node)
+        assert "orch cluster unlock" in bare.orch("cluster", "leave", node=node, ok=False).stderr
         bare.orch("cluster", "unlock", stdin=new, node=node)
         wait_for(lambda node=node: not bare.orch("node", "ls", node=node, ok=False).status, "a leader")  # type: ignore[misc]
     bare.orch("cluster", "leave", node=2)

@@ -11,7 +11,7 @@ from orch_proto import control_pb2 as control
 from orch_proto import specs_pb2 as specs
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2_grpc import ControlStub
-from orch_rpc.channels import unix_channel
+from orch_rpc.channels import is_listening, unix_channel
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable, rpc_errors
 from orch_rpc.identity import FORMER_MANAGER_ADVICE
 from orch_support import loggers
@@ -49,6 +49,8 @@ async def step_down(socket: Path, membership: NodeMembership, *, force: bool, us
     """
     try:
         async with asyncio.timeout(_WAIT_S), unix_channel(socket) as channel:
+            if not is_listening(socket):
+                raise Unavailable("this node's manager is not running")
             stub = ControlStub(channel)
             with rpc_errors("leave the cluster"):
                 info = await stub.ClusterInfo(control.ClusterInfoRequest(), timeout=_CALL_TIMEOUT_S)
