@@ -191,7 +191,8 @@ class EtcdClient:
                 self._latency_s = loop.time() - started_s
                 return response
             if endpoint is self.endpoints[self._current]:
-                if attempt >= len(self.endpoints) and endpoint.connected_s + _RECONNECT_S < started_s:
+                is_connected = endpoint.channel.get_state() is grpc.ChannelConnectivity.READY  # or gRPC is still trying
+                if is_connected and attempt >= len(self.endpoints) and endpoint.connected_s + _RECONNECT_S < started_s:
                     self._retire(endpoint.channel)
                     endpoint.connect()
                 self._use((self._current + 1) % len(self.endpoints))

@@ -114,4 +114,4 @@ async def test_a_manager_with_a_malformed_file_still_names_its_etcd(cluster: Etc
     await asyncio.to_thread((cluster.path(1) / file).write_text, "nonsense")
     status = (await cluster.start(1)).status().datastore
     assert status is not None
-    assert (status.prefix, [each.url for each in status.endpoints]) == (spec.prefix, spec.endpoints)
+    assert (status.prefix, [each.url for each in status.endpoints]) == (spec.prefix, list(spec.endpoints))
