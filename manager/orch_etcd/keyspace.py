@@ -48,6 +48,10 @@ class Keyspace:
         self.log = self.root + b"log/"
         self.snapshots = self.root + b"snapshot/"
 
+    def alive_key(self, raft_id: int) -> bytes:
+        """Returns the key that shows that a manager is running."""
+        return b"%s%d" % (self.alive, raft_id)
+
     def probe(self, raft_id: int) -> bytes:
         """Returns the key of a follower's probe."""
         return b"%s%d" % (self.probes, raft_id)

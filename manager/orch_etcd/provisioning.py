@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from orch_consensus.engine import SnapshotWriter
-from orch_consensus.errors import DatastoreError
+from orch_consensus.errors import DatastoreError, DatastoreFull
 from orch_consensus.keys import Keyring
 from orch_consensus.membership import Membership, SnapshotMeta
 from orch_etcd.client import EtcdClient
@@ -17,6 +17,7 @@ from orch_etcd.keyspace import Keyspace, delete, end_of, is_unchanged, pair, put
 from orch_etcd.shared_state import FORMAT, SharedState, describe
 from orch_proto import defaults
 from orch_proto.datastore_pb2 import DatastoreAccess, DatastoreSpec
+from orch_proto.etcd_pb2 import KeyValue
 
 _OTHER_PREFIX = "give this cluster a prefix of its own with --datastore-prefix"
 _POLL_S = 0.2
@@ -52,7 +53,11 @@ async def check_spec(spec: DatastoreSpec, *, index: int = 0) -> str:
         await state.client.check_endpoints(state.keys.state)
         found = (await state.client.get(state.keys.state)).kvs
         written = (await state.client.get(state.keys.written)).kvs
-        return describe(found[0])["id"] if found and written and int(written[0].value.split()[0]) >= index else ""
+        return describe(found[0])["id"] if found and written and _last_index(written[0]) >= index else ""
+
+
+def _last_index(written: KeyValue) -> int:
+    return int(written.value.split()[0])
 
 
 async def check_access(access: DatastoreAccess) -> None:
@@ -81,7 +86,7 @@ async def create_state(
         term: The initial term. The first leader has a higher one.
         cluster_id: The cluster that the contents belong to.
         overwrite: Whether to replace another state whose managers have stopped. What an interrupted attempt of the
-            same cluster has left is always replaced.
+            same cluster has left is replaced anyway, unless it is newer.
     """
     stream = io.BytesIO()
     if write_state is not None:
@@ -89,7 +94,7 @@ async def create_state(
     async with _connected(access) as state:
         keys = state.keys
         await state.client.check_endpoints(keys.state)
-        term_revision = await _check_vacant(state, cluster_id, overwrite=overwrite)
+        term_revision = await _check_vacant(state, cluster_id, index, overwrite=overwrite)
         manifest = await state.write_parts(SnapshotMeta(index, term, membership), stream.getvalue())
         description = json.dumps({"format": FORMAT, "id": access.state_id, "cluster": cluster_id}).encode()
         await state.client.transact(
@@ -108,7 +113,7 @@ async def create_state(
             raise DatastoreError(f"another cluster has just taken the prefix {keys.prefix} in etcd", _OTHER_PREFIX)
 
 
-async def _check_vacant(state: SharedState, cluster_id: str, *, overwrite: bool) -> int:
+async def _check_vacant(state: SharedState, cluster_id: str, index: int, *, overwrite: bool) -> int:
     """Checks that the prefix may be used, and returns the revision of its term, or 0 if it has none."""
     keys = state.keys
     loop = asyncio.get_running_loop()
@@ -118,8 +123,12 @@ async def _check_vacant(state: SharedState, cluster_id: str, *, overwrite: bool)
         term_revision = found[keys.term].mod_revision if keys.term in found else 0
         if keys.state not in found:
             return term_revision
-        has_had_leader = term_revision != found[keys.state].mod_revision
-        if not overwrite and (has_had_leader or describe(found[keys.state])["cluster"] not in ("", cluster_id)):
+        is_leftover = (
+            term_revision == found[keys.state].mod_revision  # it has never had a leader
+            and describe(found[keys.state])["cluster"] in ("", cluster_id)
+            and (keys.written not in found or _last_index(found[keys.written]) <= index)
+        )
+        if not overwrite and not is_leftover:
             raise DatastoreError(
                 f"etcd already holds a cluster under {keys.prefix}",
                 f"join it with `orch cluster join`, {_OTHER_PREFIX}, or erase it with --datastore-overwrite",
@@ -137,13 +146,17 @@ async def erase_state(access: DatastoreAccess, *, last_member: int = 0) -> None:
 
     Args:
         access: The state. Its sealing key is not used.
-        last_member: If set, this fails while a manager with another Raft ID is running.
+        last_member: The Raft ID of the caller, if it belongs to the state. No other manager may be running.
     """
     async with _connected(access) as state:
         keys = state.keys
-        for item in (await state.client.get(keys.state)).kvs:
-            if describe(item)["id"] == access.state_id:
-                alive = {each.key for each in (await state.client.get(keys.alive, end_of(keys.alive))).kvs}
-                if last_member and alive - {b"%s%d" % (keys.alive, last_member)}:
-                    raise DatastoreError("another manager is still using it", "make that manager leave first")
-                await state.client.delete(keys.root, end_of(keys.root))
+        found = {item.key: item for item in (await state.client.get(keys.meta, end_of(keys.meta))).kvs}
+        if keys.state not in found or describe(found[keys.state])["id"] != access.state_id:
+            return
+        if any(key.startswith(keys.alive) for key in found.keys() - {keys.alive_key(last_member)}):
+            raise DatastoreError("another manager is still using it", "make that manager leave first")
+        try:
+            is_same_state = is_unchanged(keys.state, found[keys.state].mod_revision)
+            await state.client.transact([is_same_state], [delete(keys.root, end_of(keys.root))])
+        except DatastoreFull:  # so no other state can be created either
+            await state.client.delete(keys.root, end_of(keys.root))

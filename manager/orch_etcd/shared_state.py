@@ -100,7 +100,7 @@ class SharedState:
     async def register(self, raft_id: int, lease_id: int) -> None:
         """Announces that a manager runs and has the state, for as long as its lease lasts."""
         with contextlib.suppress(Obsolete):
-            await self.client.transact([], [put(b"%s%d" % (self.keys.alive, raft_id), b"", lease_id)])
+            await self.client.transact([], [put(self.keys.alive_key(raft_id), b"", lease_id)])
 
     async def elect(self, view: View, leader: Leader, *conditions: etcd.Compare) -> None:
         """Installs a leader, unless there has been an election since `view`. This fences off the previous one."""

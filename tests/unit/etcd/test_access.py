@@ -13,9 +13,11 @@ from orch_consensus.engine import Role
 from orch_consensus.errors import DatastoreError, DatastoreFull
 from orch_consensus.membership import Membership
 from orch_etcd import provisioning
+from orch_etcd.client import EtcdClient
 from orch_etcd.directory import write_key, write_spec
 from orch_etcd.provisioning import check_access, check_spec, create_state, erase_state, new_access
 from orch_proto.datastore_pb2 import DatastoreSpec
+from orch_proto.etcd_pb2 import RangeResponse
 from polling import until
 from unit.consensus.clusters import member, numbered, propose, running, write
 from unit.etcd.etcd_cluster import EtcdCluster
@@ -302,6 +304,42 @@ async def test_a_prefix_holds_one_cluster(
 
 
 @running
+async def test_a_late_erasure_spares_the_next_state(
+    cluster: EtcdCluster, other: EtcdCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every manager erases what a migration has left. A slow one must not erase the state of the next migration."""
+    await cluster.bootstrap()
+    get = EtcdClient.get
+
+    async def slow_get(client: EtcdClient, *keys: bytes) -> RangeResponse:
+        response = await get(client, *keys)
+        monkeypatch.setattr(EtcdClient, "get", get)
+        await other.bootstrap(overwrite=True)
+        return response
+
+    monkeypatch.setattr(EtcdClient, "get", slow_get)
+    await erase_state(cluster.access)
+    await check_access(other.access)
+
+
+@running
+async def test_a_state_in_use_is_not_erased(cluster: EtcdCluster) -> None:
+    """A manager that was recovered by force takes a migration for failed, although the others have switched."""
+    await cluster.grow(1)
+    with pytest.raises(DatastoreError, match="another manager is still using it"):
+        await erase_state(cluster.access)
+    await check_access(cluster.access)
+
+
+@running
+async def test_an_older_copy_does_not_replace_a_state_that_awaits_its_first_leader(cluster: EtcdCluster) -> None:
+    """After a migration's switch, that state is the only one. Neither a deposed leader nor a restore may replace it."""
+    await create_state(cluster.access, MEMBERSHIP, cluster_id="ours", index=20)
+    with pytest.raises(DatastoreError, match="already holds a cluster"):
+        await create_state(new_access(cluster.access.spec), MEMBERSHIP, cluster_id="ours", index=19)
+
+
+@running
 async def test_an_interrupted_creation_can_be_repeated(cluster: EtcdCluster) -> None:
     """A state that has never had a leader is replaced, unless it belongs to another cluster."""
     await create_state(new_access(cluster.access.spec), MEMBERSHIP, cluster_id="ours")
@@ -324,7 +362,7 @@ async def test_clusters_with_other_prefixes_are_left_alone(
             cluster.configure(snapshot_every_entries=5)
             await write(await cluster.grow(1), [cluster.keys.root] * 20, at_once=5)
             await until(lambda: cluster.recorders[1].snapshots)  # noqa: B023
-        await erase_state(erased.access)
+        await erase_state(erased.access, last_member=1)
         await erased.problem(1, f"etcd holds no cluster under {prefixes[0]}")
         await kept.restart()
         assert await kept.agree() == [kept.keys.root] * 20
