@@ -173,7 +173,7 @@ class EngineStatus:
     last_snapshot_index: int
     waiting_proposals: int
     members: tuple[Member, ...]
-    #: Progress of the other members. Only set on the leader.
+    #: Progress of the other members. The embedded engine sets it only on the leader.
     peers: tuple[PeerProgress, ...] = ()
     #: Raft IDs of former members.
     removed_ids: frozenset[int] = frozenset()

@@ -13,7 +13,7 @@ import grpc
 import grpc.aio
 
 from orch_consensus.errors import DatastoreError
-from orch_etcd.endpoints import Credentials, Endpoint
+from orch_etcd.endpoints import EtcdEndpoint, TlsFiles
 from orch_etcd.errors import Obsolete, QuotaExceeded
 from orch_proto import etcd_pb2 as etcd
 from orch_proto.datastore_pb2 import DatastoreSpec
@@ -41,8 +41,8 @@ class EtcdClient:
     """
 
     def __init__(self) -> None:
-        self.endpoints: tuple[Endpoint, ...] = ()
-        self.credentials: Credentials | None = None
+        self.endpoints: tuple[EtcdEndpoint, ...] = ()
+        self.tls_files: TlsFiles | None = None
         self._current = 0
         #: How long the last answer took.
         self._latency_s = 0.0
@@ -50,14 +50,14 @@ class EtcdClient:
         self._closing: set[asyncio.Task[None]] = set()
         self._is_closed = asyncio.Event()
 
-    def configure(self, spec: DatastoreSpec, credentials: Credentials) -> None:
-        """Sets the endpoints and credentials. Calls in progress may finish on the old connections."""
-        if credentials == self.credentials and list(spec.endpoints) == [each.url for each in self.endpoints]:
+    def configure(self, spec: DatastoreSpec, tls_files: TlsFiles) -> None:
+        """Sets the endpoints and TLS files. Calls in progress may finish on the old connections."""
+        if tls_files == self.tls_files and list(spec.endpoints) == [each.url for each in self.endpoints]:
             return
         for old in self.endpoints:
             self._retire(old.channel)
-        self.endpoints = tuple(Endpoint(url, credentials) for url in spec.endpoints)
-        self.credentials = credentials
+        self.endpoints = tuple(EtcdEndpoint(url, tls_files) for url in spec.endpoints)
+        self.tls_files = tls_files
         self._use(0)
 
     def _retire(self, channel: grpc.aio.Channel) -> None:
@@ -178,7 +178,7 @@ class EtcdClient:
     async def _call(self, method: Callable[[Any], Any], request: object, attempt_s: float = ATTEMPT_S) -> Any:
         loop = asyncio.get_running_loop()
         until_s = loop.time() + _RETRY_FOR_S
-        failures: dict[Endpoint, grpc.aio.AioRpcError] = {}
+        failures: dict[EtcdEndpoint, grpc.aio.AioRpcError] = {}
         for attempt in itertools.count(1):
             endpoint, started_s = self.endpoints[self._current], loop.time()
             try:
@@ -224,7 +224,7 @@ def refusal_of(error: grpc.aio.AioRpcError, *, was_repeated: bool = False) -> Da
     return None
 
 
-async def _explain(failures: dict[Endpoint, grpc.aio.AioRpcError]) -> DatastoreError:
+async def _explain(failures: dict[EtcdEndpoint, grpc.aio.AioRpcError]) -> DatastoreError:
     """Returns one error that names the cause at each endpoint."""
     causes = await asyncio.gather(*(asyncio.to_thread(each.explain, failure) for each, failure in failures.items()))
     urls: dict[str, list[str]] = {}

@@ -15,12 +15,12 @@ from orch_consensus.engine import TERMS_AHEAD, LeadershipChange, Member, Observe
 from orch_consensus.errors import DatastoreError, DatastoreFull, FatalError, NotLeader, Removed
 from orch_consensus.exit_watch import wait_for_exit
 from orch_consensus.leadership import LeadershipFeed
+from orch_etcd.applied_state import AppliedState
+from orch_etcd.connection import EtcdConnection
 from orch_etcd.errors import LeadershipLost, LogRewound
 from orch_etcd.isolation import wait_for_isolation
 from orch_etcd.keyspace import end_of
 from orch_etcd.lease import Lease
-from orch_etcd.replica import Replica
-from orch_etcd.session import Session
 from orch_etcd.shared_state import Leader, View
 from orch_etcd.writer import EtcdOptions, Writer
 from orch_proto import defaults
@@ -47,13 +47,18 @@ class Coordinator:
     """This manager's part in the cluster."""
 
     def __init__(
-        self, session: Session, replica: Replica, feed: LeadershipFeed, options: EtcdOptions, observer: Observer
+        self,
+        connection: EtcdConnection,
+        local: AppliedState,
+        feed: LeadershipFeed,
+        options: EtcdOptions,
+        observer: Observer,
     ) -> None:
-        self._session = session
-        self._replica = replica
+        self._connection = connection
+        self._local = local
         self._options = options
         self._observer = observer
-        self.lease = Lease(session.client, options.lease_s)
+        self.lease = Lease(connection.client, options.lease_s)
         self._feed = feed
         self.leadership = LeadershipChange(0, is_leader=False, leader_id=None)
         feed.publish(self.leadership)
@@ -76,8 +81,8 @@ class Coordinator:
         """Runs until cancelled. Raises `FatalError` if the process must exit."""
         while True:
             try:
-                keys = (await self._session.open()).keys
-                watch = self._session.client.watch(keys.meta, keys.written, lambda _: self.refresh())
+                keys = (await self._connection.open()).keys
+                watch = self._connection.client.watch(keys.meta, keys.written, lambda _: self.refresh())
                 await run_together(watch, self._follow_and_lead())
             except DatastoreError as error:
                 if self.problem is None or self.problem.reason != error.reason:
@@ -116,7 +121,7 @@ class Coordinator:
 
     async def _follow(self) -> Leader:
         """Applies the log until this manager is elected and has applied all of it."""
-        state, records = self._session.state, deque[etcd.KeyValue](maxlen=_WATCHED_RECORDS)
+        state, records = self._connection.state, deque[etcd.KeyValue](maxlen=_WATCHED_RECORDS)
 
         def watched(items: list[etcd.KeyValue]) -> None:
             records.extend(item for item in items if item.value)
@@ -129,9 +134,9 @@ class Coordinator:
             while True:
                 await self._wait_for_work()
                 items = [records.popleft() for _ in range(len(records))]
-                await self._replica.apply_sealed(state, items)
+                await self._local.apply_sealed(state, items)
                 self._check_membership()
-                has_gap = bool(items) and items[-1].key > state.keys.record(self._replica.applied.index)
+                has_gap = bool(items) and items[-1].key > state.keys.record(self._local.applied.index)
                 if (has_gap or self._is_refresh_due()) and (leader := await self._follow_once()):
                     return leader
 
@@ -143,19 +148,19 @@ class Coordinator:
         """Catches up with etcd, and stands for election if necessary. Returns the leader if it is this manager."""
         readers = len(self._readers)
         view = await self._read_view()
-        await self._replica.catch_up(self._session.state, view)
+        await self._local.catch_up(self._connection.state, view)
         self._check_membership()
-        former_lease_id = view.alive.get(self._session.member.raft_id) if self._is_first_view else None
+        former_lease_id = view.alive.get(self._connection.member.raft_id) if self._is_first_view else None
         self._is_first_view = False
         if former_lease_id:
             # The lock on the directory proves that the process which held this lease has ended.
-            await self._session.client.revoke_lease(former_lease_id)
+            await self._connection.client.revoke_lease(former_lease_id)
             self.refresh()
             return None
         await self._register(view)
         self.problem, leader = None, view.leader
-        is_own = leader is not None and leader.raft_id == self._session.member.raft_id
-        is_rewound = view.term < self._session.member.term
+        is_own = leader is not None and leader.raft_id == self._connection.member.raft_id
+        is_rewound = view.term < self._connection.member.term
         holds_lease = leader is not None and leader.lease_id == self.lease.id
         if holds_lease and not self._is_voter():
             await self.lease.revoke()  # lets a voter take over
@@ -168,26 +173,26 @@ class Coordinator:
         # A term is led only once, because a write from the first time may still arrive.
         if self._may_lead() and (leader is None or holds_lease or is_rewound):
             with contextlib.suppress(DatastoreFull):
-                await self.elect(view, self._session.member.raft_id, self.lease.id)
+                await self.elect(view, self._connection.member.raft_id, self.lease.id)
                 return None
         self.has_started.set()
         return None
 
     async def _register(self, view: View) -> None:
         """Makes sure that this manager has a lease and is listed as alive, unless etcd is full."""
-        raft_id = self._session.member.raft_id
+        raft_id = self._connection.member.raft_id
         with contextlib.suppress(DatastoreFull):
             if not self.lease.id:
                 await self.lease.grant()
             if raft_id not in view.alive:
-                await self._session.state.register(raft_id, self.lease.id)
+                await self._connection.state.register(raft_id, self.lease.id)
 
     async def elect(self, view: View, raft_id: int, lease_id: int, *conditions: etcd.Compare) -> None:
         """Makes a manager the leader, unless there has been an election since `view`."""
-        seen = self._session.member.term
+        seen = self._connection.member.term
         term = view.term + 1 if view.term >= seen else seen + TERMS_AHEAD
         self._observer.election_started()
-        await self._session.state.elect(view, Leader(raft_id, term, lease_id), *conditions)
+        await self._connection.state.elect(view, Leader(raft_id, term, lease_id), *conditions)
         self.refresh()
 
     async def _watch_leader(self) -> None:
@@ -195,7 +200,7 @@ class Coordinator:
         while True:
             announced = self.leadership
             leader = self.view.leader if self.view is not None and announced.leader_id else None
-            member = self._replica.membership.find(leader.raft_id) if leader is not None else None
+            member = self._local.membership.find(leader.raft_id) if leader is not None else None
             changed = self._wait_for_change(announced)
             if leader is None or member is None:
                 await changed
@@ -204,7 +209,7 @@ class Coordinator:
                 await run_together(changed, self._wait_for_new_address(member), *exits)
 
     async def _wait_for_new_address(self, member: Member) -> None:
-        while self._replica.membership.find(member.raft_id) == member:  # noqa: ASYNC110  # too rare for an event
+        while self._local.membership.find(member.raft_id) == member:  # noqa: ASYNC110  # too rare for an event
             await asyncio.sleep(_POLL_S)
 
     async def _wait_for_change(self, announced: LeadershipChange) -> None:
@@ -216,11 +221,11 @@ class Coordinator:
         location = parse_address(address)
         await wait_for_exit(location.host, location.port)
         _log.info("etcd.leader_refuses_connections", leader=f"{leader.raft_id:x}")
-        view, raft_id = self.view, self._session.member.raft_id
+        view, raft_id = self.view, self._connection.member.raft_id
         if view is not None and view.leader == leader and self._may_lead():
             with contextlib.suppress(DatastoreError):
                 # A firewall can refuse connections too, so the leader gets a chance to object.
-                is_unanswered = await self._session.state.probe(leader, raft_id)
+                is_unanswered = await self._connection.state.probe(leader, raft_id)
                 for _ in range(math.ceil(_MINORITY_PROBE_S / _PROBE_S)):
                     await asyncio.sleep(_PROBE_S)
                     if self._is_suspected_by_majority():
@@ -231,7 +236,7 @@ class Coordinator:
         """Returns whether more than half of the running voters, among whom the leader counts, wait for its answer."""
         if self.view is None:
             return False
-        running = {voter.raft_id for voter in self._replica.membership.voters} & self.view.alive.keys()
+        running = {voter.raft_id for voter in self._local.membership.voters} & self.view.alive.keys()
         return 2 * len(running & self.view.prober_ids) > len(running)
 
     # ---- leading ---------------------------------------------------------------------------------
@@ -239,7 +244,7 @@ class Coordinator:
     async def _lead(self, leader: Leader) -> None:
         """Leads for one term. Raises `LeadershipLost` or `DatastoreError` at its end."""
         self._led_term = leader.term
-        writer = self.writer = Writer(self._session.state, self._replica, leader, self._observer, self._on_applied)
+        writer = self.writer = Writer(self._connection.state, self._local, leader, self._observer, self._on_applied)
         self._announce(leader)
         self.has_started.set()
         reason = "this manager lost its leadership"
@@ -261,12 +266,12 @@ class Coordinator:
         finally:
             self.writer = None
             self._announce(None)
-            self._replica.proposals.drop_in_flight(reason)
-            self._replica.proposals.refuse_waiting(NotLeader(None, leader.raft_id))
+            self._local.proposals.drop_in_flight(reason)
+            self._local.proposals.refuse_waiting(NotLeader(None, leader.raft_id))
 
     async def _confirm_leadership(self, writer: Writer) -> None:
         """Answers probes and read barriers for as long as etcd names this leader."""
-        state, leader = self._session.state, writer.leader
+        state, leader = self._connection.state, writer.leader
         if self._readers:
             self.refresh()
         while True:
@@ -279,7 +284,7 @@ class Coordinator:
             if view.prober_ids:
                 await state.answer_probes()
             await self._register(view)
-            while readers and self._replica.applied.index < view.last_index:
+            while readers and self._local.applied.index < view.last_index:
                 self._applied.clear()  # the answer to the last write is on its way
                 await self._applied.wait()
             self._release_readers(readers)
@@ -287,7 +292,7 @@ class Coordinator:
     async def _hand_over_when_isolated(self, leader: Leader) -> None:
         def followers() -> list[Member]:
             alive = self.view.alive if self.view is not None else {}
-            return [each for each in self._replica.membership.voters if each.raft_id in alive.keys() - {leader.raft_id}]
+            return [each for each in self._local.membership.voters if each.raft_id in alive.keys() - {leader.raft_id}]
 
         while True:
             successor = (await wait_for_isolation(followers)).raft_id
@@ -302,15 +307,15 @@ class Coordinator:
         raise LeadershipLost
 
     async def _save_snapshots(self, writer: Writer) -> None:
-        applied, options = self._replica.applied, self._options
+        applied, options = self._local.applied, self._options
         while True:
             self._applied.clear()
             await self._applied.wait()
-            quota_share = self._session.monitor.quota_bytes // _QUOTA_SHARE or options.snapshot_every_bytes
+            quota_share = self._connection.monitor.quota_bytes // _QUOTA_SHARE or options.snapshot_every_bytes
             is_due = applied.bytes_since_snapshot >= min(options.snapshot_every_bytes, quota_share)
             if is_due or applied.index - self._snapshot_index >= options.snapshot_every_entries:
                 self._snapshot_index, applied.bytes_since_snapshot = applied.index, 0
-                if not await writer.save_snapshot(compact=not self._session.access.spec.skip_compaction):
+                if not await writer.save_snapshot(compact=not self._connection.access.spec.skip_compaction):
                     self._snapshot_index = -options.snapshot_every_entries
                     await asyncio.sleep(_SNAPSHOT_RETRY_S)
 
@@ -333,9 +338,9 @@ class Coordinator:
 
     async def _read_view(self) -> View:
         self._refresh_at_s = asyncio.get_running_loop().time() + _POLL_S
-        applied = self._replica.applied
+        applied = self._local.applied
         applied_before = applied.index
-        view = await self._session.state.view()
+        view = await self._connection.state.view()
         if view.last_index < applied_before:
             raise LogRewound
         if self.view is not None and self.writer is None and view.snapshot != self.view.snapshot:
@@ -343,22 +348,22 @@ class Coordinator:
         if self.writer is None:
             self._snapshot_index = view.snapshot.meta.index
         self.view = view
-        self._session.saw_term(view.term)
+        self._connection.saw_term(view.term)
         return view
 
     def _release_readers(self, count: int) -> None:
         """Resolves the first read barriers, which were requested before the last view was read."""
         for reader in self._readers[:count]:
             if not reader.done():
-                reader.set_result(self._replica.applied.index)
+                reader.set_result(self._local.applied.index)
         del self._readers[:count]
 
     def _check_membership(self) -> None:
-        if self._session.member.raft_id in self._replica.membership.removed_ids:
-            raise Removed(self._session.member.raft_id)
+        if self._connection.member.raft_id in self._local.membership.removed_ids:
+            raise Removed(self._connection.member.raft_id)
 
     def _is_voter(self) -> bool:
-        member = self._replica.membership.find(self._session.member.raft_id)
+        member = self._local.membership.find(self._connection.member.raft_id)
         return member is not None and member.suffrage is Suffrage.VOTER
 
     def _may_lead(self) -> bool:

@@ -27,7 +27,7 @@ _MEMBER = "member.json"
 
 
 @dataclass(frozen=True, slots=True)
-class MemberFile:
+class EtcdMemberFile:
     """The contents of member.json."""
 
     raft_id: int
@@ -51,7 +51,7 @@ def write_directory(directory: Path, access: DatastoreAccess, raft_id: int, unlo
         OsFiles().create_directory(directory)
         write_spec(directory, access.spec)
         write_key(directory, access, unlock_key)
-        write_member(directory, MemberFile(raft_id, access.state_id))
+        write_member(directory, EtcdMemberFile(raft_id, access.state_id))
     except OSError as error:
         raise DurabilityLost(f"prepare {directory} for a manager", error) from error
 
@@ -66,12 +66,12 @@ def write_key(directory: Path, access: DatastoreAccess, unlock_key: bytes | None
     write_key_file(OsFiles(), directory / _KEY, Keyring.parse(access.sealing_key, directory / _KEY), unlock_key)
 
 
-def write_member(directory: Path, member: MemberFile) -> None:
+def write_member(directory: Path, member: EtcdMemberFile) -> None:
     """Replaces member.json. Raises OSError on failure."""
     write_file(directory / _MEMBER, json.dumps(asdict(member)).encode() + b"\n")
 
 
-def read_member(directory: Path) -> MemberFile:
+def read_member(directory: Path) -> EtcdMemberFile:
     """Reads member.json.
 
     Raises:
@@ -79,7 +79,7 @@ def read_member(directory: Path) -> MemberFile:
     """
     try:
         fields = json.loads((directory / _MEMBER).read_bytes())
-        return MemberFile(int(fields["raft_id"]), str(fields["state_id"]), int(fields["term"]))
+        return EtcdMemberFile(int(fields["raft_id"]), str(fields["state_id"]), int(fields["term"]))
     except (OSError, ValueError, KeyError, TypeError):
         raise MemberFileCorrupt(directory / _MEMBER) from None
 

@@ -41,7 +41,7 @@ CHECK_ETCD = "check etcd with `etcdctl endpoint health`"
 
 
 @dataclass(frozen=True, slots=True)
-class Credentials:
+class TlsFiles:
     """The contents of the TLS files, in PEM. Each is empty if the file is not set."""
 
     ca: bytes
@@ -52,7 +52,7 @@ class Credentials:
     context: ssl.SSLContext = field(compare=False)
 
 
-def read_credentials(spec: DatastoreSpec) -> Credentials:
+def read_tls_files(spec: DatastoreSpec) -> TlsFiles:
     """Reads the TLS files.
 
     Raises:
@@ -77,7 +77,7 @@ def read_credentials(spec: DatastoreSpec) -> Credentials:
         except (OSError, ValueError):
             reason = f"{spec.cert_file} and {spec.key_file} are not a certificate and its key"
             raise DatastoreError(reason, "use a matching pair in PEM format, without a passphrase") from None
-    return Credentials(ca, certificate, key, expiry_unix_ms, context)
+    return TlsFiles(ca, certificate, key, expiry_unix_ms, context)
 
 
 def _read(path: str, what: str) -> bytes:
@@ -92,22 +92,22 @@ def _read(path: str, what: str) -> bytes:
         raise DatastoreError(f"the {what} for etcd, {path}, cannot be read ({error.strerror})", advice) from error
 
 
-class Endpoint:
+class EtcdEndpoint:
     """One client URL of etcd. The caller must close `channel`."""
 
-    def __init__(self, url: str, credentials: Credentials) -> None:
+    def __init__(self, url: str, tls_files: TlsFiles) -> None:
         self.url = url
         self._parts = urlsplit(url)
-        self._credentials = credentials
+        self._tls_files = tls_files
         self.connect()
 
     def connect(self) -> None:
         """Creates a new channel, which looks up the host name again. The caller must close the previous one."""
-        self.connected_s, credentials = asyncio.get_running_loop().time(), self._credentials
+        self.connected_s, tls_files = asyncio.get_running_loop().time(), self._tls_files
         target = f"dns:///{self._parts.netloc}"
         if self._parts.scheme == "https":
             tls = grpc.ssl_channel_credentials(
-                credentials.ca or None, credentials.key or None, credentials.certificate or None
+                tls_files.ca or None, tls_files.key or None, tls_files.certificate or None
             )
             self.channel = grpc.aio.secure_channel(target, tls, options=_OPTIONS)
         else:
@@ -146,7 +146,7 @@ class Endpoint:
             return DatastoreError(f"has a certificate that is not trusted ({error.verify_message})", advice)
         if "PROTOCOL_VERSION" in alert:
             return DatastoreError("does not support TLS 1.3", "use Debian's etcd, or version 3.5.8 or later")
-        if "ALERT" in alert and not self._credentials.certificate:
+        if "ALERT" in alert and not self._tls_files.certificate:
             return DatastoreError("requires a client certificate", "set --datastore-certfile and --datastore-keyfile")
         if "ALERT" in alert:
             advice = "use one that etcd's --trusted-ca-file signed for client authentication and that has not expired"
@@ -162,7 +162,7 @@ class Endpoint:
 
     def _get(self, path: str) -> bytes:
         connection = (
-            http.client.HTTPSConnection(self._parts.netloc, timeout=_HTTP_TIMEOUT_S, context=self._credentials.context)
+            http.client.HTTPSConnection(self._parts.netloc, timeout=_HTTP_TIMEOUT_S, context=self._tls_files.context)
             if self._parts.scheme == "https"
             else http.client.HTTPConnection(self._parts.netloc, timeout=_HTTP_TIMEOUT_S)
         )

@@ -32,12 +32,12 @@ from orch_consensus.errors import (
 )
 from orch_consensus.leadership import LeadershipFeed
 from orch_consensus.proposals import Proposal
+from orch_etcd.applied_state import AppliedState
+from orch_etcd.connection import EtcdConnection
 from orch_etcd.coordinator import Coordinator, run_together
 from orch_etcd.errors import QuotaExceeded
 from orch_etcd.quorum import EtcdQuorum
 from orch_etcd.records import encode_change
-from orch_etcd.replica import Replica
-from orch_etcd.session import Session
 from orch_etcd.writer import EtcdOptions, MembershipProposal, Writer
 from orch_proto.datastore_pb2 import DatastoreAccess
 from orch_support import loggers
@@ -60,7 +60,7 @@ class EtcdEngine:
     """
 
     quorum = EtcdQuorum()
-    _session: Session
+    _connection: EtcdConnection
     _coordinator: Coordinator
 
     def __init__(
@@ -76,7 +76,7 @@ class EtcdEngine:
         self._options = options or EtcdOptions()
         self._observer = observer or Observer()
         self._unlock_key = unlock_key
-        self._replica = Replica(state_machine, self._observer)
+        self._local = AppliedState(state_machine, self._observer)
         self._feed = LeadershipFeed()
         self._task: asyncio.Task[None] | None = None
         self._stopping = asyncio.Event()
@@ -86,7 +86,7 @@ class EtcdEngine:
     @property
     def access(self) -> DatastoreAccess:
         """What another manager needs to use the same state. Only valid once the state has been read."""
-        return self._session.access
+        return self._connection.access
 
     # ---- lifecycle -------------------------------------------------------------------------------
 
@@ -97,8 +97,8 @@ class EtcdEngine:
         """
         if self._task is not None or self._stopping.is_set():
             raise EngineStopped("an engine can only be started once")
-        self._session = Session(self._directory, self._unlock_key)
-        self._coordinator = Coordinator(self._session, self._replica, self._feed, self._options, self._observer)
+        self._connection = EtcdConnection(self._directory, self._unlock_key)
+        self._coordinator = Coordinator(self._connection, self._local, self._feed, self._options, self._observer)
         self._task = asyncio.create_task(self._run(), name="etcd")
         await run_together(self._coordinator.has_started.wait(), self.wait_stopped())
         status = self.status()
@@ -121,13 +121,13 @@ class EtcdEngine:
             raise self._failure
 
     async def _run(self) -> None:
-        session, coordinator = self._session, self._coordinator
+        connection, coordinator = self._connection, self._coordinator
         try:
             await run_together(
                 coordinator.run(),
                 coordinator.lease.keep_alive(lambda: coordinator.problem is None, coordinator.refresh),
-                session.maintain(),
-                session.save_terms(),
+                connection.maintain(),
+                connection.save_terms(),
                 self._wait_for_stop(),
             )
         except Exception as error:
@@ -140,12 +140,12 @@ class EtcdEngine:
             with contextlib.suppress(DatastoreError, TimeoutError):
                 async with asyncio.timeout(_STOP_S):
                     await coordinator.lease.revoke()
-            await session.close()
+            await connection.close()
             self._stopped.set()
 
     async def _wait_for_stop(self) -> None:
         await self._stopping.wait()
-        self._replica.proposals.refuse_waiting(self._stopped_error())
+        self._local.proposals.refuse_waiting(self._stopped_error())
         if self._coordinator.writer is not None:
             await self._coordinator.writer.wait_idle()
 
@@ -163,7 +163,7 @@ class EtcdEngine:
         return applied
 
     async def _submit(self, proposal: Proposal) -> Applied:
-        writer, proposals = self._require_leader(), self._replica.proposals
+        writer, proposals = self._require_leader(), self._local.proposals
         if len(proposal.data) > self._options.max_proposal_bytes:
             raise ProposalTooLarge(len(proposal.data), self._options.max_proposal_bytes)
         if len(proposals.waiting) >= self._options.max_waiting_proposals:
@@ -189,8 +189,8 @@ class EtcdEngine:
         """Returns the current status."""
         if self._task is None:
             return EngineStatus(0, Role.STOPPED, 0, None, 0, 0, 0, 0, 0, ())
-        coordinator, membership, index = self._coordinator, self._replica.membership, self._replica.applied.index
-        own_id, view, datastore = self._session.member.raft_id, coordinator.view, self._session.monitor.status
+        coordinator, membership, index = self._coordinator, self._local.membership, self._local.applied.index
+        own_id, view, datastore = self._connection.member.raft_id, coordinator.view, self._connection.monitor.status
         role = Role.LEADER if coordinator.writer is not None else Role.FOLLOWER
         if self._failure is not None or self._stopped.is_set():
             role = Role.STOPPED if self._failure is None else Role.FAILED
@@ -205,7 +205,7 @@ class EtcdEngine:
             applied_index=index,
             last_index=last_index,
             last_snapshot_index=view.snapshot.meta.index if view is not None else 0,
-            waiting_proposals=len(self._replica.proposals),
+            waiting_proposals=len(self._local.proposals),
             members=membership.members,
             # A manager registers only after it has read the state.
             peers=tuple(
@@ -226,9 +226,9 @@ class EtcdEngine:
     async def change_membership(self, change: MembershipChange, *, timeout_s: float) -> Applied:
         """Proposes a membership change and waits until it is applied."""
         self._require_leader()
-        is_busy = any(isinstance(proposal, MembershipProposal) for proposal in self._replica.proposals)
+        is_busy = any(isinstance(proposal, MembershipProposal) for proposal in self._local.proposals)
         reason = "another membership change is in progress" if is_busy else None
-        if reason := reason or self._replica.membership.refusal_reason(change):
+        if reason := reason or self._local.membership.refusal_reason(change):
             what = f"{change.action.value} member {change.member.raft_id:x}"
             raise MembershipError(f"cannot {what}: {reason}; nothing was changed", is_transient=is_busy)
         outcome = asyncio.get_running_loop().create_future()
@@ -245,11 +245,11 @@ class EtcdEngine:
         what = f"cannot transfer leadership to member {to_raft_id:x}"
         if to_raft_id == leader.raft_id:
             raise MembershipError(f"{what}: it already leads; nothing was changed")
-        if all(voter.raft_id != to_raft_id for voter in self._replica.membership.voters):
+        if all(voter.raft_id != to_raft_id for voter in self._local.membership.voters):
             raise MembershipError(f"{what}: it is not a voter; nothing was changed")
 
         async def transfer() -> None:
-            view = await self._session.state.view()
+            view = await self._connection.state.view()
             if view.leader == leader and to_raft_id in view.alive:
                 await coordinator.elect(view, to_raft_id, view.alive[to_raft_id])
                 async for change in self._feed.watch():
@@ -267,7 +267,7 @@ class EtcdEngine:
     async def set_unlock_key(self, unlock_key: bytes | None) -> None:
         """Seals the key file with an unlock key (autolock), or unseals it if the key is None."""
         self._require_running()
-        await self._session.set_unlock_key(unlock_key)
+        await self._connection.set_unlock_key(unlock_key)
 
     # ---- checks ----------------------------------------------------------------------------------
 
@@ -283,5 +283,5 @@ class EtcdEngine:
     def _require_leader(self) -> Writer:
         self._require_running()
         if self._coordinator.writer is None:
-            raise NotLeader(self._coordinator.leadership.leader_id, self._session.member.raft_id)
+            raise NotLeader(self._coordinator.leadership.leader_id, self._connection.member.raft_id)
         return self._coordinator.writer

@@ -1,6 +1,6 @@
 """The names of a cluster's keys in etcd, and the sealing of their values.
 
-_meta/state          the format and the ID of this state; never changes
+_meta/state          the format, and the IDs of this state and of its cluster; never changes
 _meta/term           the latest term
 _meta/leader         the leader's ID and term, under its lease; the fence of all that it writes
 _meta/alive/ID       one for each running manager, under its lease
@@ -17,7 +17,7 @@ from cryptography.exceptions import InvalidTag
 
 from orch_consensus.errors import DatastoreError
 from orch_consensus.keys import KEY_ID_BYTES, SALT_BYTES, Keyring, new_salt
-from orch_etcd.records import Manifest
+from orch_etcd.records import SnapshotManifest
 from orch_proto import etcd_pb2 as etcd
 from orch_proto.datastore_pb2 import DatastoreAccess
 
@@ -64,11 +64,11 @@ class Keyspace:
         """Returns what the keys of all snapshots at an index start with."""
         return b"%s%016x/" % (self.snapshots, index)
 
-    def parts(self, manifest: Manifest) -> bytes:
+    def parts(self, manifest: SnapshotManifest) -> bytes:
         """Returns what the keys of a snapshot's parts start with."""
         return b"%s%s/" % (self.snapshots_at(manifest.meta.index), manifest.name.encode())
 
-    def part(self, manifest: Manifest, number: int) -> bytes:
+    def part(self, manifest: SnapshotManifest, number: int) -> bytes:
         """Returns the key of one part of a snapshot."""
         return b"%s%06x" % (self.parts(manifest), number)
 

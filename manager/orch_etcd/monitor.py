@@ -9,7 +9,7 @@ import grpc.aio
 
 from orch_consensus.engine import DatastoreStatus, EndpointStatus
 from orch_etcd.client import ATTEMPT_S, REQUIRE_LEADER, EtcdClient, refusal_of
-from orch_etcd.endpoints import Endpoint
+from orch_etcd.endpoints import EtcdEndpoint
 from orch_etcd.keyspace import Keyspace
 from orch_proto import etcd_pb2 as etcd
 from orch_proto.etcd_pb2_grpc import ClusterStub, KVStub, MaintenanceStub
@@ -44,11 +44,11 @@ class Monitor:
             tuple(report.endpoints[0] for report in reports),
             voters=answered[0].voters,
             is_full=any(report.is_full for report in reports),
-            certificate_expiry_unix_ms=client.credentials.expiry_unix_ms if client.credentials else 0,
+            certificate_expiry_unix_ms=client.tls_files.expiry_unix_ms if client.tls_files else 0,
         )
 
 
-async def _measure(endpoint: Endpoint, keys: Keyspace, quota_bytes: int | None) -> DatastoreStatus:
+async def _measure(endpoint: EtcdEndpoint, keys: Keyspace, quota_bytes: int | None) -> DatastoreStatus:
     """Returns what one endpoint knows. Its quota is read if none is given."""
     channel = endpoint.channel
     started_s = time.monotonic()

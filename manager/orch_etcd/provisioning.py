@@ -12,7 +12,7 @@ from orch_consensus.errors import DatastoreError, DatastoreFull
 from orch_consensus.keys import Keyring
 from orch_consensus.membership import Membership, SnapshotMeta
 from orch_etcd.client import EtcdClient
-from orch_etcd.endpoints import read_credentials
+from orch_etcd.endpoints import read_tls_files
 from orch_etcd.keyspace import Keyspace, delete, end_of, is_unchanged, pair, put
 from orch_etcd.shared_state import FORMAT, SharedState, describe
 from orch_proto import defaults
@@ -30,14 +30,14 @@ def new_access(spec: DatastoreSpec) -> DatastoreAccess:
         DatastoreError: The TLS files cannot be used.
     """
     access = DatastoreAccess(spec=spec, state_id=secrets.token_hex(16), sealing_key=Keyring.generate().format())
-    access.spec.ca_pem = read_credentials(spec).ca.decode()
+    access.spec.ca_pem = read_tls_files(spec).ca.decode()
     return access
 
 
 @asynccontextmanager
 async def _connected(access: DatastoreAccess) -> AsyncIterator[SharedState]:
     client = EtcdClient()
-    client.configure(access.spec, await asyncio.to_thread(read_credentials, access.spec))
+    client.configure(access.spec, await asyncio.to_thread(read_tls_files, access.spec))
     try:
         yield SharedState(client, Keyspace(access))
     finally:
@@ -58,12 +58,6 @@ async def check_spec(spec: DatastoreSpec, *, index: int = 0) -> str:
 
 def _last_index(written: KeyValue) -> int:
     return int(written.value.split()[0])
-
-
-async def check_access(access: DatastoreAccess) -> None:
-    """Checks that this host can read a state."""
-    async with _connected(access) as state:
-        await state.view()
 
 
 async def create_state(

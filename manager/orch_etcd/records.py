@@ -46,7 +46,7 @@ class Record:
 
 
 @dataclass(frozen=True, slots=True)
-class Manifest:
+class SnapshotManifest:
     """Describes a snapshot, whose data is stored in parts."""
 
     meta: SnapshotMeta
@@ -63,7 +63,7 @@ class Manifest:
         return json.dumps([meta.index, meta.term, members, removed, self.name, self.parts]).encode()
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> "Manifest":
+    def from_bytes(cls, data: bytes) -> "SnapshotManifest":
         """Decodes a manifest."""
         index, term, members, removed, name, parts = json.loads(data)
         return cls(SnapshotMeta(index, term, Membership(tuple(map(_member, members)), frozenset(removed))), name, parts)

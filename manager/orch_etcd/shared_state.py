@@ -11,7 +11,7 @@ from orch_consensus.membership import SnapshotMeta
 from orch_etcd.client import BULK_ATTEMPT_S, EtcdClient
 from orch_etcd.errors import Obsolete
 from orch_etcd.keyspace import RESTORE_ADVICE, Keyspace, damaged, delete, end_of, has_value, is_unchanged, pair, put
-from orch_etcd.records import Manifest, Record
+from orch_etcd.records import Record, SnapshotManifest
 from orch_proto import defaults
 from orch_proto import etcd_pb2 as etcd
 
@@ -47,7 +47,7 @@ class View:
     alive: Mapping[int, int]
     #: The followers that suspect that the leader's process has ended, and have had no answer.
     prober_ids: frozenset[int]
-    snapshot: Manifest
+    snapshot: SnapshotManifest
     snapshot_revision: int
     last_index: int
     last_term: int
@@ -87,7 +87,7 @@ class SharedState:
                 leader=leader,
                 alive={int(key[len(keys.alive) :]): found[key].lease for key in found if key.startswith(keys.alive)},
                 prober_ids=frozenset(int(key[len(keys.probes) :]) for key in found if key.startswith(keys.probes)),
-                snapshot=Manifest.from_bytes(keys.open(keys.manifest, found[keys.manifest].value)),
+                snapshot=SnapshotManifest.from_bytes(keys.open(keys.manifest, found[keys.manifest].value)),
                 snapshot_revision=found[keys.manifest].mod_revision,
                 last_index=last_index,
                 last_term=last_term,
@@ -150,7 +150,7 @@ class SharedState:
 
     # ---- snapshots -------------------------------------------------------------------------------
 
-    async def read_snapshot(self, manifest: Manifest) -> bytes | None:
+    async def read_snapshot(self, manifest: SnapshotManifest) -> bytes | None:
         """Returns the data of a snapshot, or None if a part is missing."""
         parts = []
         for number in range(manifest.parts):
@@ -161,9 +161,9 @@ class SharedState:
             parts.append(self.keys.open(key, found[0].value))
         return b"".join(parts)
 
-    async def write_parts(self, meta: SnapshotMeta, data: bytes) -> Manifest:
+    async def write_parts(self, meta: SnapshotMeta, data: bytes) -> SnapshotManifest:
         """Stores the data of a snapshot. It has no effect until its manifest is written."""
-        manifest = Manifest(meta, secrets.token_hex(8), -(-len(data) // _PART_BYTES))
+        manifest = SnapshotManifest(meta, secrets.token_hex(8), -(-len(data) // _PART_BYTES))
         try:
             for number in range(manifest.parts):
                 key = self.keys.part(manifest, number)
@@ -174,12 +174,12 @@ class SharedState:
             raise
         return manifest
 
-    async def discard_parts(self, manifest: Manifest) -> None:
+    async def discard_parts(self, manifest: SnapshotManifest) -> None:
         """Deletes the data of a snapshot that will never be used. If that fails, a later snapshot deletes it."""
         with contextlib.suppress(DatastoreError):
             await self.client.delete(self.keys.parts(manifest), end_of(self.keys.parts(manifest)))
 
-    def switch_to(self, manifest: Manifest) -> list[etcd.RequestOp]:
+    def switch_to(self, manifest: SnapshotManifest) -> list[etcd.RequestOp]:
         """Returns the operations that make a snapshot the only one."""
         keys, parts = self.keys, self.keys.parts(manifest)
         return [
@@ -188,7 +188,7 @@ class SharedState:
             delete(end_of(parts), end_of(keys.snapshots)),
         ]
 
-    async def commit_snapshot(self, leader: Leader, view: View, manifest: Manifest) -> None:
+    async def commit_snapshot(self, leader: Leader, view: View, manifest: SnapshotManifest) -> None:
         """Replaces the snapshot of `view`, and trims the log up to it. Slow followers still find the entries since."""
         keys = self.keys
         await self.client.transact(

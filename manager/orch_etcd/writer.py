@@ -12,9 +12,9 @@ from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.errors import DatastoreError, NotLeader, ProposalError
 from orch_consensus.membership import SnapshotMeta
 from orch_consensus.proposals import Proposal
+from orch_etcd.applied_state import AppliedState
 from orch_etcd.errors import LeadershipLost, QuotaExceeded
 from orch_etcd.records import Record
-from orch_etcd.replica import Replica
 from orch_etcd.shared_state import Leader, SharedState
 from orch_proto import defaults
 from orch_support import loggers
@@ -55,10 +55,15 @@ class Writer:
     """
 
     def __init__(
-        self, state: SharedState, replica: Replica, leader: Leader, observer: Observer, on_applied: Callable[[], None]
+        self,
+        state: SharedState,
+        local: AppliedState,
+        leader: Leader,
+        observer: Observer,
+        on_applied: Callable[[], None],
     ) -> None:
         self._state = state
-        self._replica = replica
+        self._local = local
         self.leader = leader
         self._observer = observer
         self._on_applied = on_applied
@@ -73,7 +78,7 @@ class Writer:
             LeadershipLost: Another manager leads.
             DatastoreError: etcd does not answer. The term must end, because the last batch may still arrive.
         """
-        proposals, applied = self._replica.proposals, self._replica.applied
+        proposals, applied = self._local.proposals, self._local.applied
         while True:
             self._is_idle.set()
             await self.work.wait()
@@ -83,7 +88,7 @@ class Writer:
                 proposals.written(batch, applied.index + 1, self.leader.term)
                 record = Record([Entry(each.index, each.term, _kind(each), each.data) for each in batch], applied.term)
                 if await self._append(record, batch):
-                    self._replica.apply(record)
+                    self._local.apply(record)
                     self._on_applied()
 
     async def wait_idle(self) -> None:
@@ -94,7 +99,7 @@ class Writer:
 
     async def _append(self, record: Record, batch: list[Proposal]) -> bool:
         """Returns True once a record is in the log. Returns False, and fails its proposals, if it never will be."""
-        state, proposals = self._state, self._replica.proposals
+        state, proposals = self._state, self._local.proposals
         index = record.entries[0].index
         key = state.keys.record(index)
         sealed = state.keys.seal(key, record.to_bytes())
@@ -127,15 +132,15 @@ class Writer:
     def _refuse(self, batch: list[Proposal], error: ProposalError) -> None:
         for proposal in batch:
             proposal.fail(error)
-        self._replica.proposals.drop_in_flight(str(error))
+        self._local.proposals.drop_in_flight(str(error))
 
     async def save_snapshot(self, *, compact: bool) -> bool:
         """Saves a snapshot, trims the log and compacts etcd's history. Returns whether it succeeded."""
-        state, replica = self._state, self._replica
+        state, local = self._state, self._local
         started_s = time.monotonic()
-        meta = SnapshotMeta(replica.applied.index, replica.applied.term, replica.membership)
+        meta = SnapshotMeta(local.applied.index, local.applied.term, local.membership)
         stream = io.BytesIO()
-        await asyncio.to_thread(replica.machine.snapshot(), stream)
+        await asyncio.to_thread(local.machine.snapshot(), stream)
         try:
             # Read first: an earlier attempt that takes effect meanwhile deletes these parts, and must fail this one.
             view = await state.view()

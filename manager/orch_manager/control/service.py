@@ -27,7 +27,7 @@ from orch_manager.control.volume_transfers.service import VolumeTransferApi
 from orch_manager.control.watching import watch
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import LeaderRequired, translate_errors
-from orch_manager.migration.coordinator import Coordinator
+from orch_manager.migration.migrator import Migrator
 from orch_manager.state.queries import kind_of, redacted
 from orch_manager.state.registry_credentials import add_credentials
 from orch_manager.store.store import Store
@@ -75,7 +75,7 @@ class ControlService(ControlServicer):
         transfers: VolumeTransferApi,
         cluster: ClusterApi,
         audit: AuditReader,
-        migration: Coordinator,
+        migration: Migrator,
     ) -> None:
         self._store = store
         self._stacks = stacks

@@ -78,7 +78,7 @@ class Participant(MigrationServicer):
         self.lock = asyncio.Lock()
 
     def resume(self, unlock_key: bytes | None) -> None:
-        """Takes up a migration from before a restart. The engine must have started.
+        """Resumes a migration after a restart. The engine must have started.
 
         Raises:
             StateMoved: the directory is a copy from before a migration.
@@ -129,7 +129,7 @@ class Participant(MigrationServicer):
         return response
 
     async def _exclusively(self, change: Callable[[], Awaitable[Any]]) -> Any:
-        """Changes the directory. A thread cannot be cancelled, so this goes on if the caller gives up."""
+        """Changes the directory. A thread cannot be cancelled, so this continues if the caller gives up."""
 
         async def run() -> Any:
             async with self.lock:
@@ -207,7 +207,7 @@ class Participant(MigrationServicer):
         """Acts on the outcome of each migration, until cancelled.
 
         Raises:
-            StorageError, FatalError: the manager has no engine to go on with, and must exit.
+            StorageError, FatalError: the manager has no usable engine, and must exit.
         """
         if self._staged is None:
             status = self._engine.status()
@@ -246,7 +246,7 @@ class Participant(MigrationServicer):
         return self._open_engine(self._unlock_key)
 
     async def _discard_if_overtaken(self) -> None:
-        """Discards a staged migration once the old engine has gone on, after which it can no longer be retired."""
+        """Discards a staged migration once the old log has another entry, after which it cannot be retired."""
         if (staged := self._staged) is not None and self._store.index > staged.index:
             await asyncio.to_thread(self._directory.discard, staged)
             self._staged = None

@@ -51,7 +51,7 @@ from orch_manager.members.peers import Peers
 from orch_manager.members.reconciler import MembershipReconciler
 from orch_manager.members.roles import Roles
 from orch_manager.members.view import is_leader
-from orch_manager.migration.coordinator import Coordinator
+from orch_manager.migration.migrator import Migrator
 from orch_manager.migration.participant import Participant
 from orch_manager.observability.health import Health
 from orch_manager.observability.metrics import ManagerMetrics, RaftObserver, StateCollector
@@ -207,7 +207,7 @@ class Manager:
                 peers=peers,
             ),
             audit=AuditReader(self.store, audit_files, options.node_id, peers),
-            migration=Coordinator(self.store, self._migration),
+            migration=Migrator(self.store, self._migration),
         )
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids)
         self._dispatcher = DispatcherService(self.registry, self.leader, version=options.version)

@@ -70,7 +70,7 @@ class StoreBusy(StoreError):
 
 
 class StorePaused(StoreBusy):
-    """The write waited in vain for the end of a migration. Nothing was written."""
+    """The write timed out while a migration had paused the store. Nothing was written."""
 
 
 class SnapshotUnreadable(StoreError):

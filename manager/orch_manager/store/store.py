@@ -503,7 +503,7 @@ class Store:
     def apply(self, index: int, term: int, data: bytes) -> tuple[TransactionError | None, ...] | None:
         """Applies a log entry. Returns each transaction's error, or None where it succeeded.
 
-        A retired log ignores the entry, and returns no outcomes but None.
+        Returns None if the log is retired, in which case the entry is ignored.
         """
         del term
         if self.is_retired:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from etcd_server import EtcdServer
-from orch_etcd import client, coordinator, session
+from orch_etcd import client, connection, coordinator
 from unit.etcd.etcd_cluster import QUOTA_BYTES, EtcdCluster
 
 
@@ -29,7 +29,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "_RETRY_FOR_S", 0.1)
     monkeypatch.setattr(coordinator, "_POLL_S", 0.1)
     monkeypatch.setattr(coordinator, "_RETRY_S", 0.05)
-    monkeypatch.setattr(session, "_MONITOR_S", 0.1)
+    monkeypatch.setattr(connection, "_MONITOR_S", 0.1)
 
 
 @pytest.fixture

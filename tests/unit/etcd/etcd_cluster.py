@@ -11,9 +11,10 @@ from etcd_server import EtcdServer, Proxy
 from orch_consensus.engine import Observer
 from orch_consensus.errors import DatastoreError
 from orch_consensus.membership import Membership
+from orch_etcd import provisioning
 from orch_etcd.client import EtcdClient
 from orch_etcd.directory import write_directory
-from orch_etcd.endpoints import read_credentials
+from orch_etcd.endpoints import read_tls_files
 from orch_etcd.engine import EtcdEngine
 from orch_etcd.keyspace import Keyspace, end_of, put
 from orch_etcd.provisioning import create_state, new_access
@@ -77,7 +78,7 @@ class EtcdCluster(EngineCluster[EtcdEngine]):
             proxy.hold(requests=not answers, answers=answers)
 
     async def write_is_held(self, raft_id: int) -> None:
-        proposals = self.engines[raft_id]._replica.proposals
+        proposals = self.engines[raft_id]._local.proposals
         await until(lambda: len(proposals) and not proposals.waiting)
         await until(lambda: any(any(proxy.held_bytes.values()) for proxy in self.proxies[raft_id]))
 
@@ -112,7 +113,7 @@ class EtcdCluster(EngineCluster[EtcdEngine]):
     async def direct(self) -> AsyncIterator[SharedState]:
         """Yields the cluster's state, reached without a proxy."""
         client = EtcdClient()
-        client.configure(self.access.spec, await asyncio.to_thread(read_credentials, self.access.spec))
+        client.configure(self.access.spec, await asyncio.to_thread(read_tls_files, self.access.spec))
         try:
             yield SharedState(client, self.keys)
         finally:
@@ -127,3 +128,9 @@ class EtcdCluster(EngineCluster[EtcdEngine]):
         """Writes keys behind the engines' backs."""
         async with self.direct() as state:
             await state.client.transact([], [put(key, value) for key, value in values.items()])
+
+
+async def check_access(access: DatastoreAccess) -> None:
+    """Raises `DatastoreError` unless the state can be read."""
+    async with provisioning._connected(access) as state:
+        await state.view()

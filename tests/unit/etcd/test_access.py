@@ -15,12 +15,12 @@ from orch_consensus.membership import Membership
 from orch_etcd import provisioning
 from orch_etcd.client import EtcdClient
 from orch_etcd.directory import write_key, write_spec
-from orch_etcd.provisioning import check_access, check_spec, create_state, erase_state, new_access
+from orch_etcd.provisioning import check_spec, create_state, erase_state, new_access
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.etcd_pb2 import RangeResponse
 from polling import until
 from unit.consensus.clusters import member, numbered, propose, running, write
-from unit.etcd.etcd_cluster import EtcdCluster
+from unit.etcd.etcd_cluster import EtcdCluster, check_access
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("impatient")]
 

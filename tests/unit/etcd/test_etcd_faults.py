@@ -200,14 +200,14 @@ async def test_a_record_that_is_written_before_the_watch_starts_is_not_missed(
     """A follower reads the log when its watch starts, and does not wait for its next poll."""
     monkeypatch.setattr(coordinator, "_POLL_S", 1000)
     leader = await cluster.grow(1)
-    watch, may_watch = type(leader._session.client).watch, asyncio.Event()
+    watch, may_watch = type(leader._connection.client).watch, asyncio.Event()
 
     async def start_late(client: Any, key: bytes, *arguments: Any) -> None:
         if key == cluster.keys.log:
             await may_watch.wait()
         await watch(client, key, *arguments)
 
-    monkeypatch.setattr(type(leader._session.client), "watch", start_late)
+    monkeypatch.setattr(type(leader._connection.client), "watch", start_late)
     await cluster.join(2)
     await cluster.engines[2].read_barrier()
     await propose(leader, b"early")
@@ -362,12 +362,12 @@ async def test_endpoints_change_under_writes(cluster: EtcdCluster) -> None:
 @running
 async def test_endpoints_change_during_a_measurement(cluster: EtcdCluster) -> None:
     """Python's gRPC refuses calls on a channel that is closing, and a measurement makes several."""
-    session = (await cluster.grow(1))._session
+    connection = (await cluster.grow(1))._connection
     cluster.hold_writes(1)
-    measuring = asyncio.create_task(session.monitor.measure(cluster.keys))
+    measuring = asyncio.create_task(connection.monitor.measure(cluster.keys))
     await until(lambda: cluster.proxies[1][0].held_bytes["requests"])
     write_spec(cluster.path(1), cluster.access.spec)
-    await session.open()
+    await connection.open()
     await asyncio.sleep(0)
     cluster.heal()
     await measuring

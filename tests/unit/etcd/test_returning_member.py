@@ -7,7 +7,7 @@ import grpc.aio
 import pytest
 
 from etcd_server import EtcdServer
-from orch_etcd.endpoints import Endpoint, read_credentials
+from orch_etcd.endpoints import EtcdEndpoint, read_tls_files
 from orch_proto.etcd_pb2 import RangeRequest
 from orch_proto.etcd_pb2_grpc import KVStub
 
@@ -18,8 +18,8 @@ def test_the_error_does_not_quote_grpc(tmp_path: Path) -> None:
     """The member was unreachable, which the error says in plain words."""
     etcd = EtcdServer(tmp_path)
 
-    async def fail() -> tuple[Endpoint, grpc.aio.AioRpcError]:
-        endpoint = Endpoint(etcd.endpoints[0], read_credentials(etcd.spec()))
+    async def fail() -> tuple[EtcdEndpoint, grpc.aio.AioRpcError]:
+        endpoint = EtcdEndpoint(etcd.endpoints[0], read_tls_files(etcd.spec()))
         async with endpoint.channel as channel:
             with pytest.raises(grpc.aio.AioRpcError) as failure:
                 await KVStub(channel).Range(RangeRequest(key=b"key"), timeout=30)

@@ -167,7 +167,7 @@ async def test_steady_writes_do_not_fill_etcd(tmp_path: Path, quotas: int) -> No
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(cluster.close)
             leader = await cluster.grow(1)
-            await until(lambda: leader._session.monitor.quota_bytes == quota_bytes)
+            await until(lambda: leader._connection.monitor.quota_bytes == quota_bytes)
             for _ in range(quotas * 64):
                 await propose(leader, bytes(quota_bytes // 64))
                 cluster.machines[1].commands.clear()

@@ -7,11 +7,11 @@ import pytest
 from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.errors import DatastoreError
 from orch_consensus.membership import Membership, SnapshotMeta
-from orch_etcd.provisioning import check_access, create_state, new_access
-from orch_etcd.records import Manifest, Record
+from orch_etcd.provisioning import create_state, new_access
+from orch_etcd.records import Record, SnapshotManifest
 from orch_etcd.shared_state import Leader, SharedState
 from unit.consensus.clusters import member, running
-from unit.etcd.etcd_cluster import EtcdCluster
+from unit.etcd.etcd_cluster import EtcdCluster, check_access
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +32,7 @@ async def next_record(state: SharedState, leader: Leader) -> Record:
     return Record([Entry(view.last_index + 1, leader.term, EntryKind.COMMAND, b"x")], view.last_term)
 
 
-async def parts(state: SharedState, index: int) -> Manifest:
+async def parts(state: SharedState, index: int) -> SnapshotManifest:
     """Writes the parts of a snapshot."""
     return await state.write_parts(SnapshotMeta(index, 1, MEMBERSHIP), b"state")
 
@@ -133,7 +133,7 @@ async def test_of_two_simultaneous_creators_one_wins(cluster: EtcdCluster, monke
     """A creator that has found the prefix empty does not replace a state that appears before its own."""
     write_parts, is_waiting, may_continue = SharedState.write_parts, asyncio.Event(), asyncio.Event()
 
-    async def slowly(state: SharedState, meta: SnapshotMeta, data: bytes) -> Manifest:
+    async def slowly(state: SharedState, meta: SnapshotMeta, data: bytes) -> SnapshotManifest:
         if not is_waiting.is_set():
             is_waiting.set()
             await may_continue.wait()

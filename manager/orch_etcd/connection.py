@@ -17,7 +17,7 @@ from orch_consensus.errors import (
 from orch_consensus.files import OsFiles
 from orch_etcd import directory as files
 from orch_etcd.client import EtcdClient
-from orch_etcd.endpoints import read_credentials
+from orch_etcd.endpoints import read_tls_files
 from orch_etcd.keyspace import Keyspace
 from orch_etcd.monitor import Monitor
 from orch_etcd.shared_state import SharedState
@@ -28,7 +28,7 @@ _log = loggers.get("etcd")
 _MONITOR_S = 2.0
 
 
-class Session:
+class EtcdConnection:
     """A locked state directory and the client that it configures.
 
     Raises:
@@ -84,9 +84,9 @@ class Session:
         return self.state
 
     async def _configure(self, spec: DatastoreSpec) -> None:
-        credentials = await asyncio.to_thread(read_credentials, spec)
-        self.client.configure(spec, credentials)
-        spec.ca_pem = credentials.ca.decode()  # A joining manager must get the CA that is in use now.
+        tls_files = await asyncio.to_thread(read_tls_files, spec)
+        self.client.configure(spec, tls_files)
+        spec.ca_pem = tls_files.ca.decode()  # A joining manager must get the CA that is in use now.
 
     async def close(self) -> None:
         """Closes the connections and releases the directory."""

@@ -12,7 +12,7 @@ from orch_consensus.membership import Membership
 from orch_consensus.proposals import ProposalTracker
 from orch_etcd.errors import LogRewound
 from orch_etcd.keyspace import damaged
-from orch_etcd.records import Manifest, Record, decode_change
+from orch_etcd.records import Record, SnapshotManifest, decode_change
 from orch_etcd.shared_state import SharedState, View
 from orch_proto import etcd_pb2 as etcd
 from orch_support import loggers
@@ -20,7 +20,7 @@ from orch_support import loggers
 _log = loggers.get("etcd")
 
 
-class Replica:
+class AppliedState:
     """The applied state: the state machine, the membership and their position in the log.
 
     Only one task may change it at a time.
@@ -84,14 +84,14 @@ class Replica:
         if applied.index == view.last_index and applied.term != view.last_term:
             raise LogRewound
 
-    async def _is_in_etcd(self, state: SharedState, snapshot: Manifest) -> bool:
+    async def _is_in_etcd(self, state: SharedState, snapshot: SnapshotManifest) -> bool:
         """Returns whether etcd's snapshot or one of its records ends with the last entry that was applied."""
         found = (await state.client.get(state.keys.record(self._record_index))).kvs
         records = [Record.from_bytes(self._record_index, state.keys.open(item.key, item.value)) for item in found]
         ends = [(record.entries[-1].index, record.entries[-1].term) for record in records]
         return (self.applied.index, self.applied.term) in [(snapshot.meta.index, snapshot.meta.term), *ends]
 
-    async def _restore(self, state: SharedState, snapshot: Manifest, last_index: int) -> bytes | None:
+    async def _restore(self, state: SharedState, snapshot: SnapshotManifest, last_index: int) -> bytes | None:
         """Installs a snapshot and the log up to `last_index` in one step. If a key is gone, returns it instead."""
         started_s = time.monotonic()
         data = await state.read_snapshot(snapshot)

@@ -32,7 +32,7 @@ _WHAT: Final = "cannot migrate the cluster"
 _STEP_TIMEOUT_S: Final = defaults.MIGRATION_STEP_TIMEOUT_MS / 1000
 
 
-class Coordinator:
+class Migrator:
     """The handler of `Control.Migrate`. It may be cancelled at any point: the participants do the rest."""
 
     def __init__(self, store: Store, participant: Participant) -> None:
