@@ -90,7 +90,7 @@ async def test_timeout_has_unknown_outcome(cluster: Cluster) -> None:
     """A proposal that times out has an unknown outcome and may still be applied."""
     engine = await cluster.grow(1)
     cluster.hold_writes(1)
-    with pytest.raises(ProposalOutcomeUnknown, match="check the state before retrying"):
+    with pytest.raises(ProposalOutcomeUnknown, match="it may still take effect"):
         await engine.propose(b"slow", timeout_s=0.1)
     cluster.heal()
     await propose(engine, b"next")
