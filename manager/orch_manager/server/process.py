@@ -81,6 +81,7 @@ from orch_support import loggers
 
 _log = loggers.get("manager")
 _SEAL_CHECK_S: Final = 30.0
+_SEAL_RETRY_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -385,6 +386,14 @@ class Manager:
             while True:
                 clusters = self.store.all(Cluster)
                 desired = current_key(clusters) or None
+                if clusters and sealed_with and desired != sealed_with:
+                    # A state that is still being read may be from before the cluster was locked with this key.
+                    try:
+                        await self.store.read_barrier()
+                    except ConsensusError:
+                        await asyncio.sleep(_SEAL_RETRY_S)
+                        continue
+                    desired = current_key(self.store.all(Cluster)) or None
                 if clusters and desired != sealed_with:
                     rotated = bool(desired and sealed_with)
                     async with self._migration.lock:

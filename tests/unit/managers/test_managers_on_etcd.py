@@ -166,3 +166,25 @@ def test_a_lost_sealing_key_can_be_replaced_by_a_locked_copy(tmp_path: Path, etc
             assert await node.wait_for_exit() == 4
 
     asyncio.run(scenario())
+
+
+def test_an_outdated_state_does_not_unlock_the_sealing_key(tmp_path: Path, etcd: EtcdServer) -> None:
+    """Somebody damages the record that locked the cluster, so that a restarted manager gets no further."""
+
+    async def scenario() -> None:
+        spec = etcd.spec()
+        async with managers(tmp_path, 1, spec) as cluster:
+            node, listing = cluster.nodes[0], ("get", "--prefix", "--keys-only", f"{spec.prefix}_log/")
+            await node.write("kept")
+            before = len(etcd.ctl(*listing).split())
+            (node.directory / "unlock.key").write_text(await unlock_key(node, control.UNLOCK_KEY_ACTION_LOCK))
+            await until(lambda: asyncio.to_thread(is_locked, node.directory / "state"), "the key is locked")
+            await node.stop(signal.SIGKILL)
+            etcd.ctl("put", etcd.ctl(*listing).split()[before], "nonsense")
+            await node.start()
+            assert "was altered" in await reported_problem(node)
+            assert await node.names(stale=True) == {"kept"}
+            await node.stop()
+            assert is_locked(node.directory / "state")
+
+    asyncio.run(scenario())
