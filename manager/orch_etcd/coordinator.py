@@ -284,10 +284,12 @@ class Coordinator:
             if view.prober_ids:
                 await state.answer_probes()
             await self._register(view)
-            while readers and self._local.applied.index < view.last_index:
-                self._applied.clear()  # the answer to the last write is on its way
-                await self._applied.wait()
-            self._release_readers(readers)
+            with contextlib.suppress(TimeoutError):  # the next view may show another end of the log
+                async with asyncio.timeout(_POLL_S):
+                    while readers and self._local.applied.index < view.last_index:
+                        self._applied.clear()  # the answer to the last write is on its way
+                        await self._applied.wait()
+                self._release_readers(readers)
 
     async def _hand_over_when_isolated(self, leader: Leader) -> None:
         def followers() -> list[Member]:

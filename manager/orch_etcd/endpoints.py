@@ -2,10 +2,12 @@
 
 import asyncio
 import http.client
+import os
 import re
 import socket
 import ssl
-from contextlib import closing
+import threading
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -33,6 +35,7 @@ _OPTIONS = [
 ]
 _HTTP_TIMEOUT_S = 1.0
 _FILE_BYTES = 1 << 20
+_CERTIFICATE = re.compile(rb"-----BEGIN [A-Z0-9 ]*CERTIFICATE-----[^-]+-----END [A-Z0-9 ]*CERTIFICATE-----")
 _METRICS_BYTES = 4 << 20
 _QUOTA_METRIC = b"etcd_server_quota_backend_bytes "
 #: How gRPC reports that TCP failed, and that the TLS handshake timed out.
@@ -58,7 +61,7 @@ def read_tls_files(spec: DatastoreSpec) -> TlsFiles:
     Raises:
         DatastoreError: A file is missing or malformed, or the key does not belong to the certificate.
     """
-    has_ca_file = spec.ca_file and (not spec.ca_pem or Path(spec.ca_file).exists())
+    has_ca_file = spec.ca_file and (not spec.ca_pem or os.path.exists(spec.ca_file))  # noqa: PTH110  # never raises
     ca = _read(spec.ca_file, "CA certificate") if has_ca_file else spec.ca_pem.encode()
     ca = re.sub(rb"[^\0-\x7f]", b"?", ca)  # Python refuses such characters even in the comments of a bundle
     certificate, key = _read(spec.cert_file, "client certificate"), _read(spec.key_file, "client key")
@@ -67,6 +70,7 @@ def read_tls_files(spec: DatastoreSpec) -> TlsFiles:
     except ssl.SSLError:
         reason = f"{spec.ca_file} is not a certificate in PEM format"
         raise DatastoreError(reason, "use the certificate of the CA that signed etcd's") from None
+    ca = b"".join(certificate + b"\n" for certificate in _CERTIFICATE.findall(ca))  # The file may also hold a key.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as in gRPC
     context.minimum_version = ssl.TLSVersion.TLSv1_3  # see orch_rpc
     expiry_unix_ms = 0
@@ -117,9 +121,10 @@ class EtcdEndpoint:
         """Returns etcd's quota, which only its metrics reveal, or 0 if they are not served. Blocks."""
         try:
             lines = self._get("/metrics").splitlines()
-            return next((int(float(line.split()[1])) for line in lines if line.startswith(_QUOTA_METRIC)), 0)
-        except (OSError, http.client.HTTPException, ValueError, OverflowError):
+            quota = next((float(line[len(_QUOTA_METRIC) :]) for line in lines if line.startswith(_QUOTA_METRIC)), 0)
+        except (OSError, http.client.HTTPException, ValueError):
             return 0
+        return int(quota) if 0 < quota < 1 << 63 else 0
 
     def explain(self, failure: grpc.aio.AioRpcError) -> DatastoreError:  # noqa: PLR0911  # one for each cause
         """Returns why a call failed. It connects again, because gRPC reports most causes alike. Blocks."""
@@ -168,4 +173,15 @@ class EtcdEndpoint:
         )
         with closing(connection):
             connection.request("GET", path)
-            return connection.getresponse().read(_METRICS_BYTES)
+            # The socket's timeout starts again with each byte.
+            limit = threading.Timer(2 * _HTTP_TIMEOUT_S, _interrupt, [connection.sock])
+            limit.start()
+            try:
+                return connection.getresponse().read(_METRICS_BYTES)
+            finally:
+                limit.cancel()
+
+
+def _interrupt(connection: socket.socket) -> None:
+    with suppress(OSError):
+        socket.socket.shutdown(connection, socket.SHUT_RDWR)  # not that of TLS, which the reading thread uses

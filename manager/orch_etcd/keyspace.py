@@ -1,16 +1,18 @@
 """The names of a cluster's keys in etcd, and the sealing of their values.
 
 _meta/state          the format, and the IDs of this state and of its cluster; never changes
-_meta/term           the latest term
+_meta/term           the latest term; signed
 _meta/leader         the leader's ID and term, under its lease; the fence of all that it writes
 _meta/alive/ID       one for each running manager, under its lease
 _meta/probe/ID       a follower asks the leader to show that it is running
 _meta/snapshot       the manifest of the latest snapshot; sealed
-_meta/written        the index and term of the last entry
+_meta/written        the index and term of the last entry; signed
 _log/INDEX           a record, under the index of its first entry; sealed
 _snapshot/INDEX/...  the parts of a snapshot; sealed
 """
 
+import contextlib
+import hmac
 from pathlib import Path
 
 from cryptography.exceptions import InvalidTag
@@ -72,6 +74,21 @@ class Keyspace:
         """Returns the key of one part of a snapshot."""
         return b"%s%06x" % (self.parts(manifest), number)
 
+    def sign(self, key: bytes, *numbers: int) -> bytes:
+        """Encodes numbers with a tag that needs the sealing key. The result is repeatable, so etcd can compare it."""
+        text = b" ".join(b"%d" % number for number in numbers)
+        purpose = b" ".join((self.state_id.encode(), key.removeprefix(self.root), text))
+        tag = self._keyring.cipher(self._keyring.current_id, b"", purpose, _KEY_FILE).encrypt(_NONCE, b"", None)
+        return b"%s %s" % (text, tag.hex().encode())
+
+    def verify(self, item: etcd.KeyValue) -> list[int]:
+        """Decodes the result of `sign`. Raises `DatastoreError` if it was altered."""
+        with contextlib.suppress(ValueError):
+            numbers = [int(word) for word in item.value.split()[:-1][:2]]
+            if hmac.compare_digest(item.value, self.sign(item.key, *numbers)):
+                return numbers
+        raise damaged(item.key)
+
     def seal(self, key: bytes, value: bytes) -> bytes:
         """Encrypts a value with AES-256-GCM. It can only be opened under the same key of the same state."""
         key_id, salt = self._keyring.current_id, new_salt()
@@ -110,11 +127,6 @@ def damaged(key: bytes) -> DatastoreError:
 def end_of(prefix: bytes) -> bytes:
     """Returns the first key after all keys that have a prefix."""
     return prefix[:-1] + bytes([prefix[-1] + 1])
-
-
-def pair(first: int, second: int) -> bytes:
-    """Encodes the value of the keys `leader` and `written`."""
-    return b"%d %d" % (first, second)
 
 
 def has_value(key: bytes, value: bytes) -> etcd.Compare:

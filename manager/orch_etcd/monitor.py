@@ -16,6 +16,7 @@ from orch_proto.etcd_pb2_grpc import ClusterStub, KVStub, MaintenanceStub
 
 #: How long a quota is believed. Reading it means downloading all of a member's metrics.
 _QUOTA_S = 60.0
+_VERSION_CHARACTERS = 40
 
 
 class Monitor:
@@ -69,9 +70,9 @@ async def _measure(endpoint: EtcdEndpoint, keys: Keyspace, quota_bytes: int | No
     own = replace(
         own,
         is_leader=status.leader == own.member_id,
-        version=status.version,
-        size_bytes=status.size_bytes,
-        in_use_bytes=status.in_use_bytes,
+        version=status.version[:_VERSION_CHARACTERS],
+        size_bytes=max(0, status.size_bytes),
+        in_use_bytes=max(0, status.in_use_bytes),
         quota_bytes=await asyncio.to_thread(endpoint.quota_bytes) if quota_bytes is None else quota_bytes,
     )
     return DatastoreStatus(

@@ -10,7 +10,7 @@ from orch_consensus.errors import DatastoreError
 from orch_consensus.membership import SnapshotMeta
 from orch_etcd.client import BULK_ATTEMPT_S, EtcdClient
 from orch_etcd.errors import Obsolete
-from orch_etcd.keyspace import RESTORE_ADVICE, Keyspace, damaged, delete, end_of, has_value, is_unchanged, pair, put
+from orch_etcd.keyspace import RESTORE_ADVICE, Keyspace, damaged, delete, end_of, has_value, is_unchanged, put
 from orch_etcd.records import Record, SnapshotManifest
 from orch_proto import defaults
 from orch_proto import etcd_pb2 as etcd
@@ -18,6 +18,8 @@ from orch_proto import etcd_pb2 as etcd
 FORMAT = 1
 #: Records per read. A full page stays below the size limit of a response.
 _PAGE_RECORDS = 64
+#: More meta keys than this are somebody else's.
+_META_KEYS = 4096
 _PART_BYTES = defaults.MIB
 
 
@@ -32,7 +34,7 @@ class Leader:
     @property
     def fence(self) -> bytes:
         """The value of the key."""
-        return pair(self.raft_id, self.term)
+        return b"%d %d" % (self.raft_id, self.term)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +65,10 @@ class SharedState:
     async def view(self) -> View:
         """Reads the meta keys, and checks that they belong to this cluster and that the sealing key fits."""
         keys = self.keys
-        response = await self.client.get(keys.meta, end_of(keys.meta))
+        response = await self.client.get(keys.meta, end_of(keys.meta), limit=_META_KEYS)
         found = {item.key: item for item in response.kvs}
+        if len(found) >= _META_KEYS:
+            raise damaged(keys.meta + b"*")
         if keys.state not in found:
             raise DatastoreError(
                 f"etcd holds no cluster under {keys.prefix}", f"check the endpoints, or {RESTORE_ADVICE}"
@@ -75,19 +79,21 @@ class SharedState:
                 "check the endpoints. If the state was replaced, run `orch cluster leave --force` and join again",
             )
         try:
+            snapshot = SnapshotManifest.from_bytes(keys.open(keys.manifest, found[keys.manifest].value))
+            (term,), (last_index, last_term) = keys.verify(found[keys.term]), keys.verify(found[keys.written])
+            leased = {key: item.lease for key, item in found.items() if item.lease}  # others would never expire
             leader = None
-            if keys.leader in found:
-                raft_id, term = map(int, found[keys.leader].value.split())
-                leader = Leader(raft_id, term, found[keys.leader].lease)
-            last_index, last_term = map(int, found[keys.written].value.split())
+            if keys.leader in leased:
+                raft_id, leader_term = map(int, found[keys.leader].value.split())
+                leader = Leader(raft_id, term, leased[keys.leader]) if leader_term == term else None
             return View(
                 revision=response.header.revision,
-                term=int(found[keys.term].value),
+                term=term,
                 term_revision=found[keys.term].mod_revision,
                 leader=leader,
-                alive={int(key[len(keys.alive) :]): found[key].lease for key in found if key.startswith(keys.alive)},
+                alive={int(key[len(keys.alive) :]): leased[key] for key in leased if key.startswith(keys.alive)},
                 prober_ids=frozenset(int(key[len(keys.probes) :]) for key in found if key.startswith(keys.probes)),
-                snapshot=SnapshotManifest.from_bytes(keys.open(keys.manifest, found[keys.manifest].value)),
+                snapshot=snapshot,
                 snapshot_revision=found[keys.manifest].mod_revision,
                 last_index=last_index,
                 last_term=last_term,
@@ -109,7 +115,7 @@ class SharedState:
             await self.client.transact(
                 [is_unchanged(keys.term, view.term_revision), *conditions],
                 [
-                    put(keys.term, b"%d" % leader.term),
+                    put(keys.term, keys.sign(keys.term, leader.term)),
                     put(keys.leader, leader.fence, leader.lease_id),
                     delete(keys.probes, end_of(keys.probes)),
                 ],
@@ -136,9 +142,9 @@ class SharedState:
         return await self.client.transact(
             [
                 has_value(keys.leader, leader.fence),
-                has_value(keys.written, pair(first.index - 1, record.previous_term)),
+                has_value(keys.written, keys.sign(keys.written, first.index - 1, record.previous_term)),
             ],
-            [put(keys.record(first.index), sealed), put(keys.written, pair(last.index, last.term))],
+            [put(keys.record(first.index), sealed), put(keys.written, keys.sign(keys.written, last.index, last.term))],
         )
 
     async def records_from(self, index: int) -> Sequence[etcd.KeyValue]:
@@ -207,6 +213,6 @@ def describe(item: etcd.KeyValue) -> dict[str, str]:
         fields = json.loads(item.value)
         if fields["format"] == FORMAT:
             return {name: str(fields[name]) for name in ("id", "cluster")}
-    except (ValueError, KeyError, TypeError):
+    except (ValueError, KeyError, TypeError, RecursionError):
         raise damaged(item.key) from None
     raise DatastoreError("the state in etcd was written by a newer version of orch", "install that version")

@@ -15,7 +15,7 @@ ETCD_BUGS = tuple(
         (
             "an append ignores the end of the log",
             _STATE,
-            "has_value(keys.written, pair(first.index - 1, record.previous_term)),",
+            "has_value(keys.written, keys.sign(keys.written, first.index - 1, record.previous_term)),",
             "\n",
         ),
         ("a snapshot ignores the leader", _STATE, "has_value(keys.leader, leader.fence), ", "is_unchanged("),
