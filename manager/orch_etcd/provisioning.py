@@ -14,10 +14,11 @@ from orch_consensus.keys import Keyring
 from orch_consensus.membership import Membership, SnapshotMeta
 from orch_etcd.client import EtcdClient
 from orch_etcd.endpoints import read_tls_files
-from orch_etcd.keyspace import Keyspace, delete, end_of, is_unchanged, put
+from orch_etcd.keyspace import Keyspace, damaged, delete, end_of, is_unchanged, put
 from orch_etcd.shared_state import FORMAT, SharedState, describe
 from orch_proto import defaults
 from orch_proto.datastore_pb2 import DatastoreAccess, DatastoreSpec
+from orch_proto.etcd_pb2 import KeyValue
 
 _OTHER_PREFIX = "give this cluster a prefix of its own with --datastore-prefix"
 _POLL_S = 0.2
@@ -53,8 +54,13 @@ async def check_spec(spec: DatastoreSpec, *, index: int = 0) -> str:
         await state.client.check_endpoints(state.keys.state)
         found = (await state.client.get(state.keys.state)).kvs
         written = (await state.client.get(state.keys.written)).kvs
-        end = re.match(rb"\d{1,20}", written[0].value) if written else None
-        return describe(found[0])["id"] if found and end and int(end[0]) >= index else ""
+        return describe(found[0])["id"] if found and written and _last_index(written[0]) >= index else ""
+
+
+def _last_index(written: KeyValue) -> int:
+    if (digits := re.match(rb"\d{1,20}", written.value)) is None:
+        raise damaged(written.key)
+    return int(digits[0])
 
 
 async def create_state(
