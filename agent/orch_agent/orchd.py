@@ -318,7 +318,7 @@ class Orchd:
             self._require_no_cluster("cannot restore a cluster")
             addresses = self._addresses(request)
             self._archive_manager_state()
-            membership = await restore_state(request, backup, self._options.state_dir, addresses)
+            membership = await restore_state(request, backup, self._options.state_dir, self._options.run_dir, addresses)
             self._state.save(membership)
             member = await self._start_member(membership, ManagerStartup())
             await member.wait_connected("the backup was restored, but the manager did not start")

@@ -41,7 +41,14 @@ def is_initialised(directory: Path) -> bool:
 
 
 async def create_state(
-    directory: Path, member: Member, cluster_id: str, spec: DatastoreSpec, *, overwrite: bool = False, **backup: Any
+    directory: Path,
+    member: Member,
+    cluster_id: str,
+    spec: DatastoreSpec,
+    *,
+    overwrite: bool = False,
+    unlock_key: bytes | None = None,
+    **backup: Any,
 ) -> None:
     """Creates a single-member cluster, in etcd unless `spec` is empty.
 
@@ -51,6 +58,7 @@ async def create_state(
         cluster_id: names the cluster to those who find its state in etcd.
         spec: the datastore.
         overwrite: replace the state of a former cluster in etcd.
+        unlock_key: seals the key file.
         backup: `write_state`, `index` and `term`, as for `bootstrap_cluster`.
 
     Raises:
@@ -58,11 +66,11 @@ async def create_state(
         ConsensusError: etcd or the directory cannot be used.
     """
     if not spec.ByteSize():
-        storage.bootstrap_cluster(directory, member, **backup)
+        storage.bootstrap_cluster(directory, member, unlock_key=unlock_key, **backup)
         return
     access = provisioning.new_access(checked_spec(spec))
     # The directory comes first, because it is easier to take back.
-    etcd_directory.write_directory(directory, access, member.raft_id)
+    etcd_directory.write_directory(directory, access, member.raft_id, unlock_key)
     await provisioning.create_state(access, Membership((member,)), cluster_id=cluster_id, overwrite=overwrite, **backup)
 
 

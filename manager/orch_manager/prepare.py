@@ -15,6 +15,7 @@ from pathlib import Path
 from orch_consensus.engine import Member
 from orch_consensus.errors import ConsensusError, DatastoreError
 from orch_manager import engines
+from orch_manager.control.autolock import current_key, format_key
 from orch_manager.restore import restore, write
 from orch_model.datastore import InvalidDatastore
 from orch_proto.datastore_pb2 import DatastoreSpec
@@ -22,6 +23,7 @@ from orch_rpc.backups import read_backup
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
 from orch_rpc.identity import IdentityStore
 from orch_support.clock import now_unix_ms
+from orch_support.state_files import write_file
 
 
 async def _init(arguments: argparse.Namespace, spec: DatastoreSpec) -> dict[str, str]:
@@ -35,6 +37,8 @@ async def _restore(arguments: argparse.Namespace, spec: DatastoreSpec) -> dict[s
         restored = restore(read_backup(stream), now_unix_ms())
     await write(restored, arguments.state_dir, arguments.advertise_address, spec, overwrite=arguments.overwrite)
     IdentityStore(arguments.identity_dir).save(restored.identity)
+    if key := current_key([restored.cluster]):
+        write_file(arguments.unlock_key_file, format_key(key).encode())
     return {"node_id": restored.node.id, "cluster_id": restored.cluster.id}
 
 
@@ -73,6 +77,7 @@ def main() -> None:
     parser.add_argument("--cluster-id", help="init: ID of the new cluster")
     parser.add_argument("--backup", type=Path, help="restore: the backup file")
     parser.add_argument("--identity-dir", type=Path, help="restore: directory for the node certificate")
+    parser.add_argument("--unlock-key-file", type=Path, help="restore: receives the key of a locked cluster")
     try:
         json.dump(_run(parser.parse_args()), sys.stdout)
     except OrchError as error:

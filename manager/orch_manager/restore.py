@@ -15,6 +15,7 @@ from pathlib import Path
 from orch_consensus.engine import TERMS_AHEAD, Member
 from orch_manager import engines
 from orch_manager.ca.roots import issue_to_node, trusted_roots
+from orch_manager.control.autolock import current_key
 from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
@@ -85,6 +86,7 @@ async def write(restored: Restored, state_dir: Path, address: str, spec: Datasto
         restored.cluster.id,
         spec,
         overwrite=overwrite,
+        unlock_key=current_key([restored.cluster]) or None,
         write_state=snapshot_writer(state, restored.index),
         index=restored.index,
         term=restored.term + TERMS_AHEAD,

@@ -251,6 +251,42 @@ def test_a_killed_manager_needs_the_current_unlock_key(bare: Playground) -> None
     assert not keys(bare)
 
 
+def test_a_locked_cluster_is_restored_without_its_key_on_the_disk(bare: Playground, tmp_path: Path) -> None:
+    """The restored manager starts by itself once, and needs the backup's unlock key from then on."""
+    init(bare)
+    bare.orch("config", "create", "kept", "-", stdin="x")
+    key = max(bare.orch("cluster", "lock").stdout.split(), key=len)
+    bare.orch("cluster", "backup", backup := str(tmp_path / "backup"))
+    bare.orch("cluster", "leave", "--force")
+    bare.orch("cluster", "restore", backup, *bare.datastore_options)
+    wait_for_configs(bare, "kept")
+    bare.kill("manager")
+    wait_for_problem(bare, "orch cluster unlock")
+    bare.orch("cluster", "unlock", stdin=key)
+    wait_for_configs(bare, "kept")
+
+
+def test_only_administrators_learn_the_endpoints(bare: Playground, tmp_path: Path) -> None:
+    """Other users, over TLS, see no address of etcd and cannot migrate, whether etcd works or not."""
+    init(bare)
+    env = {"ORCH_CONFIG": str(tmp_path / "config")}
+    for name, *options in (("rita", "--role", "read"), ("dave", "--role", "deploy", "--stack-prefix", "shop")):
+        bare.orch("cluster", "user", "add", name, *options, "-o", str(tmp_path / name))
+        bare.orch("context", "import", name, str(tmp_path / name), env=env)
+
+    def check(name: str) -> None:
+        for command in ("cluster info", "doctor etcd", "config ls", "cluster migrate --datastore embedded"):
+            result = bare.orch("--host", name, *command.split(), env=env, ok=False)
+            assert ":2379" not in result.stdout + result.stderr
+        assert result.status
+
+    check("dave")
+    for member in _MEMBERS:
+        bare.power_off(member)
+    wait_for_problem(bare, ":2379")
+    check("rita")
+
+
 def test_etcd_holds_nothing_in_clear_text(bare: Playground, tmp_path: Path, busybox: str) -> None:
     """Neither etcd's values nor its files contain a secret, a key, a token or an environment value."""
     init(bare)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import tempfile
+import asyncio
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, Protocol
@@ -12,6 +13,7 @@ import grpc
 from orch_agent.daemon.cluster_node import ClusterNode
 from orch_agent.host.description import describe_node
 from orch_agent.host.membership import NodeMembership
+from orch_kernel.descriptors import memfd_create
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
@@ -35,7 +37,7 @@ class NodeDaemon(Protocol):
 
     @property
     def state_dir(self) -> Path:
-        """The directory that holds a backup while it is uploaded."""
+        """The directory for the node's state."""
 
     async def init_cluster(self, request: daemon.InitClusterRequest) -> daemon.InitClusterResponse:
         """Creates a single-manager cluster."""
@@ -120,10 +122,11 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
 
     async def RestoreCluster(self, request_iterator: Any, context: _Context) -> daemon.RestoreClusterResponse:  # noqa: N802, ARG002
         """Restores a cluster from a streamed backup."""
-        with tempfile.NamedTemporaryFile(dir=self._node.state_dir, prefix="restore-") as backup:
+        with os.fdopen(memfd_create("backup"), "wb") as backup:  # Its keys must not reach the disk.
             first = await _receive(request_iterator, backup)
             backup.flush()
-            restored = await self._node.restore_cluster(first, Path(backup.name))
+            process = await asyncio.to_thread(Path("/proc/self").resolve)
+            restored = await self._node.restore_cluster(first, process / "fd" / str(backup.fileno()))
         return daemon.RestoreClusterResponse(node_id=restored.node_id, cluster_id=restored.cluster_id)
 
     async def Shutdown(self, request: daemon.ShutdownRequest, context: _Context) -> daemon.ShutdownResponse:  # noqa: N802, ARG002

@@ -19,7 +19,7 @@ EXIT_LOCKED: Final = 4
 EXIT_REMOVED: Final = 5
 #: The number of crashes during startup after which callers stop waiting for the manager.
 MAX_STARTUP_CRASHES: Final = 4
-_UNLOCK_KEY_FILE: Final = "unlock.key"
+UNLOCK_KEY_FILE: Final = "unlock.key"
 _PROBLEM_FILE: Final = "manager.problem"
 
 
@@ -68,7 +68,7 @@ def manager_command(settings: ManagerSettings, startup: ManagerStartup) -> list[
         *("--listen-address", settings.listen_address),
         *("--advertise-address", settings.advertise_address),
         *("--metrics-address", settings.metrics_address),
-        *("--unlock-key-file", str(settings.run_dir / _UNLOCK_KEY_FILE)),
+        *("--unlock-key-file", str(settings.run_dir / UNLOCK_KEY_FILE)),
         *("--problem-file", str(settings.run_dir / _PROBLEM_FILE)),
         *("--datastore-certfile", settings.client_certificate[0]),
         *("--datastore-keyfile", settings.client_certificate[1]),
@@ -142,7 +142,7 @@ class ManagerRunner:
 
     async def unlock(self, key: str) -> None:
         """Restarts a locked manager with a key. The key stays on a tmpfs until the process has read it."""
-        path = self._settings.run_dir / _UNLOCK_KEY_FILE
+        path = self._settings.run_dir / UNLOCK_KEY_FILE
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "w") as handle:
             handle.write(key)
         await self.restart()

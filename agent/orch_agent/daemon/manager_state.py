@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from orch_agent.daemon.addresses import NodeAddresses
+from orch_agent.daemon.manager_process import UNLOCK_KEY_FILE
 from orch_agent.host.membership import NodeMembership
 from orch_kernel.interpreter import python_module
 from orch_proto.daemon_pb2 import InitClusterRequest, RestoreClusterRequest
@@ -39,7 +40,7 @@ async def create_state(request: InitClusterRequest, state_dir: Path, membership:
 
 
 async def restore_state(
-    request: RestoreClusterRequest, backup: Path, state_dir: Path, addresses: NodeAddresses
+    request: RestoreClusterRequest, backup: Path, state_dir: Path, run_dir: Path, addresses: NodeAddresses
 ) -> NodeMembership:
     """Creates the state of a single-manager cluster from a backup, and issues this node's certificate.
 
@@ -47,6 +48,7 @@ async def restore_state(
         request: names the datastore, if any.
         backup: the backup file.
         state_dir: the state directory of this node, which must not be in a cluster.
+        run_dir: the tmpfs on which the manager finds the key of a locked cluster.
         addresses: this node's addresses.
 
     Returns:
@@ -55,7 +57,8 @@ async def restore_state(
     Raises:
         OrchError: the file is not a complete backup, or etcd cannot be used. The node is unchanged.
     """
-    arguments = ("--backup", str(backup), "--identity-dir", str(state_dir))
+    arguments: tuple[str, ...] = ("--backup", str(backup), "--identity-dir", str(state_dir))
+    arguments += ("--unlock-key-file", str(run_dir / UNLOCK_KEY_FILE))
     restored = await _create("restore", request, state_dir, str(addresses.advertise), *arguments)
     return _with_client_certificate(addresses.membership(restored["node_id"], restored["cluster_id"]), request)
 

@@ -35,7 +35,7 @@ async def make_backup(node: ManagerNode, file: Path) -> None:
 
 def restore(node: ManagerNode, backup: Path) -> subprocess.CompletedProcess[str]:
     arguments = ["--backup", backup, "--state-dir", node.directory / "state", "--identity-dir", node.directory]
-    arguments += ["--advertise-address", str(node.address)]
+    arguments += ["--advertise-address", str(node.address), "--unlock-key-file", node.directory / "unlock.key"]
     command = [sys.executable, "-m", "orch_manager.prepare", "restore", *map(str, arguments)]
     return subprocess.run(command, input="", capture_output=True, text=True, timeout=30, check=False)
 
@@ -68,6 +68,20 @@ def test_restore_creates_single_manager_cluster(tmp_path: Path) -> None:
             assert await cluster.nodes[1].names() == {"kept", "after"}
         finally:
             await cluster.stop()
+
+    asyncio.run(scenario())
+
+
+def test_a_locked_cluster_is_restored_locked(tmp_path: Path) -> None:
+    """The new data key is never on the disk in clear text, and the manager starts without the user's help."""
+
+    async def scenario() -> None:
+        async with managers(tmp_path, 1) as cluster:
+            key = await unlock_key(cluster.nodes[0], UnlockKeyAction.UNLOCK_KEY_ACTION_LOCK)
+            await make_backup(cluster.nodes[0], tmp_path / "backup")
+        assert restore(new := ManagerNode(tmp_path, "fresh"), tmp_path / "backup").returncode == 0
+        assert is_locked(new.directory / "state")
+        assert (new.directory / "unlock.key").read_text() == key
 
     asyncio.run(scenario())
 
