@@ -21,7 +21,7 @@ MEMBERSHIP = Membership((member(1),))
 async def elect(state: SharedState, raft_id: int) -> Leader:
     """Makes a member the leader of the next term."""
     view = await state.view()
-    leader = Leader(raft_id, view.term + 1, lease_id=0)
+    leader = Leader(raft_id, view.term + 1, (await state.client.grant_lease(120)).id)
     await state.elect(view, leader)
     return leader
 
@@ -44,7 +44,7 @@ async def test_one_candidate_wins(cluster: EtcdCluster) -> None:
     async with cluster.direct() as state:
         view = await state.view()
         winner = await elect(state, 1)
-        await state.elect(view, Leader(2, winner.term, lease_id=0))
+        await state.elect(view, Leader(2, winner.term, winner.lease_id))
         assert (await state.view()).leader == winner
 
 
@@ -54,7 +54,7 @@ async def test_a_leader_that_answers_a_probe_stays(cluster: EtcdCluster) -> None
     await cluster.bootstrap()
     async with cluster.direct() as state:
         leader = await elect(state, 1)
-        view, candidate = await state.view(), Leader(2, leader.term + 1, lease_id=0)
+        view, candidate = await state.view(), Leader(2, leader.term + 1, leader.lease_id)
         is_unanswered = await state.probe(leader, 2)
         await state.answer_probes()
         await state.elect(view, candidate, is_unanswered)
