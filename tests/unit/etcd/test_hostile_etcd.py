@@ -12,7 +12,7 @@ import pytest
 from orch_consensus.errors import ReadUnconfirmed
 from orch_etcd import endpoints, shared_state
 from orch_etcd.directory import read_member
-from orch_etcd.endpoints import Endpoint, read_tls_files
+from orch_etcd.endpoints import EtcdEndpoint, read_tls_files
 from orch_etcd.provisioning import new_access
 from orch_model.datastore import InvalidDatastore, checked_spec
 from orch_proto.datastore_pb2 import DatastoreSpec
@@ -107,7 +107,7 @@ async def test_hostile_metrics_are_ignored(quota: bytes, monkeypatch: pytest.Mon
     monkeypatch.setattr(endpoints, "_HTTP_TIMEOUT_S", 0.3)
     answer = b"HTTP/1.0 200 OK\r\n\r\netcd_server_quota_backend_bytes "
     with serving([answer, *[b" "] * 500, b"7"] if quota == b"endless" else [answer + quota]) as url:
-        endpoint = Endpoint(url, read_tls_files(DatastoreSpec()))
+        endpoint = EtcdEndpoint(url, read_tls_files(DatastoreSpec()))
         assert await asyncio.to_thread(endpoint.quota_bytes) == 0
         await endpoint.channel.close(None)
 
