@@ -150,6 +150,8 @@ class DatastoreStatus:
     is_full: bool = False
     #: When the client certificate expires, or 0 if there is none.
     certificate_expiry_unix_ms: int = 0
+    #: Why the settings or certificates on disk cannot be used. The member works with those that it read earlier.
+    file_problem: DatastoreError | None = None
 
     @property
     def failure_tolerance(self) -> int:

@@ -53,6 +53,7 @@ class EtcdConnection:
         self._lock = lock
         self.client = EtcdClient()
         self.monitor = Monitor(self.client)
+        self.file_problem: DatastoreError | None = None
         self._key_file = asyncio.Lock()
         self._is_open = asyncio.Event()
         self._term_changed = asyncio.Event()
@@ -99,15 +100,19 @@ class EtcdConnection:
         while True:
             was_full = self.monitor.status.is_full
             await self.monitor.measure(self.state.keys)
-            with contextlib.suppress(DatastoreError):  # the working connections stay
-                if self.monitor.status.is_full and not was_full:
+            if self.monitor.status.is_full and not was_full:
+                with contextlib.suppress(DatastoreError):
                     await self._make_room()
+            try:
                 spec = await asyncio.to_thread(files.read_spec, self._directory)
                 if spec.prefix == self.access.spec.prefix:
                     await self._configure(spec)
                     self.access = DatastoreAccess(
                         spec=spec, state_id=self.access.state_id, sealing_key=self.access.sealing_key
                     )
+                self.file_problem = None
+            except DatastoreError as error:  # the working connections stay
+                self.file_problem = error
             await asyncio.sleep(_MONITOR_S)
 
     async def _make_room(self) -> None:

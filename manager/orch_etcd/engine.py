@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 from orch_consensus.engine import (
@@ -216,7 +217,7 @@ class EtcdEngine:
             removed_ids=membership.removed_ids,
             failure=str(self._failure or ""),
             problem=coordinator.problem or (QuotaExceeded() if datastore.is_full else None),
-            datastore=datastore,
+            datastore=replace(datastore, file_problem=self._connection.file_problem),
         )
 
     def leadership(self) -> AsyncIterator[LeadershipChange]:

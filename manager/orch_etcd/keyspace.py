@@ -26,7 +26,10 @@ from orch_proto.datastore_pb2 import DatastoreAccess
 #: Each value has a key of its own, derived from a random salt, so the nonce can be constant.
 _NONCE = bytes(12)
 _KEY_FILE = Path("data.key")
-RESTORE_ADVICE = "restore the cluster from a backup with `orch cluster restore`"
+RESTORE_ADVICE = (
+    "restore a backup with `orch cluster restore`. First try to save a current one from the memory of a manager "
+    "that has not restarted: `orch --stale cluster backup FILE`"
+)
 
 
 class Keyspace:

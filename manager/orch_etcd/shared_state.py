@@ -76,7 +76,8 @@ class SharedState:
         if describe(found[keys.state])["id"] != keys.state_id:
             raise DatastoreError(
                 f"etcd holds another cluster's state under {keys.prefix}",
-                "check the endpoints. If the state was replaced, run `orch cluster leave --force` and join again",
+                "check the endpoints. If a backup was restored, this node returns as a worker once it reaches the new "
+                "manager. If the cluster was replaced, run `orch cluster leave --force` and join again",
             )
         try:
             snapshot = SnapshotManifest.from_bytes(keys.open(keys.manifest, found[keys.manifest].value))

@@ -42,6 +42,9 @@ def describe(status: DatastoreStatus, problem: DatastoreError | None, now_ms: in
         )
     if problem is not None and not isinstance(problem, DatastoreFull):
         info.findings.add(subject="access", what=problem.reason, advice=problem.advice)
+    elif (broken := status.file_problem) is not None:
+        what = f"the manager would not work after a restart: {broken.reason}"
+        info.findings.add(subject="access", what=what, advice=broken.advice)
     # If no endpoint is healthy, the problem has named them all.
     if not info.findings or not all(each.problem for each in info.endpoints):
         info.findings.extend(_members(info, status))

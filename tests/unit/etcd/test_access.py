@@ -114,6 +114,24 @@ async def test_one_wrong_endpoint_is_refused_but_does_not_stop_a_manager(cluster
 
 
 @running
+async def test_files_that_would_fail_the_next_start_are_reported(cluster: EtcdCluster) -> None:
+    """The manager keeps working with the settings that it has read, and says what is wrong until it is corrected."""
+    engine = await cluster.grow(1)
+
+    def reported() -> str:
+        datastore = engine.status().datastore
+        return str(datastore.file_problem or "") if datastore else ""
+
+    spec = cluster.etcd.spec()
+    spec.prefix, spec.cert_file = cluster.keys.prefix, "/mistyped.pem"
+    write_spec(cluster.path(1), spec)
+    await until(lambda: "/mistyped.pem, cannot be read" in reported())
+    await write(engine, [b"still"], at_once=1)
+    write_spec(cluster.path(1), cluster.access.spec)
+    await until(lambda: not reported())
+
+
+@running
 async def test_certificate_files_are_replaced_while_running(cluster: EtcdCluster, tmp_path: Path) -> None:
     """A renewed certificate is taken up without an election. A wrong one is reported until it is replaced."""
     files = tmp_path / "client.crt", tmp_path / "client.key"
@@ -363,6 +381,7 @@ async def test_clusters_with_other_prefixes_are_left_alone(
             await write(await cluster.grow(1), [cluster.keys.root] * 20, at_once=5)
             await until(lambda: cluster.recorders[1].snapshots)  # noqa: B023
         await erase_state(erased.access, last_member=1)
-        await erased.problem(1, f"etcd holds no cluster under {prefixes[0]}")
+        problem = await erased.problem(1, f"etcd holds no cluster under {prefixes[0]}")
+        assert "orch --stale cluster backup" in problem.advice
         await kept.restart()
         assert await kept.agree() == [kept.keys.root] * 20

@@ -53,6 +53,7 @@ def test_tolerance_needs_a_quorum_and_an_endpoint(voters: int, up: int, down: in
         (replace(HEALTHY, endpoints=tuple(UP[:1]), voters=1), None, ["an etcd member.*run three members"]),
         (with_third(replace(UP[2], size_bytes=800)), None, []),
         (with_third(replace(UP[2], size_bytes=850)), None, ["85 % of its space.*defrag"]),
+        (replace(HEALTHY, file_problem=DatastoreError("no key", "copy it")), None, ["a restart: no key; copy"]),
         (HEALTHY, DatastoreFull("full", ""), ["is full.*alarm disarm"]),
         (with_third(replace(UP[2], latency_s=0.3)), None, ["etcd-3:2379 took more than 100 ms"]),
         (with_third(replace(UP[2], url="http://etcd-3:2379")), None, ["plain http"]),
