@@ -202,8 +202,12 @@ class ClusterApi:
         warnings = []
         if not response.leader_node_id:
             reason = response.no_leader_reason
-            warnings.append(f"there is no leader: {reason}. Tasks keep running, but nothing can be changed")
-            if problem := self._store.engine.status().problem:
+            problem = self._store.engine.status().problem
+            if problem and not response.raft_index:
+                warnings.append(f"this manager cannot work: {reason}. Tasks keep running, and other managers may work")
+            else:
+                warnings.append(f"there is no leader: {reason}. Tasks keep running, but nothing can be changed")
+            if problem:
                 warnings.append(response.no_leader_advice)
             if response.raft_index:
                 warnings.append("the counts of nodes and tasks may be out of date")

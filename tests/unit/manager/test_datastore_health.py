@@ -99,6 +99,18 @@ def test_only_administrators_see_etcd(role: UserRole, leader_id: int | None) -> 
     run(scenario())
 
 
+def test_a_manager_without_state_speaks_only_for_itself() -> None:
+    """It cannot know whether the others have a leader."""
+
+    async def scenario() -> None:
+        cluster = await on_etcd(HEALTHY, problem=AWAY, leader_id=None, applied_index=0)
+        calling_as(Caller(CallerKind.USER, "ann", user_role=UserRole.ADMIN), "Control/ClusterInfo")
+        info = await cluster.manager.control._cluster.info(stale=False)
+        assert info.warnings[0].startswith(f"this manager cannot work: {AWAY.reason}")
+
+    run(scenario())
+
+
 def test_metrics_leave_out_what_is_unknown() -> None:
     """The series of etcd are the documented ones. A failed endpoint has no size, and no state means no node counts."""
 
