@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from orch_consensus.engine import Member, MembershipAction, Suffrage
 from orch_consensus.errors import MembershipError
+from orch_consensus.membership import Membership
 from orch_manager.engines import datastore_access, peer_node_id
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.forwarding.leader import LeaderTracker
@@ -22,6 +23,7 @@ from orch_proto import raft_pb2 as raft
 from orch_proto.objects_pb2 import Node
 from orch_proto.raft_pb2_grpc import RaftServicer, RaftStub
 from orch_proto.specs_pb2 import NodeRole
+from orch_raft.membership_encoding import membership_to_proto
 from orch_raft.transport.service import RaftService
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.authorization import current_call
@@ -183,15 +185,10 @@ class MembershipHandler(RaftServicer):
 
     def _joined(self, raft_id: int) -> raft.RaftJoinResponse:
         members = self._store.engine.status().members
-        response = raft.RaftJoinResponse(raft_id=raft_id, advice=self._store.engine.quorum.size_warning(len(members)))
-        for member in members:
-            response.membership.members.add(
-                raft_id=member.raft_id,
-                node_id=member.node_id,
-                address=member.address,
-                learner=member.suffrage is Suffrage.LEARNER,
-            )
-        return response
+        advice = self._store.engine.quorum.size_warning(len(members))
+        return raft.RaftJoinResponse(
+            raft_id=raft_id, advice=advice, membership=membership_to_proto(Membership(members))
+        )
 
     # ---- leave and address lookup --------------------------------------------------------------------
 
