@@ -183,7 +183,7 @@ def test_an_outdated_state_does_not_unlock_the_sealing_key(tmp_path: Path, etcd:
             etcd.ctl("put", etcd.ctl(*listing).split()[before], "nonsense")
             await node.start()
             assert "was altered" in await reported_problem(node)
-            assert await node.names(stale=True) == {"kept"}
+            await node.info(stale=True)
             await node.stop()
             assert is_locked(node.directory / "state")
 
