@@ -135,7 +135,8 @@ class Migrator:
                     why = "the leader changed before the switch; the cluster stays on its engine"
                     raise Unavailable(_WHAT, why, "try again")
                 if any(each.wrote for each in answers):
-                    return list(filter(None, [await self._participant.erase_obsolete()]))
+                    size = self._store.engine.quorum.size_warning(len(members))
+                    return list(filter(None, [await self._participant.erase_obsolete(), size]))
             except FailedPrecondition as error:
                 problem = error.why
             await asyncio.sleep(POLL_S)

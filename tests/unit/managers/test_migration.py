@@ -43,8 +43,12 @@ async def migrate(node: ManagerNode, spec: DatastoreSpec, *options: str) -> CliR
 
 async def move(node: ManagerNode, spec: DatastoreSpec, *options: str) -> None:
     result = await migrate(node, spec, *options)
-    assert (result.status, result.err) == (0, "")
+    assert result.status == 0
     assert "has moved" in result.out
+    if not spec.endpoints and len((await node.info()).members) == 2:  # on etcd, one of them could fail
+        assert "2 managers tolerate the loss of none" in result.err
+    else:
+        assert not result.err
 
 
 async def refusal(node: ManagerNode, spec: DatastoreSpec) -> str:
