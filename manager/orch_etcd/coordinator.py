@@ -33,7 +33,7 @@ _log = loggers.get("etcd")
 _POLL_S = 1.0
 _RETRY_S = 0.25
 #: How long a leader has to show that it is running, if it refuses connections from most managers.
-_PROBE_S = 0.06
+_PROBE_S = 0.02
 #: The same if it refuses only a minority, which suggests a firewall. The embedded engine tolerates as long a stall.
 _MINORITY_PROBE_S = defaults.RAFT_ELECTION_MS / 1000
 _SNAPSHOT_RETRY_S = 10.0

@@ -418,3 +418,4 @@ class Manager:
                 _log.info("leader.started", term=change.term)
                 self.leader_services.start()
                 self.leader.changed(is_local=True)
+        await self.store.engine.wait_stopped()  # raises the reason, which decides the exit status

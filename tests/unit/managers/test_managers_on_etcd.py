@@ -99,6 +99,19 @@ def test_only_a_desired_manager_gets_the_sealing_key(tmp_path: Path, etcd: EtcdS
     asyncio.run(scenario())
 
 
+def test_a_removed_manager_exits_with_the_status_that_prevents_a_restart(tmp_path: Path, etcd: EtcdServer) -> None:
+    """The engine's failure decides the exit status, although its leadership changes end first."""
+
+    async def scenario() -> None:
+        async with managers(tmp_path, 2, etcd.spec()) as cluster:
+            leader = await cluster.leader()
+            follower = next(node for node in cluster.nodes if node is not leader)
+            await leader.set_role(follower.node_id, NodeRole.NODE_ROLE_WORKER)
+            assert await follower.wait_for_exit() == 5
+
+    asyncio.run(scenario())
+
+
 def test_a_manager_without_the_state_answers_nothing(tmp_path: Path, etcd: EtcdServer) -> None:
     """Stale reads, backups and CA calls fail with the cause instead of showing an empty cluster, until etcd is back."""
 
