@@ -65,7 +65,8 @@ class EtcdClient:
 
         async def close() -> None:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._is_closed.wait(), 2 * BULK_ATTEMPT_S)
+                async with asyncio.timeout(2 * BULK_ATTEMPT_S):
+                    await self._is_closed.wait()
             await channel.close(grace=None)
 
         task = asyncio.create_task(close())

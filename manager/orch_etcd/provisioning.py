@@ -54,12 +54,13 @@ async def check_spec(spec: DatastoreSpec, *, index: int = 0) -> str:
         await state.client.check_endpoints(state.keys.state)
         found = (await state.client.get(state.keys.state)).kvs
         written = (await state.client.get(state.keys.written)).kvs
-        return describe(found[0])["id"] if found and written and _last_index(written[0]) >= index else ""
+        return describe(found[0])["id"] if found and written and _number(written[0]) >= index else ""
 
 
-def _last_index(written: KeyValue) -> int:
-    if (digits := re.match(rb"\d{1,20}", written.value)) is None:
-        raise damaged(written.key)
+def _number(item: KeyValue) -> int:
+    """Returns the index or term that a value starts with."""
+    if (digits := re.match(rb"\d{1,20}", item.value)) is None:
+        raise damaged(item.key)
     return int(digits[0])
 
 
@@ -123,7 +124,7 @@ async def _check_vacant(state: SharedState, cluster_id: str, index: int, *, over
         is_leftover = (
             term_revision == found[keys.state].mod_revision  # it has never had a leader
             and describe(found[keys.state])["cluster"] in ("", cluster_id)
-            and (keys.written not in found or _last_index(found[keys.written]) <= index)
+            and (keys.written not in found or _number(found[keys.written]) <= index)
         )
         if not overwrite and not is_leftover:
             raise DatastoreError(
@@ -142,7 +143,7 @@ async def erase_state(access: DatastoreAccess, *, last_member: int = 0) -> None:
     """Deletes a state, unless it is already gone or another one has replaced it.
 
     Args:
-        access: The state. Its sealing key is not used.
+        access: The state. Its sealing key is not used, and it may have had no election after `known_term`.
         last_member: The Raft ID of the caller, if it belongs to the state. No other manager may be running.
     """
     async with _connected(access) as state:
@@ -152,6 +153,8 @@ async def erase_state(access: DatastoreAccess, *, last_member: int = 0) -> None:
             return
         if any(key.startswith(keys.alive) for key in found.keys() - {keys.alive_key(last_member)}):
             raise DatastoreError("another manager is still using it", "make that manager leave first")
+        if keys.term in found and 0 < access.known_term < _number(found[keys.term]):
+            raise DatastoreError("another manager has led it since", "check whether that manager still needs it")
         try:
             is_same_state = is_unchanged(keys.state, found[keys.state].mod_revision)
             await state.client.transact([is_same_state], [delete(keys.root, end_of(keys.root))])

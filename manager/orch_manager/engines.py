@@ -79,7 +79,7 @@ async def erase_state(directory: Path) -> None:
     spec, member = etcd_directory.read_spec(directory), etcd_directory.read_member(directory)
     try:
         access = provisioning.new_access(spec)  # The real sealing key may be locked, and is not needed.
-        access.state_id = member.state_id
+        access.state_id, access.known_term = member.state_id, member.term
         await provisioning.erase_state(access, last_member=member.raft_id)
     except DatastoreError as error:
         advice = f"it remains under {spec.prefix} until you run `etcdctl del --prefix {spec.prefix}_`"

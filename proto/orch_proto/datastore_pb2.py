@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aorch_proto/datastore.proto\x12\x07orch.v1\"\x91\x01\n\rDatastoreSpec\x12\x11\n\tendpoints\x18\x01 \x03(\t\x12\x0e\n\x06prefix\x18\x02 \x01(\t\x12\x0f\n\x07\x63\x61_file\x18\x03 \x01(\t\x12\x11\n\tcert_file\x18\x04 \x01(\t\x12\x10\n\x08key_file\x18\x05 \x01(\t\x12\x0e\n\x06\x63\x61_pem\x18\x06 \x01(\t\x12\x17\n\x0fskip_compaction\x18\x07 \x01(\x08\"^\n\x0f\x44\x61tastoreAccess\x12$\n\x04spec\x18\x01 \x01(\x0b\x32\x16.orch.v1.DatastoreSpec\x12\x10\n\x08state_id\x18\x02 \x01(\t\x12\x13\n\x0bsealing_key\x18\x03 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aorch_proto/datastore.proto\x12\x07orch.v1\"\x91\x01\n\rDatastoreSpec\x12\x11\n\tendpoints\x18\x01 \x03(\t\x12\x0e\n\x06prefix\x18\x02 \x01(\t\x12\x0f\n\x07\x63\x61_file\x18\x03 \x01(\t\x12\x11\n\tcert_file\x18\x04 \x01(\t\x12\x10\n\x08key_file\x18\x05 \x01(\t\x12\x0e\n\x06\x63\x61_pem\x18\x06 \x01(\t\x12\x17\n\x0fskip_compaction\x18\x07 \x01(\x08\"r\n\x0f\x44\x61tastoreAccess\x12$\n\x04spec\x18\x01 \x01(\x0b\x32\x16.orch.v1.DatastoreSpec\x12\x10\n\x08state_id\x18\x02 \x01(\t\x12\x13\n\x0bsealing_key\x18\x03 \x01(\t\x12\x12\n\nknown_term\x18\x04 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,5 +34,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_DATASTORESPEC']._serialized_start=40
   _globals['_DATASTORESPEC']._serialized_end=185
   _globals['_DATASTOREACCESS']._serialized_start=187
-  _globals['_DATASTOREACCESS']._serialized_end=281
+  _globals['_DATASTOREACCESS']._serialized_end=301
 # @@protoc_insertion_point(module_scope)

@@ -490,7 +490,7 @@ _MEMBERSHIP: Final[_Table] = {
     "RaftMember": {"raft_id": UINT64, "node_id": WORD, "address": REFERENCE},
     "RaftJoinRequest": {"node_id": WORD, "address": REFERENCE, "raft_id": UINT64},
     "MigrationPlan": _fields(UINT64, "index term"),
-    "DatastoreAccess": {"state_id": WORD, "sealing_key": PATH},
+    "DatastoreAccess": {"state_id": WORD, "sealing_key": PATH, "known_term": UINT64},
     "RaftLeaveRequest": {"raft_id": UINT64},
     "RaftResolveAddressRequest": {"raft_id": UINT64},
 }

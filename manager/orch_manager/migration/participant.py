@@ -181,8 +181,8 @@ class Participant(MigrationServicer):
             index=plan.index,
             membership=plan.membership,
             old_member_id=own.raft_id,
-            old_access=_without_key(self._access()),
-            new_access=_without_key(plan.access),
+            old_access=_for_erasing(self._access(), plan.term),
+            new_access=_for_erasing(plan.access, plan.term),
         )
         await asyncio.to_thread(self._directory.stage, staged, write)
         self._staged, self._unlock_key = staged, unlock_key
@@ -288,11 +288,12 @@ class Participant(MigrationServicer):
         return warning
 
 
-def _without_key(access: DatastoreAccess) -> DatastoreAccess:
-    return DatastoreAccess(spec=access.spec, state_id=access.state_id)
+def _for_erasing(access: DatastoreAccess, term: int) -> DatastoreAccess:
+    return DatastoreAccess(spec=access.spec, state_id=access.state_id, known_term=term)
 
 
 async def _wait(event: asyncio.Event) -> None:
     with suppress(TimeoutError):
-        await asyncio.wait_for(event.wait(), _IDLE_S)
+        async with asyncio.timeout(_IDLE_S):
+            await event.wait()
     event.clear()

@@ -350,6 +350,19 @@ async def test_a_state_in_use_is_not_erased(cluster: EtcdCluster) -> None:
 
 
 @running
+async def test_a_state_that_others_have_led_since_is_not_erased(cluster: EtcdCluster) -> None:
+    """Its managers may be down. Whoever missed their election cannot know that the state is obsolete."""
+    engine = await cluster.grow(1)
+    await engine.stop()
+    cluster.access.known_term = engine.status().term - 1
+    with pytest.raises(DatastoreError, match="another manager has led it since"):
+        await erase_state(cluster.access)
+    cluster.access.known_term += 1
+    await erase_state(cluster.access)
+    assert not await check_spec(cluster.access.spec)
+
+
+@running
 async def test_an_older_copy_does_not_replace_a_state_that_awaits_its_first_leader(cluster: EtcdCluster) -> None:
     """After a migration's switch, that state is the only one. Neither a deposed leader nor a restore may replace it."""
     await create_state(cluster.access, MEMBERSHIP, cluster_id="ours", index=20)

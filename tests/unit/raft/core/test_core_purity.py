@@ -8,7 +8,7 @@ import orch_raft.core.node
 
 _CORE = Path(orch_raft.core.node.__file__).parent
 #: Standard modules without I/O, clocks or threads. `random` is only used for type annotations.
-_PURE = {"bisect", "collections", "dataclasses", "enum", "random", "typing"}
+_PURE = {"abc", "bisect", "collections", "dataclasses", "enum", "random", "typing"}
 #: Modules with values and errors that the core shares with the rest of the package.
 _SHARED = {
     "orch_consensus.entries",
@@ -17,6 +17,7 @@ _SHARED = {
     "orch_consensus.errors",
     "orch_raft.log.records",
     "orch_consensus.membership",
+    "orch_consensus.quorum",
 }
 
 
