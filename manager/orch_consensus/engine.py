@@ -155,10 +155,9 @@ class DatastoreStatus:
 
     @property
     def failure_tolerance(self) -> int:
-        """How many more of its members can fail, leaving it a quorum and this member an endpoint to reach it at."""
-        healthy = sum(not endpoint.problem for endpoint in self.endpoints)
-        failed = len(self.endpoints) - healthy
-        return max(0, min(self.voters - failed - majority(self.voters), healthy - 1))
+        """How many more of its members can fail, leaving it a quorum. Only members that have answered count."""
+        healthy = {endpoint.member_id or endpoint.url for endpoint in self.endpoints if not endpoint.problem}
+        return max(0, min(len(healthy), self.voters) - majority(self.voters))
 
 
 @dataclass(frozen=True, slots=True)

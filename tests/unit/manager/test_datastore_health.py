@@ -32,11 +32,17 @@ def with_third(endpoint: EndpointStatus) -> DatastoreStatus:
 
 @pytest.mark.parametrize(
     ("voters", "up", "down", "tolerated"),
-    [(1, 1, 0, 0), (2, 2, 0, 0), (3, 3, 0, 1), (3, 2, 1, 0), (3, 1, 0, 0), (3, 2, 0, 1), (5, 4, 1, 1), (5, 2, 0, 1)],
+    [(1, 1, 0, 0), (2, 2, 0, 0), (3, 3, 0, 1), (3, 2, 1, 0), (3, 1, 0, 0), (3, 2, 0, 0), (5, 4, 1, 1), (5, 2, 0, 0)],
 )
-def test_tolerance_needs_a_quorum_and_an_endpoint(voters: int, up: int, down: int, tolerated: int) -> None:
-    """A member that the managers have no URL of counts for etcd's quorum, but cannot replace a lost endpoint."""
+def test_tolerance_counts_the_members_that_answer(voters: int, up: int, down: int, tolerated: int) -> None:
+    """Only members that have answered count. One that the managers have no URL of may be down."""
     assert DatastoreStatus("/", (*UP[:up], *DOWN[up : up + down]), voters).failure_tolerance == tolerated
+
+
+def test_a_member_with_two_urls_counts_once() -> None:
+    """A second name for the same member adds no tolerance."""
+    same = [replace(each, member_id=7) for each in UP[:2]]
+    assert DatastoreStatus("/", (*same, replace(UP[2], member_id=8)), 3).failure_tolerance == 0
 
 
 @pytest.mark.parametrize(
