@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar, cast
 
 from orch._connection.connection import CALL_TIMEOUT_S, Connection
+from orch._connection.notices import Notice
 from orch_proto.control_pb2 import (
     CreateRequest,
     Filter,
@@ -106,6 +107,10 @@ class Objects(Generic[T]):
         while True:
             with rpc_errors(f"list the {self._noun}s"):
                 page = await self._connection.control.List(request)
+            if page.datastore_full and not self._connection.is_datastore_full:
+                what = "etcd is full, so the states of tasks and nodes may be out of date"
+                self._connection.on_notice(Notice(what, advice="an administrator can run `orch doctor etcd`"))
+            self._connection.is_datastore_full = page.datastore_full
             yield page
             if not page.next_page_token:
                 return

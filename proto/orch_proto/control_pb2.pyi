@@ -684,6 +684,7 @@ class ListResponse(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     IDS_FIELD_NUMBER: _builtins.int
+    DATASTORE_FULL_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Empty on the last page."""
     index: _builtins.int
@@ -692,6 +693,8 @@ class ListResponse(_message.Message):
     """Set if changed_since is set. Identifies the current state; if it equals changed_since, no object of any kind has
     changed.
     """
+    datastore_full: _builtins.bool
+    """Whether the datastore is full, so that what nodes report is not being stored."""
     @_builtins.property
     def objects(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Object]: ...
     @_builtins.property
@@ -708,10 +711,11 @@ class ListResponse(_message.Message):
         index: _builtins.int = ...,
         revision: _builtins.str = ...,
         ids: _abc.Iterable[_builtins.str] | None = ...,
+        datastore_full: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "index", b"index", "next_page_token", b"next_page_token", "objects", b"objects", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["datastore_full", b"datastore_full", "ids", b"ids", "index", b"index", "next_page_token", b"next_page_token", "objects", b"objects", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -49,6 +49,8 @@ class Connection:
         self._channel = cast("grpc.aio.Channel", _CallDefaults(channel, metadata))
         self.on_notice = on_notice
         self.local_socket = local_socket
+        #: Whether the last list came from a full datastore. Only a change is worth a notice.
+        self.is_datastore_full = False
 
     @cached_property
     def control(self) -> ControlAsyncStub:

@@ -8,6 +8,7 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any
 
+from orch_consensus.errors import DatastoreFull
 from orch_manager.audit.reader import AuditReader
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import hide_other_stacks
@@ -130,7 +131,9 @@ class ControlService(ControlServicer):
     async def List(self, request: control.ListRequest, context: _Context) -> control.ListResponse:
         """Lists the objects of one kind."""
         await self._barrier(stale=request.stale or is_stale(context))
-        return await in_thread(self._store, lambda: list_objects(self._store, request))
+        response = await in_thread(self._store, lambda: list_objects(self._store, request))
+        response.datastore_full = isinstance(self._store.engine.status().problem, DatastoreFull)
+        return response
 
     async def Create(self, request: control.CreateRequest, context: _Context) -> control.CreateResponse:
         """Creates one object."""

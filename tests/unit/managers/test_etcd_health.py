@@ -108,6 +108,9 @@ def test_the_advice_for_a_full_etcd_works(tmp_path: Path, *, skip_compaction: bo
                     await node.write("lost")
                 assert await node.names() == {"kept"}
 
+            listed = await says(leader, "ps", "etcd is full, so the states of tasks and nodes may be out of date")
+            assert (listed.status, listed.err.count("out of date")) == (0, 1)
+
             report = json.loads((await says(leader, "doctor etcd --format json", "etcd is full")).out)
             advice = next(each["advice"] for each in report["findings"] if "is full" in each["what"])
             environment = {"PATH": os.environ["PATH"], "ETCDCTL_ENDPOINTS": etcd.endpoints[0]}
