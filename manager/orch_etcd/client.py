@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import itertools
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -19,7 +19,6 @@ from orch_proto import etcd_pb2 as etcd
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.etcd_pb2_grpc import KVStub, LeaseStub, WatchStub
 
-R = TypeVar("R")
 #: Makes a member without a quorum refuse calls and end watches, instead of leaving them waiting.
 REQUIRE_LEADER = (("hasleader", "true"),)
 #: The time limit at one endpoint. A sick member may still accept connections.
