@@ -6,7 +6,7 @@ from operator import methodcaller
 import pytest
 
 from orch_manager.state import task_states
-from orch_manager.store import store
+from orch_manager.store import batches
 from orch_proto.control_pb2 import RemoveRequest, UpdateRequest
 from orch_proto.objects_pb2 import Node, Stack, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NODE_ROLE_WORKER
@@ -17,7 +17,7 @@ from simulation.virtual_time import run
 
 def test_the_largest_service_is_deployed_updated_and_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Steps are sized in bytes: none needs a transaction that holds all tasks."""
-    monkeypatch.setattr(store, "TRANSACTION_BYTES", 8_000_000)
+    monkeypatch.setattr(batches, "TRANSACTION_BYTES", 8_000_000)
 
     async def scenario() -> None:
         cluster = SimulatedCluster(1, nodes=3)
@@ -45,7 +45,7 @@ def test_a_refused_step_is_retried_after_a_pause(monkeypatch: pytest.MonkeyPatch
         await cluster.apply(stack(service("web", 0)))
         await asyncio.sleep(1)
         with monkeypatch.context() as patch:
-            patch.setattr(store, "TRANSACTION_BYTES", 2000)
+            patch.setattr(batches, "TRANSACTION_BYTES", 2000)
             await cluster.scale("shop_web", 20)
             await asyncio.sleep(10)
             assert cluster.divergence_reason()
@@ -78,7 +78,7 @@ def test_a_node_with_large_tasks_can_be_retired(monkeypatch: pytest.MonkeyPatch,
         web.task.container.env.append("A=" + "a" * 300_000)
         await cluster.apply(stack(web))
         await cluster.converge()
-        monkeypatch.setattr(store, "TRANSACTION_BYTES", 3 * MIB)
+        monkeypatch.setattr(batches, "TRANSACTION_BYTES", 3 * MIB)
         assert sum(task.spec.ByteSize() for task in cluster.store.find(Task, node_id=worker.id)) > 3 * MIB
 
         for step in steps.split():

@@ -7,16 +7,14 @@ object's version is the entry's index, so a second write to the same object wait
 
 import asyncio
 import contextvars
-import inspect
 import struct
 import threading
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext
-from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, BinaryIO, TypeVar
+from typing import BinaryIO, TypeVar
 
 from orch_consensus.engine import Applied, ConsensusEngine, StateMachine
 from orch_consensus.errors import (
@@ -28,9 +26,10 @@ from orch_consensus.errors import (
     ReadUnconfirmed,
 )
 from orch_manager.store import fragments
+from orch_manager.store.batches import Batch, Update
 from orch_manager.store.changes import FRAME_BYTES, Event, apply_transaction, decode_entry, encode_entry
-from orch_manager.store.errors import StoreBusy, StorePaused, TransactionError, TransactionTooLarge
-from orch_manager.store.schema import AnyKind, Kind, T
+from orch_manager.store.errors import StoreBusy, StorePaused, TransactionError
+from orch_manager.store.schema import Kind, T
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State, StoreReader
 from orch_manager.store.threads import FrozenState, ThreadPools
@@ -41,7 +40,6 @@ from orch_proto.defaults import (
     ENTRY_BYTES,
     LEADER_WAIT_MS,
     PROPOSAL_TIMEOUT_MS,
-    TRANSACTION_BYTES,
     TRANSACTION_CHANGES,
     WATCH_QUEUE_EVENTS,
 )
@@ -62,45 +60,6 @@ DATASTORE_RETRY_S = 2.0
 #: The entry that retires the log: a marker that is neither a length nor a fragment's, and the index before its own.
 _RETIRE = struct.Struct(">4sQ")
 _RETIRE_MARKER = b"\xff\xff\xff\xfe"
-
-
-@dataclass(slots=True, eq=False)
-class _Update:
-    """A queued write function and its eventual result."""
-
-    function: Callable[[Transaction], Any]
-    reason: str
-    done: asyncio.Future[Any]
-    in_thread: bool
-    result: Any = None
-    wrote: bool = False
-    timer: asyncio.TimerHandle | None = None
-    is_running: bool = False
-
-
-@dataclass(slots=True)
-class _Batch:
-    """Updates that share a log entry."""
-
-    #: The updates that write, in the same order as `transactions`.
-    updates: list[_Update] = field(default_factory=list)
-    #: Their serialised changes.
-    transactions: list[bytes] = field(default_factory=list)
-    #: The results of read-only updates that saw uncommitted changes. They are delivered after the commit.
-    deferred_results: list[tuple[_Update, Any, Exception | None]] = field(default_factory=list)
-    #: The total size of the transactions.
-    size_bytes: int = 0
-    #: How many objects they change.
-    changes: int = 0
-    #: Kind and ID of those objects.
-    written: set[tuple[AnyKind, str]] = field(default_factory=set)
-
-    def answer(self, update: _Update, result: Any, error: Exception | None = None) -> None:
-        """Delivers the outcome of a read-only update, or defers it if it depends on uncommitted changes."""
-        if self.transactions:
-            self.deferred_results.append((update, result, error))
-        else:
-            _resolve(update, result, error)
 
 
 class _ThreadView(threading.local):
@@ -132,7 +91,7 @@ class Store:
         self._index = 0
         self._reassembler = fragments.Reassembler()
         self._feed = ChangeFeed()
-        self._waiting: deque[_Update] = deque()
+        self._waiting: deque[Update] = deque()
         self._work = asyncio.Event()
         self._stopping = False
         #: Held while a batch is run and committed, and during a pause.
@@ -168,7 +127,7 @@ class Store:
         if self._writer is not None:
             await self._writer
         while self._waiting:
-            _fail(self._waiting.popleft(), EngineStopped("the store was stopped"))
+            self._waiting.popleft().fail(EngineStopped("the store was stopped"))
         self._feed.close()
 
     # ---- reading -------------------------------------------------------------------------------------
@@ -328,7 +287,7 @@ class Store:
         if len(self._waiting) >= MAX_WAITING_UPDATES:
             raise StoreBusy(f"{len(self._waiting)} writes are already queued")
         loop = asyncio.get_running_loop()
-        update = _Update(function, reason, loop.create_future(), in_thread)
+        update = Update(function, reason, loop.create_future(), in_thread)
         self._waiting.append(update)
         self._work.set()
         update.timer = loop.call_later(timeout_s, self._expire, update, timeout_s)
@@ -340,14 +299,14 @@ class Store:
             record_write()
         return result
 
-    def _expire(self, update: _Update, timeout_s: float) -> None:
+    def _expire(self, update: Update, timeout_s: float) -> None:
         if update.is_running:  # its caller may share data with the thread, and must not go on
             update.timer = asyncio.get_running_loop().call_later(timeout_s, self._expire, update, timeout_s)
         elif update in self._waiting:
             kind = StorePaused if self._is_paused else StoreBusy
-            _fail(update, self._problem() or kind(f"the write was still queued after {timeout_s:g} s"))
+            update.fail(self._problem() or kind(f"the write was still queued after {timeout_s:g} s"))
         else:
-            _fail(update, ProposalOutcomeUnknown(f"it was not committed within {timeout_s:g} s"))
+            update.fail(ProposalOutcomeUnknown(f"it was not committed within {timeout_s:g} s"))
 
     async def _write_batches(self) -> None:
         """Runs and commits queued updates in batches until the store stops."""
@@ -367,11 +326,11 @@ class Store:
         else:
             await asyncio.sleep(0)
 
-    async def _run_waiting(self, frozen: FrozenState | None) -> _Batch:
+    async def _run_waiting(self, frozen: FrozenState | None) -> Batch:
         """Runs queued updates until they fill a log entry. Without a frozen state, none of them can use a thread."""
         overlay = PendingState(frozen or self._state)
         now_unix_ms = self._clock_unix_ms()
-        batch = _Batch()
+        batch = Batch()
         until_s = time.monotonic() + _BATCH_BUDGET_S
         while self._waiting and batch.changes < TRANSACTION_CHANGES and time.monotonic() < until_s:
             update = self._waiting[0]
@@ -384,9 +343,9 @@ class Store:
                 break
         return batch
 
-    async def _run(self, update: _Update, batch: _Batch, transaction: Transaction, frozen: FrozenState | None) -> bool:
+    async def _run(self, update: Update, batch: Batch, transaction: Transaction, frozen: FrozenState | None) -> bool:
         """Runs one update. Returns False if it does not fit into this batch and must run again in the next."""
-        work = partial(_encoded_changes, update, transaction)
+        work = partial(update.run, transaction)
         try:
             if update.in_thread and frozen is not None:
                 update.is_running = True
@@ -417,27 +376,27 @@ class Store:
         batch.changes += len(transaction.changes.changes)
         return True
 
-    async def _commit(self, batch: _Batch) -> None:
+    async def _commit(self, batch: Batch) -> None:
         """Proposes a batch and delivers the outcome to its writers."""
         try:
             applied = await self._propose(encode_entry(batch.transactions))
         except ProposalError as error:
             for update in batch.updates:
-                _fail(update, error)
+                update.fail(error)
             if isinstance(error, ProposalOutcomeUnknown):
                 self._run_again(batch)
                 await self._settle()
             for update, _, _ in batch.deferred_results:
-                _fail(update, error)
+                update.fail(error)
             return
         assert isinstance(applied.result, tuple)
         for update, refusal in zip(batch.updates, applied.result, strict=True):
             update.wrote = refusal is None
-            _resolve(update, update.result, refusal)
+            update.resolve(update.result, refusal)
         if any(refusal is not None for refusal in applied.result):
             self._run_again(batch)
         for update, result, refusal in batch.deferred_results:
-            _resolve(update, result, refusal)
+            update.resolve(result, refusal)
 
     async def _propose(self, data: bytes) -> Applied:
         """Commits an entry. A retired log refuses it with `NotLeader`, so that its writer turns to the next leader."""
@@ -447,7 +406,7 @@ class Store:
                 return applied
         raise NotLeader(None, self.engine.status().member_id)
 
-    def _run_again(self, batch: _Batch) -> None:
+    def _run_again(self, batch: Batch) -> None:
         """Requeues the read-only updates that depended on changes which may not have been committed."""
         for update, _, _ in reversed(batch.deferred_results):
             self._waiting.appendleft(update)
@@ -467,7 +426,7 @@ class Store:
             except ProposalError as error:
                 _log.warning("store.write_outcome_unknown", error=error)
                 while self._waiting:
-                    _fail(self._waiting.popleft(), error)
+                    self._waiting.popleft().fail(error)
                 await asyncio.sleep(DATASTORE_RETRY_S if isinstance(error, DatastoreError) else _SETTLE_RETRY_S)
             else:
                 return
@@ -551,32 +510,3 @@ class Store:
             self._feed.resync(index)
 
         return install
-
-
-def _encoded_changes(update: _Update, transaction: Transaction) -> tuple[Any, bytes]:
-    """Runs an update's function. Returns its result and its serialised changes, which are empty if it only reads."""
-    result = update.function(transaction)
-    if inspect.iscoroutine(result):
-        result.close()
-        raise TypeError("a function given to the store must not be async")
-    changes = transaction.changes
-    if not changes.changes:
-        return result, b""
-    changes.reason = update.reason
-    changes.proposed_at_unix_ms = transaction.now_unix_ms
-    data = changes.SerializeToString()
-    if FRAME_BYTES + len(data) > TRANSACTION_BYTES:
-        raise TransactionTooLarge(FRAME_BYTES + len(data), TRANSACTION_BYTES)
-    return result, data
-
-
-def _resolve(update: _Update, result: Any, error: BaseException | None) -> None:
-    if error is not None:
-        _fail(update, error)
-    elif not update.done.done():
-        update.done.set_result(result)
-
-
-def _fail(update: _Update, error: BaseException) -> None:
-    if not update.done.done():
-        update.done.set_exception(error)
