@@ -80,8 +80,8 @@ class NodeShutdown:
         limit_s = self._longest_stop_s(limit_s)
         _extend_timeout(limit_s)
         await _wait_until(self._stop_remaining, limit_s)
-        await _wait_until(lambda: self._is_reported() or self._worker.is_offline, _LEADER_WAIT_S)
         await asyncio.sleep(max(0, forward_until - time.monotonic()))
+        await _wait_until(lambda: self._is_reported() or self._worker.is_offline, _LEADER_WAIT_S)
         is_reported = self._is_reported()
         await self._session.close()
         stuck = [task_id for task_id, controller in self._worker.controllers.items() if not controller.is_finished]
@@ -124,7 +124,7 @@ class NodeShutdown:
         return all(controller.is_cleaned_up for controller in controllers)
 
     def _is_reported(self) -> bool:
-        return self._session.status.connected and all(map(self._reporter.is_acknowledged, self._worker.controllers))
+        return self._session.is_usable and all(map(self._reporter.is_acknowledged, self._worker.controllers))
 
 
 def _extend_timeout(wait_s: float) -> None:

@@ -122,6 +122,11 @@ class SessionClient:
         """Replaces the current session, if it lasts that long, with one that uses the node's latest certificate."""
         asyncio.get_running_loop().call_later(delay_s, self._outdated.set)
 
+    @property
+    def is_usable(self) -> bool:
+        """Whether there is a session that is not being replaced."""
+        return self.status.connected and not self._outdated.is_set()
+
     def announce_stop(self, reason: objects.NodeStopReason.ValueType) -> None:
         """Notifies this leader, and every later one, that the node is about to stop all its tasks."""
         self._stop_reason = reason
@@ -353,7 +358,8 @@ class SessionClient:
 
     async def _end_when_outdated(self) -> None:
         await self._outdated.wait()
-        raise _SessionBroken("the node has a new certificate")
+        if not self._closing.is_set():  # No other session would tell the leader that the node is leaving.
+            raise _SessionBroken("the node has a new certificate")
 
     async def _handle_call(self, call: node_calls.NodeCall, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         message = dispatcher.AgentMessage(call_result=await self._calls.handle(call))
