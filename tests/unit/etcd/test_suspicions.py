@@ -54,6 +54,7 @@ async def test_a_sole_follower_replaces_a_silent_leader_before_its_lease_ends(
     """With two managers there is never a majority of followers."""
     monkeypatch.setattr(coordinator, "_MINORITY_PROBE_S", 0.1)
     await cluster.grow(2)
+    await cluster.agree()  # the follower must know that it is a voter
     cluster.cut(1)
     refuse_one()
     assert await cluster.leader() is cluster.engines[2]
