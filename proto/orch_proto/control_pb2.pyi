@@ -82,6 +82,33 @@ WATCH_ACTION_UPDATED: WatchAction.ValueType  # 4
 WATCH_ACTION_REMOVED: WatchAction.ValueType  # 5
 Global___WatchAction: _TypeAlias = WatchAction  # noqa: Y015
 
+class _EventLevel:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _EventLevelEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EventLevel.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    EVENT_LEVEL_DETAIL: _EventLevel.ValueType  # 0
+    """a step on the way, such as a task that is being prepared"""
+    EVENT_LEVEL_CHANGE: _EventLevel.ValueType  # 1
+    """somebody or orch changed something"""
+    EVENT_LEVEL_SUCCESS: _EventLevel.ValueType  # 2
+    """a deploy finished, or something recovered"""
+    EVENT_LEVEL_WARNING: _EventLevel.ValueType  # 3
+    EVENT_LEVEL_FAILURE: _EventLevel.ValueType  # 4
+
+class EventLevel(_EventLevel, metaclass=_EventLevelEnumTypeWrapper): ...
+
+EVENT_LEVEL_DETAIL: EventLevel.ValueType  # 0
+"""a step on the way, such as a task that is being prepared"""
+EVENT_LEVEL_CHANGE: EventLevel.ValueType  # 1
+"""somebody or orch changed something"""
+EVENT_LEVEL_SUCCESS: EventLevel.ValueType  # 2
+"""a deploy finished, or something recovered"""
+EVENT_LEVEL_WARNING: EventLevel.ValueType  # 3
+EVENT_LEVEL_FAILURE: EventLevel.ValueType  # 4
+Global___EventLevel: _TypeAlias = EventLevel  # noqa: Y015
+
 class _UnlockKeyAction:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1461,6 +1488,10 @@ class ClusterEvent(_message.Message):
     ACTION_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
+    LEVEL_FIELD_NUMBER: _builtins.int
+    AUTHOR_FIELD_NUMBER: _builtins.int
+    OUTPUT_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     timestamp_unix_ms: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
@@ -1468,8 +1499,17 @@ class ClusterEvent(_message.Message):
     object_name: _builtins.str
     action: _builtins.str
     reason: _builtins.str
+    level: Global___EventLevel.ValueType
+    author: _builtins.str
+    """The user whose request caused the event. Empty if orch acted by itself."""
+    output: _builtins.str
+    """The last output of a failed task."""
+    failure: _types_pb2.FailureReason.ValueType
+    """Why a task failed."""
     @_builtins.property
-    def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Where they apply: the names of the "stack" and the "service", and the ID of the "node"."""
+
     def __init__(
         self,
         *,
@@ -1481,10 +1521,14 @@ class ClusterEvent(_message.Message):
         action: _builtins.str = ...,
         reason: _builtins.str = ...,
         attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        level: Global___EventLevel.ValueType = ...,
+        author: _builtins.str = ...,
+        output: _builtins.str = ...,
+        failure: _types_pb2.FailureReason.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attributes", b"attributes", "index", b"index", "kind", b"kind", "object_id", b"object_id", "object_name", b"object_name", "reason", b"reason", "timestamp_unix_ms", b"timestamp_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attributes", b"attributes", "author", b"author", "failure", b"failure", "index", b"index", "kind", b"kind", "level", b"level", "object_id", b"object_id", "object_name", b"object_name", "output", b"output", "reason", b"reason", "timestamp_unix_ms", b"timestamp_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
