@@ -277,6 +277,25 @@ class ClusterHandle:
 
     # ---- events ----------------------------------------------------------------------------------
 
+    async def watch(self, *kinds: str, brief: bool = False, stale: bool = False) -> AsyncGenerator[control.WatchEvent]:
+        """Yields the objects that exist, an event with ``WATCH_ACTION_SNAPSHOT_END``, and then every change.
+
+        Args:
+            *kinds: such as ``node``, ``stack``, ``service`` and ``task``. The default is all kinds.
+            brief: as in `Objects.list`.
+            stale: start even if the manager has no quorum.
+
+        Raises:
+            Unavailable: the manager has gone, or the changes were not read fast enough. Start a new watch.
+        """
+        request = control.WatchRequest(
+            kinds=[f"OBJECT_KIND_{kind.upper()}" for kind in kinds], brief=brief, stale=stale
+        )
+        with rpc_errors("watch the cluster"):
+            async with closing_call(self._connection.control.Watch(request)) as events:
+                async for event in events:
+                    yield event
+
     async def events(
         self, *filters: control.Filter, since_unix_ms: int = 0, until_unix_ms: int = 0, **where: str | Iterable[str]
     ) -> AsyncGenerator[control.ClusterEvent]:

@@ -1080,10 +1080,13 @@ class WatchRequest(_message.Message):
     KINDS_FIELD_NUMBER: _builtins.int
     FILTERS_FIELD_NUMBER: _builtins.int
     DOWN_NODES_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
     brief: _builtins.bool
     """As in ListRequest."""
     down_nodes: _builtins.bool
     """Of nodes, report those that are down or cease to be, whatever the filters."""
+    stale: _builtins.bool
+    """Accept the manager's own copy, even if it has no quorum."""
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_types_pb2.ObjectKind.ValueType]:
         """Empty: all kinds."""
@@ -1097,10 +1100,11 @@ class WatchRequest(_message.Message):
         kinds: _abc.Iterable[_types_pb2.ObjectKind.ValueType] | None = ...,
         filters: _abc.Iterable[Global___Filter] | None = ...,
         down_nodes: _builtins.bool = ...,
+        stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["brief", b"brief", "down_nodes", b"down_nodes", "filters", b"filters", "kinds", b"kinds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["brief", b"brief", "down_nodes", b"down_nodes", "filters", b"filters", "kinds", b"kinds", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

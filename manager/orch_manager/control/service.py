@@ -170,7 +170,7 @@ class ControlService(ControlServicer):
 
     async def Watch(self, request: control.WatchRequest, context: _Context) -> AsyncIterator[control.WatchEvent]:
         """Streams changes."""
-        await self._barrier(stale=is_stale(context))
+        await self._barrier(stale=request.stale or is_stale(context))
         async for event in watch(self._store, request):
             yield event
 

@@ -13,3 +13,4 @@ from orch_proto.defaults.sizes import *
 from orch_proto.defaults.networks import *
 from orch_proto.defaults.cluster import *
 from orch_proto.defaults.security import *
+from orch_proto.defaults.web import *

@@ -1,0 +1,184 @@
+"""Carries the calls of one page over its WebSocket. docs/web.md describes the messages."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from aiohttp import WSMsgType, web
+
+from orch import (
+    Client,
+    Denial,
+    Internal,
+    InvalidArgument,
+    NotFound,
+    OrchError,
+    PermissionDenied,
+    Principal,
+    ResourceExhausted,
+    UserRole,
+)
+from orch_docker.documents import Json
+from orch_gateway.web.feed import Feed, encode
+from orch_proto import defaults
+from orch_support import loggers
+
+_log = loggers.get("gateway")
+_RANK: Final = {role: rank for rank, role in enumerate(UserRole)}
+
+
+@dataclass(frozen=True, slots=True)
+class Viewer:
+    """The user of a page."""
+
+    principal: Principal
+    #: Acts as the user.
+    client: Client
+    #: Sees what the user sees, but outlasts the user's certificate, because other users share the feed.
+    feed_client: Client
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """One request of a page. Its arguments come from the browser, so read them with the methods that check them."""
+
+    principal: Principal
+    #: Acts as the user.
+    client: Client
+    feed: Feed
+    arguments: Mapping[str, Any]
+    #: The JSON values that the browser sends during the call. The call fails if it lets the queue fill up.
+    inputs: asyncio.Queue[Any] = field(default_factory=lambda: asyncio.Queue(defaults.PAGE_CALL_INPUTS))
+
+    def text(self, name: str) -> str:
+        """Returns a string argument, or an empty string if it is absent."""
+        if not isinstance(value := self.arguments.get(name, ""), str):
+            raise InvalidArgument("invalid request", f"{name} is not a string")
+        return value
+
+    def texts(self, name: str) -> list[str]:
+        """Returns an argument that is a list of strings, or an empty list if it is absent."""
+        values = self.arguments.get(name, [])
+        if not isinstance(values, list) or not all(isinstance(value, str) for value in values):
+            raise InvalidArgument("invalid request", f"{name} is not a list of strings")
+        return values
+
+    def integer(self, name: str, maximum: int = 2**53) -> int:
+        """Returns an argument from 0 to `maximum`, or 0 if it is absent."""
+        if type(value := self.arguments.get(name, 0)) is not int or not 0 <= value <= maximum:
+            raise InvalidArgument("invalid request", f"{name} is not a whole number from 0 to {maximum}")
+        return value
+
+    def flag(self, name: str) -> bool:
+        """Returns whether an argument is true."""
+        return self.arguments.get(name) is True
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """A call that pages can make."""
+
+    name: str
+    #: Yields the answers. A string is JSON that is already encoded, so that several pages can share it.
+    handler: Callable[[Call], AsyncGenerator[Json | str]]
+    #: The lowest role that may make the call. The manager checks its own rules too.
+    role: UserRole = UserRole.READ
+
+
+class CallServer:
+    """Runs the calls of one page concurrently."""
+
+    def __init__(self, socket: web.WebSocketResponse, viewer: Viewer, feed: Feed, routes: Mapping[str, Route]) -> None:
+        self._socket = socket
+        self._viewer = viewer
+        self._feed = feed
+        self._routes = routes
+        self._running: dict[int, tuple[Call, asyncio.Task[None]]] = {}
+
+    async def run(self) -> None:
+        """Serves until the socket closes or the browser breaks the protocol. Then it cancels the remaining calls."""
+        try:
+            async for message in self._socket:
+                if message.type is not WSMsgType.TEXT or (request := _parse(message.data)) is None:
+                    return
+                await self._receive(request)
+                await asyncio.sleep(0)  # buffered messages arrive without a pause, which would starve other pages
+        finally:
+            tasks = [task for _, task in self._running.values()]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _receive(self, request: Json) -> None:
+        number = request["id"]
+        if running := self._running.get(number):
+            call, task = running
+            if "input" not in request:
+                task.cancel()
+            elif call.inputs.full():
+                task.cancel()
+                await self._fail(number, ResourceExhausted("the call was ended", "its input arrived too fast"))
+            else:
+                call.inputs.put_nowait(request["input"])
+        elif "call" not in request:
+            return  # input for a call that has just ended
+        elif len(self._running) >= defaults.PAGE_CALLS:
+            why = f"this page already has {defaults.PAGE_CALLS} requests in progress"
+            await self._fail(number, ResourceExhausted("cannot serve the request", why, "reload the page"))
+        else:
+            call = Call(self._viewer.principal, self._viewer.client, self._feed, request.get("arguments", {}))
+            task = asyncio.create_task(self._serve(number, request["call"], call))
+            self._running[number] = call, task
+            task.add_done_callback(lambda _: self._running.pop(number))
+
+    async def _serve(self, number: int, name: str, call: Call) -> None:
+        try:
+            route = await self._authorize(name)
+            async with aclosing(route.handler(call)) as answers:
+                async for answer in answers:
+                    data = answer if isinstance(answer, str) else encode(answer)
+                    await self._socket.send_str(f'{{"id":{number},"data":{data}}}')
+            await self._socket.send_str(encode({"id": number, "done": True}))
+        except ConnectionError:
+            pass
+        except OrchError as error:
+            await self._fail(number, error)
+        except UnicodeEncodeError:
+            await self._fail(number, InvalidArgument("invalid request", "it contains text that is not valid Unicode"))
+        except Exception as error:
+            _log.exception("request.failed", error, call=name)
+            advice = "this is a bug in orch; see the node's log for details"
+            await self._fail(number, Internal("cannot serve the request", type(error).__name__, advice))
+
+    async def _authorize(self, name: str) -> Route:
+        if (route := self._routes.get(name)) is None:
+            raise NotFound("cannot serve the request", "this version of orch does not know it", "reload the page")
+        principal = self._viewer.principal
+        if _RANK[principal.role] < _RANK[route.role]:
+            with suppress(OrchError):
+                await self._viewer.client.cluster.report_refusal(f"request {name} on the page", name, Denial.ROLE)
+            why = f"it needs the role {route.role}, and {principal.name} has the role {principal.role}"
+            raise PermissionDenied("the request is denied", why, "ask an admin for that role")
+        return route
+
+    async def _fail(self, number: int, error: OrchError) -> None:
+        details = {"kind": type(error).__name__, "what": error.what, "why": error.why, "advice": error.advice}
+        with suppress(ConnectionError):
+            await self._socket.send_str(encode({"id": number, "error": details}))
+
+
+def _parse(text: str) -> Json | None:
+    """Returns a message of the browser, or None if it is malformed."""
+    try:
+        request = json.loads(text)
+    except (ValueError, RecursionError):
+        return None
+    if not isinstance(request, dict) or type(request.get("id")) is not int:
+        return None
+    is_valid = isinstance(request.get("call", ""), str) and isinstance(request.get("arguments", {}), dict)
+    return request if is_valid else None

@@ -1,0 +1,203 @@
+"""The live state of the cluster. All pages whose users see the same objects share one watch and one encoding."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections import Counter, deque
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager, suppress
+from typing import Any, Final
+
+from orch import Client, OrchError, Principal, UserRole
+from orch_gateway.web.rows import RowTables
+from orch_model.status.snapshot import Snapshot
+from orch_proto import defaults
+from orch_proto.control_pb2 import (
+    EVENT_LEVEL_CHANGE,
+    WATCH_ACTION_REMOVED,
+    WATCH_ACTION_SNAPSHOT_END,
+    ClusterEvent,
+    ClusterInfoResponse,
+)
+from orch_support import loggers
+from orch_support.clock import now_unix_ms
+
+_log = loggers.get("gateway")
+_CONFIRM_S: Final = defaults.PAGE_CONFIRM_MS / 1000
+_RETRY_S: Final = 0.5
+#: The pause between updates grows with their cost, so that they take about this share of a core.
+_CPU_SHARE: Final = 0.06
+_SHORTEST_PAUSE_S: Final = 0.05
+_LONGEST_PAUSE_S: Final = 0.3
+_KINDS: Final = ("node", "stack", "service", "task")
+
+
+def encode(value: object) -> str:
+    """Returns compact JSON."""
+    return json.dumps(value, separators=(",", ":"))
+
+
+class Feed:
+    """A copy of the nodes, stacks, services, tasks and recent events that one client sees."""
+
+    def __init__(self, client: Client) -> None:
+        #: For reads whose results all pages of this feed share.
+        self.client: Final = client
+        self._objects: dict[str, dict[str, Any]] = {kind: {} for kind in _KINDS}
+        self._events: deque[ClusterEvent] = deque(maxlen=defaults.PAGE_EVENTS)
+        self._info = ClusterInfoResponse()
+        #: Why the copy may be out of date, by the activity that has failed.
+        self._failures: dict[str, str] = {}
+        #: The activities that have neither succeeded nor failed yet.
+        self._starting = {"watch", "confirm"}
+        self._changed = asyncio.Event()
+        self._nodes_changed = asyncio.Event()
+        self._published = asyncio.Event()
+        self._snapshot = Snapshot(0)
+        self._rows = RowTables()
+        self._version = 0
+        self._latest_change = ""
+        self._everything = ""
+
+    def snapshot(self) -> Snapshot:
+        """Returns the state that the pages show. It is empty until `wait_loaded` returns. Do not edit its objects."""
+        return self._snapshot
+
+    async def wait_loaded(self) -> Snapshot:
+        """Returns the `snapshot` as soon as there is one."""
+        return self._snapshot if self._version else await self.next_snapshot()
+
+    async def next_snapshot(self) -> Snapshot:
+        """Waits for the next update. There is one after each change, and at least every `PAGE_CONFIRM_MS`."""
+        await self._published.wait()
+        return self._snapshot
+
+    async def updates(self) -> AsyncGenerator[str]:
+        """Yields all rows as JSON, and then the changes. A reader that misses a change gets all rows again."""
+        sent = 0
+        while True:
+            if sent == self._version:
+                await self._published.wait()
+            is_next = sent and sent + 1 == self._version
+            if not is_next and not self._everything:
+                self._everything = encode(self._rows.everything())
+            sent = self._version
+            yield self._latest_change if is_next else self._everything
+
+    async def run(self) -> None:
+        """Keeps the copy up to date until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._repeat("watch", self._watch))
+            group.create_task(self._repeat("confirm", self._confirm))
+            group.create_task(self._repeat("events", self._follow_events))
+            group.create_task(self._repeat("publish", self._publish))
+
+    async def _repeat(self, name: str, activity: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            try:
+                await activity()
+            except OrchError as error:
+                self._report(name, error.why or error.what)
+            except Exception as error:
+                _log.exception("page.feed_failed", error, activity=name)
+                self._report(name, "the gateway has failed; see the node's log")
+            await asyncio.sleep(_RETRY_S)
+
+    def _report(self, activity: str, failure: str = "") -> None:
+        self._starting.discard(activity)
+        self._failures[activity] = failure
+        self._changed.set()
+
+    async def _watch(self) -> None:
+        """Follows the manager's own copy, which it has even without a leader. `_confirm` tells if that is current."""
+        objects: dict[str, dict[str, Any]] = {kind: {} for kind in _KINDS}
+        async with aclosing(self.client.cluster.watch(*_KINDS, brief=True, stale=True)) as changes:
+            async for change in changes:
+                if change.action == WATCH_ACTION_SNAPSHOT_END:
+                    self._objects = objects
+                    self._report("watch")
+                    continue
+                kind = change.object.WhichOneof("object") or ""
+                item = getattr(change.object, kind)
+                if change.action == WATCH_ACTION_REMOVED:
+                    objects[kind].pop(item.id, None)
+                else:
+                    objects[kind][item.id] = item
+                if objects is self._objects:
+                    self._changed.set()
+                    if kind == "node" and item.HasField("manager"):
+                        self._nodes_changed.set()
+
+    async def _confirm(self) -> None:
+        """Checks that the manager reaches a quorum. A watch is just as silent on a manager that is cut off."""
+        while True:
+            self._nodes_changed.clear()
+            try:
+                await self.client.cluster.get(timeout_s=_CONFIRM_S)
+            except OrchError:
+                self._report("confirm", "the manager does not answer, or cannot reach the leader")
+                self._info = await self.client.cluster.info(timeout_s=2 * _CONFIRM_S)
+                await asyncio.sleep(_RETRY_S)
+                continue
+            self._info = await self.client.cluster.info(timeout_s=_CONFIRM_S)
+            self._report("confirm")
+            await asyncio.sleep(_LONGEST_PAUSE_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_CONFIRM_S):
+                    await self._nodes_changed.wait()
+
+    async def _follow_events(self) -> None:
+        events = self.client.cluster.events(last=defaults.PAGE_EVENTS, min_level=EVENT_LEVEL_CHANGE)
+        known = {event.SerializeToString(deterministic=True) for event in self._events}
+        async with aclosing(events):
+            async for event in events:
+                if event.SerializeToString(deterministic=True) not in known:
+                    self._events.append(event)
+                    self._changed.set()
+
+    async def _publish(self) -> None:
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_CONFIRM_S):
+                    await self._changed.wait()
+            self._changed.clear()
+            if self._starting:
+                continue
+            started_s = time.thread_time()
+            nodes, stacks, services, tasks = (dict(self._objects[kind]) for kind in _KINDS)
+            self._snapshot = Snapshot(now_unix_ms(), self._info, nodes, stacks, services, tasks, tuple(self._events))
+            failure = self._failures["confirm"] or self._failures["watch"]
+            self._latest_change, self._everything = encode(self._rows.update(self._snapshot, failure)), ""
+            self._version += 1
+            self._published.set()
+            self._published.clear()
+            pause_s = (time.thread_time() - started_s) / _CPU_SHARE
+            await asyncio.sleep(min(max(pause_s, _SHORTEST_PAUSE_S), _LONGEST_PAUSE_S))
+
+
+class Feeds:
+    """The feeds that are in use. The manager decides what each one sees."""
+
+    def __init__(self) -> None:
+        self._feeds: dict[tuple[bool, str], tuple[Feed, asyncio.Task[None]]] = {}
+        self._pages: Counter[tuple[bool, str]] = Counter()
+
+    @asynccontextmanager
+    async def shared(self, principal: Principal, client: Client) -> AsyncIterator[Feed]:
+        """Yields the feed for a user. The first page starts it with `client`, and the last one stops it."""
+        key = (principal.role is UserRole.ADMIN, principal.stack_prefix)
+        if key not in self._feeds:
+            feed = Feed(client)
+            self._feeds[key] = feed, asyncio.create_task(feed.run())
+        self._pages[key] += 1
+        try:
+            yield self._feeds[key][0]
+        finally:
+            self._pages[key] -= 1
+            if not self._pages[key]:
+                del self._pages[key]
+                _, task = self._feeds.pop(key)
+                task.cancel()
+                await asyncio.wait([task])

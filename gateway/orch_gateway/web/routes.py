@@ -1,0 +1,37 @@
+"""The calls that a page can make."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Final
+
+from aiohttp import web
+
+from orch_docker.documents import Json
+from orch_gateway.web.calls import Call, CallServer, Route, Viewer
+from orch_gateway.web.feed import Feeds
+
+
+async def _state(call: Call) -> AsyncGenerator[Json | str]:
+    """Says who the user is, and then follows the cluster."""
+    user = call.principal
+    yield {"user": {"name": user.name, "role": user.role, "prefix": user.stack_prefix}}
+    async with aclosing(call.feed.updates()) as updates:
+        async for update in updates:
+            yield update
+
+
+ROUTES: Final = {
+    route.name: route
+    for route in (
+        Route("state", _state),
+        # One line for each module, in alphabetical order.
+    )
+}
+
+
+async def serve_calls(socket: web.WebSocketResponse, viewer: Viewer, feeds: Feeds) -> None:
+    """Serves the calls of a signed-in page until its socket closes."""
+    async with feeds.shared(viewer.principal, viewer.feed_client) as feed:
+        await CallServer(socket, viewer, feed, ROUTES).run()

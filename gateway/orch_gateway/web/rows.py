@@ -1,0 +1,235 @@
+"""Turns objects into the small rows that the page draws, and finds the rows that have changed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from dataclasses import asdict
+from typing import Any, Final
+
+from orch_model.events import describe_event
+
+from orch_docker.documents import Json
+from orch_model.enums import enum_word
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.nodes import node_availability, node_problems, node_role, node_status
+from orch_model.services.job_completions import SlotState, count_slots
+from orch_model.services.modes import desired_tasks, is_job, is_standalone
+from orch_model.services.releases import can_roll_back, version_has_run
+from orch_model.services.task_counts import count_tasks, is_up_to_date
+from orch_model.status.problems import find_problems
+from orch_model.status.snapshot import Snapshot
+from orch_proto import types_pb2 as types
+from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse, EventLevel
+from orch_proto.objects_pb2 import Node, ReleaseOutcome, Service, Stack, Task
+
+_FAILED: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
+
+
+class RowTables:
+    """The rows of one feed. Only objects that have changed are converted again."""
+
+    def __init__(self) -> None:
+        self._previous = Snapshot(0)
+        self._tables: dict[str, dict[str, Json]] = {"nodes": {}, "stacks": {}, "services": {}, "tasks": {}}
+        self._values: Json = {}
+        self._events: list[Json] = []
+
+    def everything(self) -> Json:
+        """Returns the message that replaces all that a page knows."""
+        return {"reset": True, **self._values, **self._tables, "events": self._events}
+
+    def update(self, new: Snapshot, failure: str) -> Json:
+        """Returns the message with the changes since the previous snapshot. A row that was removed is None.
+
+        Args:
+            new: the current state.
+            failure: why it may be out of date, or an empty string.
+        """
+        old = self._previous
+        nodes, stacks = _changed(old.nodes, new.nodes), _changed(old.stacks, new.stacks)
+        services, tasks = _changed(old.services, new.services), _changed(old.tasks, new.tasks)
+        if flipped := old.down.keys() ^ new.down.keys():
+            tasks.update(task.id for task in new.tasks.values() if task.node_id in flipped)
+        tasks.update(task.id for service_id in services for task in new.tasks_by_service.get(service_id, ()))
+        services.update((new.tasks.get(task_id) or old.tasks[task_id]).service_id for task_id in tasks)
+        known = {id(event) for event in old.events}
+        events = [event_row(event) for event in new.events if id(event) not in known]
+        values = {
+            "now": new.now_unix_ms,
+            "stale": failure,
+            "cluster": _cluster_row(new.info),
+            "problems": [asdict(problem) for problem in find_problems(new)],
+        }
+        by_service, down = new.tasks_by_service, new.down
+        tables = {
+            "nodes": self._convert("nodes", nodes, new.nodes, _node_row),
+            "stacks": self._convert("stacks", stacks, new.stacks, _stack_row),
+            "services": self._convert(
+                "services", services, new.services, lambda item: _service_row(item, by_service[item.id], down)
+            ),
+            "tasks": self._convert(
+                "tasks", tasks, new.tasks, lambda item: _task_row(item, new.services.get(item.service_id), down)
+            ),
+            "events": events,
+        }
+        message = {key: value for key, value in values.items() if value != self._values.get(key)}
+        self._previous, self._values = new, values
+        self._events = [*self._events, *events][len(self._events) + len(events) - len(new.events) :]
+        return message | {name: rows for name, rows in tables.items() if rows}
+
+    def _convert(
+        self, table: str, ids: Iterable[str], objects: Mapping[str, Any], convert: Callable[[Any], Json]
+    ) -> dict[str, Json | None]:
+        rows, changes = self._tables[table], dict[str, Json | None]()
+        for object_id in ids:
+            if object_id not in objects:
+                if rows.pop(object_id, None) is not None:
+                    changes[object_id] = None
+            elif (row := convert(objects[object_id])) != rows.get(object_id):
+                rows[object_id] = changes[object_id] = row
+        return changes
+
+
+def _changed(old: Mapping[str, object], new: Mapping[str, object]) -> set[str]:
+    return {key for key, item in new.items() if old.get(key) is not item} | (old.keys() - new.keys())
+
+
+def _compact(**fields: object) -> Json:
+    """Returns the fields that are set. The page treats the others as empty."""
+    return {key: value for key, value in fields.items() if value}
+
+
+def image_tag(image: str) -> str:
+    """Returns the short form of an image's version: its tag, or else the start of its digest."""
+    name, _, digest = image.partition("@")
+    return name.rpartition("/")[2].partition(":")[2] or digest.partition(":")[2][:7] or "latest"
+
+
+def _cluster_row(info: ClusterInfoResponse) -> Json:
+    return {
+        "name": info.cluster.spec.annotations.name,
+        "version": info.version,
+        "managers": sum(not member.learner for member in info.members),
+        "tolerates": info.tolerates,
+        "leader": info.leader_node_id,
+    }
+
+
+def _node_row(node: Node) -> Json:
+    description = node.description
+    return {
+        "name": description.hostname or node.id,
+        "role": node_role(node),
+        "state": node_status(node),
+        "availability": node_availability(node),
+        "since": node.status.since_unix_ms,
+        "reason": node_problems(node) or node.status.message,
+        "address": node.status.address,
+        "cpus": description.resources.nano_cpus / 1e9,
+        "memory": description.resources.memory_bytes,
+        "version": description.engine.version,
+        "kernel": description.engine.kernel,
+        "labels": dict(node.spec.annotations.labels),
+    }
+
+
+def _stack_row(stack: Stack) -> Json:
+    versions = [
+        {
+            "number": version.number,
+            "author": version.author,
+            "at": version.deployed_at_unix_ms,
+            "message": version.message,
+            "outcome": enum_word(ReleaseOutcome, version.outcome).replace("_", " "),
+            "hasRun": version_has_run(version),
+        }
+        for version in (stack.current, *stack.history)
+    ]
+    return {"name": stack.annotations.name, "versions": versions, "removing": stack.pending_delete}
+
+
+def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) -> Json:
+    spec, update = service.spec, service.update_status
+    container, resources = spec.task.container, spec.task.resources
+    counts = count_tasks(service, tasks, down)
+    return {
+        "name": spec.annotations.name,
+        "stack": spec.annotations.labels.get(NAMESPACE_LABEL, "") if service.stack_id else "",
+        "mode": "container" if is_standalone(service) else spec.mode.WhichOneof("mode") or "replicated",
+        "image": container.image.partition("@")[0],
+        "tag": image_tag(container.image),
+        "desired": desired_tasks(service) or 0,
+        "running": counts.running - counts.stopping,
+        "upToDate": counts.up_to_date,
+        "completed": count_slots(service, tasks)[SlotState.COMPLETED] if is_job(service) else None,
+        "update": enum_word(types.UpdateState, update.state).replace("_", " ") if update.state else "",
+        "updateMessage": update.message,
+        "waitsFor": service.waits_for,
+        "canRollBack": can_roll_back(service),
+        "removing": service.pending_delete,
+        "cpuLimit": resources.limits.nano_cpus / 1e9,
+        "memoryLimit": resources.limits.memory_bytes,
+        "cpuReserved": resources.reservations.nano_cpus / 1e9,
+        "memoryReserved": resources.reservations.memory_bytes,
+        "volumes": [mount.source for mount in container.mounts if mount.type == types.MOUNT_TYPE_VOLUME],
+        "constraints": list(spec.task.placement.constraints),
+        "ports": [
+            {
+                "published": port.published_port,
+                "target": port.target_port,
+                "protocol": enum_word(types.PortProtocol, port.protocol) if port.protocol else "tcp",
+                "onEveryNode": port.mode != types.PUBLISH_MODE_HOST,
+            }
+            for port in service.endpoint.ports or spec.endpoint.ports
+        ],
+    }
+
+
+def _task_state(task: Task, down: Container[str]) -> str:
+    """Returns the state that a task's mark shows."""
+    state = task.status.state
+    if state > types.TASK_STATE_RUNNING:
+        return "failed" if state in _FAILED else "finished"
+    if task.node_id in down:
+        return "unreachable"
+    if task.desired_state > types.TASK_STATE_RUNNING:
+        return "stopping"
+    if state == types.TASK_STATE_RUNNING:
+        return "running"
+    if state <= types.TASK_STATE_PENDING:
+        return "pending"
+    return "restarting" if task.restart_count else "starting"
+
+
+def _task_row(task: Task, service: Service | None, down: Container[str]) -> Json:
+    status, container = task.status, task.status.container
+    has_ended = status.state > types.TASK_STATE_RUNNING
+    return _compact(
+        service=task.service_id,
+        slot=task.slot,
+        node=task.node_id,
+        state=_task_state(task, down),
+        old=service is not None and not is_up_to_date(task, service),
+        tag=image_tag(task.spec.container.image),
+        created=task.meta.created_at_unix_ms,
+        started=container.started_at_unix_ms,
+        ended=has_ended and (container.finished_at_unix_ms or status.timestamp_unix_ms),
+        reason=status.error or status.notice,
+        restarts=task.restart_count,
+        nextStart=not has_ended and task.not_before_unix_ms,
+    )
+
+
+def event_row(event: ClusterEvent) -> Json:
+    """Returns an event as the page shows it."""
+    return _compact(
+        at=event.timestamp_unix_ms,
+        level=enum_word(EventLevel, event.level),
+        kind=enum_word(types.ObjectKind, event.kind),
+        name=event.object_name,
+        action=event.action,
+        text=describe_event(event),
+        author=event.author,
+        output=event.output,
+        **{key: event.attributes.get(key) for key in ("stack", "service", "node")},
+    )

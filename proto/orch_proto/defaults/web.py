@@ -1,0 +1,13 @@
+"""Defaults and limits of the web page."""
+
+from typing import Final
+
+from orch_proto.defaults.table import SettingGroup
+
+_group = SettingGroup("Web page")
+PAGE_CONFIRM_MS: Final = _group.add(
+    "interval between checks that a page is current", 2_000, "ms", "default", "a check fails after the same time"
+)
+PAGE_EVENTS: Final = _group.add("recent events that a page keeps", 500, "count", "limit", "it asks for older ones")
+PAGE_CALLS: Final = _group.add("concurrent requests of a page", 32, "count", "limit", "a view needs about five")
+PAGE_CALL_INPUTS: Final = _group.add("unread messages of a request", 64, "count", "limit", "such as a shell's input")
