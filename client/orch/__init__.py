@@ -35,6 +35,7 @@ from orch._stacks import Deployment, ServiceVersion, StackRemoval, Stacks
 from orch._tasks.handle import Tasks
 from orch._tasks.process import ExecResult, Process
 from orch._tasks.stats import StatsSample
+from orch._usage import Usage, UsageCurve
 from orch._volumes import Volumes
 from orch_compose.loader import LoadedStack
 from orch_compose.stack_name import NameSource
@@ -126,6 +127,8 @@ __all__ = [
     "Unauthenticated",
     "Unavailable",
     "Unimplemented",
+    "Usage",
+    "UsageCurve",
     "UserRole",
     "Volumes",
     "WriteResult",

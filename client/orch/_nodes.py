@@ -5,6 +5,7 @@ from __future__ import annotations
 import builtins
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
+from typing import Literal
 
 from orch._cluster import ClusterHandle
 from orch._convergence.goals import DrainGoal, moving_services
@@ -12,11 +13,12 @@ from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_pro
 from orch._examination import Examination, examine
 from orch._images.transfer import OnProgress
 from orch._objects import Objects, WriteResult, as_filters, repeat_if_out_of_date
+from orch._usage import Usage, read_usage
 from orch._volume_transfers import results
 from orch_proto import defaults
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import Filter, Spec, UpdateRequest, VolumeTransfer
-from orch_proto.node_pb2 import TransferredVolume
+from orch_proto.node_pb2 import TransferredVolume, UsageCall
 from orch_proto.objects_pb2 import Node, Task
 from orch_rpc.errors import FailedPrecondition
 from orch_support.clock import now_unix_ms
@@ -51,6 +53,37 @@ class Nodes(Objects[Node]):
     async def by_id(self) -> dict[str, Node]:
         """Returns all nodes by their IDs."""
         return {node.id: node for node in await self.list()}
+
+    async def usage(
+        self,
+        span_ms: int = defaults.USAGE_FINE_KEPT_MS,
+        *,
+        steps: int = 60,
+        by: Literal["node", "service", "task"] = "node",
+        node: str = "",
+        stack_id: str = "",
+        service_id: str = "",
+        slots: Sequence[int] = (),
+        only_cpu: bool = False,
+        wait_ms: int = 0,
+    ) -> Usage:
+        """Returns the CPU, memory and disk that nodes have used recently, also for tasks that have finished.
+
+        Args:
+            span_ms: how far to look back, at most a day. Steps are multiples of 10 s, and beyond an hour of 5 min.
+            steps: the most steps to return. 0 returns only the latest readings.
+            by: adds a curve for each service on each node, or for each task.
+            node: the name or ID of one node. By default, all ready nodes are asked.
+            stack_id: only the curves of this stack.
+            service_id: only the curves of this service.
+            slots: only the curves of the tasks in these slots.
+            only_cpu: leave out the peaks, memory and disk of each step.
+            wait_ms: how long to wait for a slow node, if less than for other calls.
+        """
+        call = UsageCall(steps=steps, stack_id=stack_id, service_id=service_id, slots=slots, only_cpu=only_cpu)
+        details = {"service": call.DETAIL_SERVICES, "task": call.DETAIL_TASKS}
+        call.detail, call.wait_ms = details.get(by, call.DETAIL_UNSPECIFIED), wait_ms
+        return await read_usage(self._connection, call, span_ms, await self._resolve_self(node))
 
     async def update(self, node: Node, spec: specs.NodeSpec, *, force: bool = False) -> WriteResult[Node]:
         """Replaces a node's name, labels, role, availability and policy. `force` is as in `drain`.

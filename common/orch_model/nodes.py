@@ -20,7 +20,7 @@ _DISK_CALLS: Final = ("disk_usage", "image_remove", "volume_prune", "volume_remo
 
 #: The calls that change nothing on a node.
 READ_ONLY_CALLS: Final = frozenset(
-    {"disk_usage", "image_list", "image_inspect", "image_transfers", "volume_list", "task_stats"}
+    {"disk_usage", "image_list", "image_inspect", "image_transfers", "volume_list", "task_stats", "usage"}
 )
 #: The calls that do no harm if they are repeated after an interruption.
 REPEATABLE_CALLS: Final = READ_ONLY_CALLS | {
@@ -62,6 +62,8 @@ def node_status(node: Node) -> str:
 
 def call_timeout_s(call: NodeCall) -> float:
     """Returns how long to wait for a node's response. Calls that scan its disk get more time."""
+    if call.usage.wait_ms:
+        return call.usage.wait_ms / 1000
     is_slow = call.WhichOneof("call") in _DISK_CALLS
     return (
         defaults.DISK_CALL_TIMEOUT_MS if is_slow or call.volume_list.sizes else defaults.NODE_CALL_TIMEOUT_MS

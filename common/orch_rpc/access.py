@@ -110,6 +110,7 @@ _NODE_CALLS: Final = {
     "image_transfers": Callers.READERS,
     "volume_list": Callers.READERS,
     "task_stats": Callers.READERS,
+    "usage": Callers.READERS,
     "image_tag": Callers.UNLIMITED_DEPLOYERS,
     "image_remove": Callers.UNLIMITED_DEPLOYERS,
     "image_resolve": Callers.DEPLOYERS,

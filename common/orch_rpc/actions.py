@@ -85,6 +85,7 @@ _NODE_CALLS: Final = {
     "ports_try": "test ports",
     "registry_check": "check a registry login",
     "task_stats": "show task statistics",
+    "usage": "show the history of usage",
     "volume_create": "create volume {0.name}",
     "volume_list": "list volumes",
     "volume_prune": "prune volumes",

@@ -1087,6 +1087,197 @@ class TaskStatsResult(_message.Message):
 Global___TaskStatsResult: _TypeAlias = TaskStatsResult  # noqa: Y015
 
 @_typing.final
+class UsageCall(_message.Message):
+    """Reads the node's history of usage. The result always has the series of the whole node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Detail:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _DetailEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[UsageCall._Detail.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        DETAIL_UNSPECIFIED: UsageCall._Detail.ValueType  # 0
+        DETAIL_SERVICES: UsageCall._Detail.ValueType  # 1
+        """A series for each service: the sum of its tasks on the node."""
+        DETAIL_TASKS: UsageCall._Detail.ValueType  # 2
+
+    class Detail(_Detail, metaclass=_DetailEnumTypeWrapper): ...
+    DETAIL_UNSPECIFIED: UsageCall.Detail.ValueType  # 0
+    DETAIL_SERVICES: UsageCall.Detail.ValueType  # 1
+    """A series for each service: the sum of its tasks on the node."""
+    DETAIL_TASKS: UsageCall.Detail.ValueType  # 2
+
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    STEP_MS_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    STACK_ID_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
+    ONLY_CPU_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    since_unix_ms: _builtins.int
+    """Both are multiples of 10 seconds. To reach back more than an hour, both must be multiples of 5 minutes."""
+    step_ms: _builtins.int
+    steps: _builtins.int
+    """0 returns only the latest readings."""
+    detail: Global___UsageCall.Detail.ValueType
+    service_id: _builtins.str
+    """Filters for the series of services and tasks."""
+    stack_id: _builtins.str
+    only_cpu: _builtins.bool
+    """Leave out all columns but `cpu`."""
+    wait_ms: _builtins.int
+    """How long the manager waits for each node. 0 means as long as for other calls."""
+    @_builtins.property
+    def slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        since_unix_ms: _builtins.int = ...,
+        step_ms: _builtins.int = ...,
+        steps: _builtins.int = ...,
+        detail: Global___UsageCall.Detail.ValueType = ...,
+        service_id: _builtins.str = ...,
+        stack_id: _builtins.str = ...,
+        slots: _abc.Iterable[_builtins.int] | None = ...,
+        only_cpu: _builtins.bool = ...,
+        wait_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "only_cpu", b"only_cpu", "service_id", b"service_id", "since_unix_ms", b"since_unix_ms", "slots", b"slots", "stack_id", b"stack_id", "step_ms", b"step_ms", "steps", b"steps", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UsageCall: _TypeAlias = UsageCall  # noqa: Y015
+
+@_typing.final
+class UsageReading(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CPU_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_BYTES_FIELD_NUMBER: _builtins.int
+    cpu: _builtins.float
+    """In cores."""
+    memory_bytes: _builtins.float
+    """For a service, that of its largest task."""
+    disk_bytes: _builtins.float
+    def __init__(
+        self,
+        *,
+        cpu: _builtins.float = ...,
+        memory_bytes: _builtins.float = ...,
+        disk_bytes: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu", b"cpu", "disk_bytes", b"disk_bytes", "memory_bytes", b"memory_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UsageReading: _TypeAlias = UsageReading  # noqa: Y015
+
+@_typing.final
+class UsageSeries(_message.Message):
+    """The usage of a node, of a service's tasks on it, or of one task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    STACK_ID_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    SERVICE_NAME_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
+    LATEST_FIELD_NUMBER: _builtins.int
+    FIRST_STEP_FIELD_NUMBER: _builtins.int
+    CPU_FIELD_NUMBER: _builtins.int
+    CPU_PEAK_FIELD_NUMBER: _builtins.int
+    MEMORY_FIELD_NUMBER: _builtins.int
+    DISK_FIELD_NUMBER: _builtins.int
+    service_id: _builtins.str
+    """Both are empty for a node."""
+    stack_id: _builtins.str
+    task_id: _builtins.str
+    """These four are set only for a task, which may be finished and gone from the store."""
+    service_name: _builtins.str
+    slot: _builtins.int
+    failure: _types_pb2.FailureReason.ValueType
+    since_unix_ms: _builtins.int
+    """The period in which it was observed."""
+    until_unix_ms: _builtins.int
+    first_step: _builtins.int
+    """The columns start at this step of the call. Each has a little-endian 32-bit float for each step."""
+    cpu: _builtins.bytes
+    """The average number of cores."""
+    cpu_peak: _builtins.bytes
+    """The highest reading of each step, in cores and in bytes. Memory is 0 in a step without a reading."""
+    memory: _builtins.bytes
+    disk: _builtins.bytes
+    @_builtins.property
+    def latest(self) -> Global___UsageReading:
+        """The last 10 seconds. Absent if it no longer runs, or if the node has no recent reading."""
+
+    def __init__(
+        self,
+        *,
+        service_id: _builtins.str = ...,
+        stack_id: _builtins.str = ...,
+        task_id: _builtins.str = ...,
+        service_name: _builtins.str = ...,
+        slot: _builtins.int = ...,
+        failure: _types_pb2.FailureReason.ValueType = ...,
+        since_unix_ms: _builtins.int = ...,
+        until_unix_ms: _builtins.int = ...,
+        latest: Global___UsageReading | None = ...,
+        first_step: _builtins.int = ...,
+        cpu: _builtins.bytes = ...,
+        cpu_peak: _builtins.bytes = ...,
+        memory: _builtins.bytes = ...,
+        disk: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["latest", b"latest"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu", b"cpu", "cpu_peak", b"cpu_peak", "disk", b"disk", "failure", b"failure", "first_step", b"first_step", "latest", b"latest", "memory", b"memory", "service_id", b"service_id", "service_name", b"service_name", "since_unix_ms", b"since_unix_ms", "slot", b"slot", "stack_id", b"stack_id", "task_id", b"task_id", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UsageSeries: _TypeAlias = UsageSeries  # noqa: Y015
+
+@_typing.final
+class UsageResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    SERIES_FIELD_NUMBER: _builtins.int
+    DISK_SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    disk_size_bytes: _builtins.int
+    @_builtins.property
+    def node(self) -> Global___UsageSeries: ...
+    @_builtins.property
+    def series(self) -> _containers.RepeatedCompositeFieldContainer[Global___UsageSeries]: ...
+    def __init__(
+        self,
+        *,
+        node: Global___UsageSeries | None = ...,
+        series: _abc.Iterable[Global___UsageSeries] | None = ...,
+        disk_size_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_size_bytes", b"disk_size_bytes", "node", b"node", "series", b"series"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UsageResult: _TypeAlias = UsageResult  # noqa: Y015
+
+@_typing.final
 class DiskUsageCall(_message.Message):
     """---- disk ------------------------------------------------------------------------------------------"""
 
@@ -1484,6 +1675,7 @@ class NodeCall(_message.Message):
     NETWORK_EXAMINE_FIELD_NUMBER: _builtins.int
     PORTS_TRY_FIELD_NUMBER: _builtins.int
     IMAGE_TRANSFERS_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
     call_id: _builtins.str
     client: _builtins.str
     """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it."""
@@ -1517,6 +1709,8 @@ class NodeCall(_message.Message):
     def ports_try(self) -> Global___PortsTryCall: ...
     @_builtins.property
     def image_transfers(self) -> Global___ImageTransfersCall: ...
+    @_builtins.property
+    def usage(self) -> Global___UsageCall: ...
     def __init__(
         self,
         *,
@@ -1537,12 +1731,13 @@ class NodeCall(_message.Message):
         network_examine: Global___NetworkExamineCall | None = ...,
         ports_try: Global___PortsTryCall | None = ...,
         image_transfers: Global___ImageTransfersCall | None = ...,
+        usage: Global___UsageCall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "client", b"client", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "client", b"client", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "volume_supersede", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "volume_supersede", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers", "usage"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
@@ -1568,6 +1763,7 @@ class NodeCallResult(_message.Message):
     NETWORK_EXAMINE_FIELD_NUMBER: _builtins.int
     PORTS_TRY_FIELD_NUMBER: _builtins.int
     IMAGE_TRANSFERS_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
     call_id: _builtins.str
     @_builtins.property
     def error(self) -> Global___CallError:
@@ -1601,6 +1797,8 @@ class NodeCallResult(_message.Message):
     def ports_try(self) -> Global___PortsTryResult: ...
     @_builtins.property
     def image_transfers(self) -> Global___ImageTransfersResult: ...
+    @_builtins.property
+    def usage(self) -> Global___UsageResult: ...
     def __init__(
         self,
         *,
@@ -1620,12 +1818,13 @@ class NodeCallResult(_message.Message):
         network_examine: Global___NetworkExamineResult | None = ...,
         ports_try: Global___PortsTryResult | None = ...,
         image_transfers: Global___ImageTransfersResult | None = ...,
+        usage: Global___UsageResult | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "task_stats", b"task_stats", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_id", b"call_id", "disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "task_stats", b"task_stats", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_id", b"call_id", "disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers", "usage"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

@@ -38,6 +38,7 @@ from orch_agent.network.peer_health import PeerMonitor
 from orch_agent.network.sync import NetworkSync
 from orch_agent.observability.metrics import NodeCollector
 from orch_agent.observability.stats import StatsReader
+from orch_agent.observability.usage import UsageRecorder
 from orch_agent.packet_client import PacketLink
 from orch_agent.rootless.ports import PortForwarder
 from orch_agent.runtime import Runtime
@@ -263,7 +264,9 @@ class Agent:
             volumes=VolumeTransfers(self._volumes, self._volume_users),
             record_event=self._record_event,
         )
+        self._usage = UsageRecorder(self._runtime, self._worker.controllers, paths.state_dir / "usage")
         self._calls = NodeCallHandler(
+            usage=self._usage,
             transfers=lambda: pulls.transfers | peers.transfers,
             doctor=self._doctor,
             network=self._network_link,
@@ -350,6 +353,7 @@ class Agent:
                 group.create_task(self._builds.run())
                 group.create_task(self._build_callbacks.run())
                 group.create_task(self._collection.run())
+                group.create_task(self._usage.run())
                 group.create_task(self._worker.sweep())
                 group.create_task(enforce_disk_limits(self._worker.controllers, self._snapshots))
                 group.create_task(self._worker.restart_while_offline())
@@ -422,6 +426,7 @@ class Agent:
         self._reporter.report(task_id, status)
         if (controller := self._worker.controllers.get(task_id)) is not None:
             self.local_view.events.task_changed(controller.task, status)
+            self._usage.task_changed(controller.task, status)
 
     def _record_event(self, task_id: str, action: str, attributes: Mapping[str, str]) -> None:
         if (controller := self._worker.controllers.get(task_id)) is not None:

@@ -260,7 +260,7 @@ class ClusterNode:
         await self.stop()
         if is_last_manager:
             notes += await erase_state(self._paths.state_dir)
-        for directory in ("manager", "logs", "snapshots", "uploads", "finished-jobs"):
+        for directory in ("manager", "logs", "snapshots", "uploads", "finished-jobs", "usage"):
             await asyncio.to_thread(shutil.rmtree, self._paths.state_dir / directory, ignore_errors=True)
         (self._paths.state_dir / "manager.retired").unlink(missing_ok=True)
         for directory in ("tasks", "runtime", "network"):

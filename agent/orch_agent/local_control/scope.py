@@ -139,13 +139,16 @@ def hide_other_stacks(result: NodeCallResult, tasks: Iterable[Task]) -> None:
     """Filters a result, removing the volumes and tasks that the current caller may not read."""
     if not current_call().caller.stack_prefix:
         return
-    task_ids = {task.id for task in tasks if is_visible(task)}
+    visible = {task.id: task.service_id for task in tasks if is_visible(task)}
     for volume in list(result.volume_list.volumes):
         if not _owns_volume(volume.name, volume.labels):
             result.volume_list.volumes.remove(volume)
     for stats in list(result.task_stats.stats):
-        if stats.task_id not in task_ids:
+        if stats.task_id not in visible:
             result.task_stats.stats.remove(stats)
+    for index in reversed(range(len(result.usage.series))):
+        if result.usage.series[index].service_id not in visible.values():
+            del result.usage.series[index]
     for usage in result.disk_usage.usages:
         usage.ClearField("item_bytes")
 

@@ -15,6 +15,7 @@ from orch_agent.errors import AgentError
 from orch_agent.network.port_conflicts import try_ports
 from orch_agent.observability.disk_usage import container_usage, disk_usage
 from orch_agent.observability.stats import StatsReader
+from orch_agent.observability.usage import UsageRecorder
 from orch_agent.packet_client import PacketLink
 from orch_agent.volumes.store import InvalidVolumeName, Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
 from orch_images import reference
@@ -88,6 +89,7 @@ class NodeCallHandler:
         images: ImageStore,
         volumes: VolumeStore,
         stats: StatsReader,
+        usage: UsageRecorder,
         images_in_use: Callable[[], set[str]],
         volume_users: Callable[[str], Sequence[str]],
         snapshots: Snapshots,
@@ -103,6 +105,7 @@ class NodeCallHandler:
         self._images = images
         self._volumes = volumes
         self._stats = stats
+        self._usage = usage
         self._images_in_use = images_in_use
         self._volume_users = volume_users
         self._snapshots = snapshots
@@ -145,6 +148,8 @@ class NodeCallHandler:
                     running=self._tasks(),
                 )
                 result.disk_usage.usages.extend(usages)
+            case "usage":
+                result.usage.CopyFrom(self._usage.answer(call.usage))
             case "image_list":
                 usage = self._images.disk_usage()
                 result.image_list.images.extend(

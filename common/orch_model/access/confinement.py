@@ -303,7 +303,7 @@ _CALLS: Final[_Table] = {
     "NodeCall": {
         **_allowed("call_id client"),  # the server overwrites these
         **_allowed("image_list image_inspect image_resolve image_transfers"),
-        **_allowed("volume_list volume_create task_stats disk_usage"),
+        **_allowed("volume_list volume_create task_stats usage disk_usage"),
         **_forbidden("image_remove image_tag volume_remove volume_prune volume_supersede network_examine ports_try"),
     },
     "RelayCall": {
@@ -328,6 +328,7 @@ _CALLS: Final[_Table] = {
         "options": lambda call: _volume_options("", call.options),
     },
     "TaskStatsCall": _allowed("task_ids"),
+    "UsageCall": _allowed("since_unix_ms step_ms steps detail service_id stack_id slots only_cpu wait_ms"),
     "DiskUsageCall": _allowed("only_containers"),
     "ExecCall": _allowed("task_id command env user working_dir tty interactive rows columns outlives_caller exec_id"),
     "AttachCall": _allowed("task_id rows columns no_stdin"),

@@ -118,3 +118,7 @@ def hide_other_stacks(reader: StoreReader, result: NodeCallResult) -> None:
         task = reader.get(Task, stats[index].task_id)
         if task is None or not owns(reader, prefix, task):
             del stats[index]
+    for index in reversed(range(len(series := result.usage.series))):
+        service = reader.get(Service, series[index].service_id)  # a finished task may be gone from the store
+        if service is None or not owns(reader, prefix, service):
+            del series[index]

@@ -23,6 +23,7 @@ from orch_manager.control.stacks.rollback import diff
 from orch_manager.control.stacks.service import StackApi
 from orch_manager.control.streams import StreamApi
 from orch_manager.control.threads import in_thread
+from orch_manager.control.usage import drop_foreign_usage
 from orch_manager.control.volume_calls import VolumeCalls
 from orch_manager.control.volume_transfers.service import VolumeTransferApi
 from orch_manager.control.watching import watch
@@ -247,6 +248,8 @@ class ControlService(ControlServicer):
             # If the nodes have left for a new leader, this fails, and the call is repeated there.
             await self._confirm_leadership(request.call)
         await self._volumes.complete(request.call, responses, only)
+        if request.call.HasField("usage"):
+            await in_thread(self._store, partial(drop_foreign_usage, self._store, responses))
         for response in responses if current_call().caller.stack_prefix else ():
             await in_thread(self._store, partial(hide_other_stacks, self._store, response.result))
         return control.CallNodesResponse(answers=responses)

@@ -107,6 +107,16 @@ MANAGER_PROBE_TIMEOUT_MS: Final = _group.add(
     "probe of another manager", 2000, "ms", "limit", "`cluster info` must work without a quorum"
 )
 NODE_CALL_TIMEOUT_MS: Final = _group.add("call to a node", 5_000, "ms", "default", "Swarm's dispatcher timeout")
+USAGE_FINE_STEP_MS: Final = _group.add("step of recent usage", 10_000, "ms", "default", "how often a node samples")
+USAGE_FINE_KEPT_MS: Final = _group.add("history of recent usage", 3_600_000, "ms", "limit", "4 kB for each task")
+USAGE_COARSE_STEP_MS: Final = _group.add(
+    "step of older usage", 300_000, "ms", "default", "also how often a node saves its history"
+)
+USAGE_COARSE_KEPT_MS: Final = _group.add("history of older usage", 86_400_000, "ms", "limit", "covers last night")
+USAGE_FINISHED_SERIES: Final = _group.add(
+    "finished tasks and services in a node's history of usage", 500, "count", "limit", "at most 4 MB"
+)
+USAGE_STEPS: Final = _group.add("steps in a request for usage", 360, "count", "limit", "an hour in full detail")
 MIGRATION_TIMEOUT_MS: Final = _group.add("`orch cluster migrate`", 600_000, "ms", "limit", "covers all of its steps")
 MIGRATION_STEP_TIMEOUT_MS: Final = _group.add(
     "step of a migration", 60_000, "ms", "limit", "a manager may have to write the whole state"

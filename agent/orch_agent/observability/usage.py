@@ -1,0 +1,135 @@
+"""Samples the usage of the node and its tasks, and keeps the history in a file."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.observability.usage_history import Reading, UsageHistory
+from orch_agent.runtime import Runtime
+from orch_agent.task.controller import TaskController
+from orch_proto import defaults
+from orch_proto.node_pb2 import UsageCall, UsageResult
+from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import TASK_STATE_RUNNING, TaskStatus
+from orch_support import loggers
+from orch_support.clock import now_unix_ms
+from orch_support.state_files import write_file
+
+log = loggers.get("usage")
+_STEP_MS: Final = defaults.USAGE_FINE_STEP_MS
+#: CPU time in nanoseconds, and when it was read.
+_Counter = tuple[float, int]
+
+
+class UsageRecorder:
+    """Keeps the node's `UsageHistory`, which only threads touch.
+
+    Args:
+        runtime: reads the counters of containers.
+        controllers: a live view of the node's tasks by ID.
+        directory: holds the file. Its file system is the disk that is measured.
+    """
+
+    def __init__(self, runtime: Runtime, controllers: Mapping[str, TaskController], directory: Path) -> None:
+        self._runtime = runtime
+        self._controllers = controllers
+        self._file = directory / "history"
+        self._history = UsageHistory()
+        self._lock = threading.Lock()
+        self._ended: dict[str, tuple[Task, TaskStatus]] = {}
+        self._counters: dict[str, _Counter] = {}
+        self._node_counter: _Counter = (0, 0)
+        self._disk_size_bytes = 0
+
+    def task_changed(self, task: Task, status: TaskStatus) -> None:
+        """Notes the end of a task, which may have been too short to be sampled."""
+        if status.state > TASK_STATE_RUNNING and status.container.started_at_unix_ms:
+            self._ended[task.id] = task, status
+
+    def answer(self, call: UsageCall) -> UsageResult:
+        """Answers a call. It blocks."""
+        with self._lock:
+            result = self._history.answer(call, now_unix_ms())
+        result.disk_size_bytes = self._disk_size_bytes
+        return result
+
+    async def run(self) -> None:
+        """Samples at the end of each step until cancelled."""
+        await asyncio.to_thread(self._load)
+        await self._read_tasks()  # rates need an earlier reading
+        try:
+            while True:
+                end = (now_unix_ms() + _STEP_MS // 10) // _STEP_MS * _STEP_MS + _STEP_MS
+                await asyncio.sleep((end - now_unix_ms()) / 1000)
+                tasks = await self._read_tasks()
+                ended, self._ended = self._ended, {}
+                await asyncio.to_thread(self._record, end - _STEP_MS, tasks, list(ended.values()))
+                if end % defaults.USAGE_COARSE_STEP_MS == 0:
+                    await asyncio.to_thread(self._save)
+        finally:
+            await asyncio.to_thread(self._save)
+
+    async def _read_tasks(self) -> list[tuple[Task, Reading]]:
+        try:
+            containers = await self._runtime.stats()
+        except (LinkLost, LinkRefused):
+            return []  # `NodeHealth` reports it
+        now, before, found = now_unix_ms(), self._counters, []
+        self._counters = {item.id: (item.cpu_usage_ns, now) for item in containers}
+        for item in containers:
+            if controller := self._controllers.get(item.id):
+                cores = _cores(before.get(item.id, (0, item.started_at_unix_ms)), self._counters[item.id])
+                found.append((controller.task, Reading(cores, item.memory_working_set_bytes)))
+        return found
+
+    def _read_node(self) -> Reading:
+        # See proc_stat(5). Idle, waiting and stolen time is not usage.
+        ticks = [int(word) for word in Path("/proc/stat").read_text(encoding="ascii").split(maxsplit=8)[1:8]]
+        busy_ns = (sum(ticks) - ticks[3] - ticks[4]) * 1e9 / os.sysconf("SC_CLK_TCK")
+        before, self._node_counter = self._node_counter, (busy_ns, now_unix_ms())
+        lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
+        memory = {words[0]: int(words[1]) * 1024 for words in map(str.split, lines)}
+        self._disk_size_bytes = used_bytes = 0
+        with suppress(OSError):
+            _, used_bytes, free_bytes = shutil.disk_usage(self._file.parent.parent)
+            self._disk_size_bytes = used_bytes + free_bytes  # without the reserve, as in df(1)
+        return Reading(_cores(before, self._node_counter), memory["MemTotal:"] - memory["MemAvailable:"], used_bytes)
+
+    def _record(self, at_unix_ms: int, tasks: list[tuple[Task, Reading]], ended: list[tuple[Task, TaskStatus]]) -> None:
+        node = self._read_node()
+        with self._lock:
+            self._history.record(at_unix_ms, node, tasks)
+            for task, status in ended:
+                self._history.record_end(task, status)
+
+    def _load(self) -> None:
+        self._read_node()
+        try:
+            with self._lock, suppress(FileNotFoundError):
+                self._history.load(self._file.read_bytes())
+        except (OSError, DecodeError, ValueError) as error:
+            log.warning("usage.unreadable", file=str(self._file), why=str(error))
+
+    def _save(self) -> None:
+        with self._lock:
+            data = self._history.dump()
+        try:
+            self._file.parent.mkdir(exist_ok=True)
+            write_file(self._file, data, durable=False)
+        except OSError as error:
+            log.warning("usage.not_saved", file=str(self._file), why=str(error))
+
+
+def _cores(before: _Counter, now: _Counter) -> float:
+    # A container that has only just started would show a meaningless peak.
+    return max(now[0] - before[0], 0) / (max(now[1] - before[1], 1000) * 1e6)

@@ -1,0 +1,211 @@
+"""The CPU and memory that a node, its services and its tasks have used: an hour in detail, and a day in outline."""
+
+from __future__ import annotations
+
+from array import array
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from orch_model.usage import COLUMNS, pack, unpack
+from orch_proto import defaults
+from orch_proto.node_pb2 import UsageCall, UsageResult, UsageSeries
+from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import TaskStatus
+
+_STEP_MS: Final = defaults.USAGE_FINE_STEP_MS
+#: The service ID and task ID of the series of the whole node.
+_NODE: Final = ("", "")
+
+
+class Reading(NamedTuple):
+    """What was used during one fine step."""
+
+    cores: float
+    memory_bytes: float
+    disk_bytes: float = 0
+
+
+@dataclass
+class _Tier:
+    """The `COLUMNS` at one resolution. The first holds the sum of each step's readings, and the others their peak."""
+
+    step_ms: int
+    kept_ms: int
+    columns: list[array[float]]
+    #: The number of the first step, counted from the epoch.
+    first: int = 0
+
+    def add(self, at_unix_ms: int, reading: Reading) -> None:
+        step = at_unix_ms // self.step_ms
+        self.expire(at_unix_ms)
+        if step < self.first or not self.columns[0]:
+            self.first = step
+        length = step - self.first + 1
+        for index, (column, value) in enumerate(zip(self.columns, (reading.cores, *reading), strict=False)):
+            del column[length:]  # the clock was set back
+            column.extend([0.0] * (length - len(column)))
+            column[-1] = max(column[-1], value) if index else column[-1] + value
+
+    def expire(self, now_unix_ms: int) -> None:
+        if (count := (now_unix_ms - self.kept_ms) // self.step_ms - 1 - self.first) > 0:
+            self.first += count
+            for column in self.columns:
+                del column[:count]
+
+
+@dataclass
+class _Track:
+    """The history of the node, of a service's tasks on it, or of one task."""
+
+    about: UsageSeries
+    tiers: list[_Tier] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        count = len(COLUMNS) - bool(self.about.service_id)  # only the node has a disk
+        for step_ms, kept_ms in (
+            (_STEP_MS, defaults.USAGE_FINE_KEPT_MS),
+            (defaults.USAGE_COARSE_STEP_MS, defaults.USAGE_COARSE_KEPT_MS),
+        ):
+            self.tiers.append(_Tier(step_ms, kept_ms, [array("f") for _ in range(count)]))
+
+    def add(self, at_unix_ms: int, reading: Reading) -> None:
+        self.about.since_unix_ms = min(self.about.since_unix_ms or at_unix_ms, at_unix_ms)
+        self.about.until_unix_ms = at_unix_ms + _STEP_MS
+        for tier in self.tiers:
+            tier.add(at_unix_ms, reading)
+
+    def series(self, call: UsageCall, lifetime: UsageSeries) -> UsageSeries:
+        """Returns the requested steps. CPU is averaged over the part of each step that lies within `lifetime`."""
+        coarse_ms = defaults.USAGE_COARSE_STEP_MS
+        tier = self.tiers[call.step_ms % coarse_ms == call.since_unix_ms % coarse_ms == 0]
+        width, offset = max(call.step_ms // tier.step_ms, 1), call.since_unix_ms // tier.step_ms - tier.first
+        steps = range(max(-offset // width, 0), min(-((offset - len(tier.columns[0])) // width), call.steps))
+        parts = [slice(max(offset + step * width, 0), offset + (step + 1) * width) for step in steps]
+        starts = (call.since_unix_ms + step * call.step_ms for step in steps)
+        spans = (min(at + call.step_ms, lifetime.until_unix_ms) - max(at, lifetime.since_unix_ms) for at in starts)
+        series = UsageSeries(first_step=steps.start if steps else 0)
+        series.MergeFrom(self.about)
+        series.cpu = pack(
+            sum(tier.columns[0][part]) * _STEP_MS / max(span_ms, _STEP_MS)
+            for part, span_ms in zip(parts, spans, strict=True)
+        )
+        for name, column in () if call.only_cpu else zip(COLUMNS[1:], tier.columns[1:], strict=False):
+            setattr(series, name, pack(max(column[part], default=0) for part in parts))
+        return series
+
+
+class UsageHistory:
+    """Records readings and answers `UsageCall`. It is not thread-safe."""
+
+    def __init__(self) -> None:
+        self._tracks = {_NODE: _Track(UsageSeries())}
+        self._latest: dict[tuple[str, str], Reading] = {}
+
+    def record(self, at_unix_ms: int, node: Reading, tasks: Iterable[tuple[Task, Reading]]) -> None:
+        """Adds the readings of the fine step that starts at a time."""
+        self._latest = {_NODE: node}
+        self._tracks[_NODE].add(at_unix_ms, node)
+        services: dict[str, list[tuple[Task, Reading]]] = {}
+        for task, reading in tasks:
+            self._track(task, task.id).add(at_unix_ms, reading)
+            self._latest[task.service_id, task.id] = reading
+            services.setdefault(task.service_id, []).append((task, reading))
+        for service_id, members in services.items():
+            cores, memory = sum(item.cores for _, item in members), [item.memory_bytes for _, item in members]
+            self._track(members[0][0], "").add(at_unix_ms, Reading(cores, sum(memory)))
+            self._latest[service_id, ""] = Reading(cores, max(memory))
+        self._expire(at_unix_ms)
+
+    def record_end(self, task: Task, status: TaskStatus) -> None:
+        """Notes how a task ended. A task that was killed for its memory had reached its limit, if only briefly."""
+        track, at_unix_ms = self._track(task, task.id), status.timestamp_unix_ms // _STEP_MS * _STEP_MS
+        limit = task.spec.resources.limits.memory_bytes if status.container.oom_killed else 0
+        track.add(max(at_unix_ms, track.about.until_unix_ms - _STEP_MS), Reading(0, limit))
+        track.about.failure = status.reason
+        self._latest.pop((task.service_id, task.id), None)
+
+    def _track(self, task: Task, task_id: str) -> _Track:
+        if (key := (task.service_id, task_id)) not in self._tracks:
+            about = UsageSeries(service_id=task.service_id, stack_id=task.stack_id)
+            if task_id:
+                about.task_id, about.service_name, about.slot = task_id, task.service_name, task.slot
+            self._tracks[key] = _Track(about)
+        return self._tracks[key]
+
+    def _expire(self, now_unix_ms: int) -> None:
+        """Drops what is too old. Beyond the limit, the services with the most finished tasks lose their oldest."""
+        ranks: Counter[str] = Counter()
+        ranked = []
+        for key in sorted(self._tracks.keys() - self._latest.keys(), key=lambda key: -self._until(key)):
+            for tier in self._tracks[key].tiers:
+                tier.expire(now_unix_ms)
+            if self._tracks[key].tiers[-1].columns[0]:
+                ranks[key[0]] += 1
+                ranked.append((ranks[key[0]], -self._until(key), key))
+            else:
+                del self._tracks[key]
+        for *_, key in sorted(ranked)[defaults.USAGE_FINISHED_SERIES :]:
+            del self._tracks[key]
+
+    def _until(self, key: tuple[str, str]) -> int:
+        return self._tracks[key].about.until_unix_ms
+
+    def answer(self, call: UsageCall, now_unix_ms: int) -> UsageResult:
+        """Returns the node's series, and those that the call selects."""
+        result, node = UsageResult(), self._tracks[_NODE].about
+        latest = self._latest if now_unix_ms - node.until_unix_ms < 3 * _STEP_MS else {}
+        for key, track in self._tracks.items():
+            if key != _NODE and not _is_selected(track.about, call):
+                continue
+            # A service's share is averaged over the whole step, so that the shares of several nodes add up.
+            series = track.series(call, track.about if track.about.task_id else node)
+            if reading := latest.get(key):
+                series.latest.cpu, series.latest.memory_bytes, series.latest.disk_bytes = reading
+            if key == _NODE:
+                result.node.CopyFrom(series)
+            elif series.cpu or reading:
+                result.series.append(series)
+        return result
+
+    def dump(self) -> bytes:
+        """Returns the history as a `UsageResult` with a series for each tier of each track."""
+        saved = UsageResult()
+        for track in self._tracks.values():
+            for tier in track.tiers:
+                series = saved.series.add(first_step=tier.first)
+                series.MergeFrom(track.about)
+                for name, column in zip(COLUMNS, tier.columns, strict=False):
+                    setattr(series, name, pack(column))
+        return saved.SerializeToString()
+
+    def load(self, data: bytes) -> None:
+        """Restores what `dump` returned.
+
+        Raises:
+            DecodeError, ValueError: the data is damaged. Nothing is restored.
+        """
+        saved: Sequence[UsageSeries] = UsageResult.FromString(data).series
+        tracks = {}
+        for pair in zip(saved[::2], saved[1::2], strict=True):
+            track = tracks[pair[0].service_id, pair[0].task_id] = _Track(_about(pair[0]))
+            for tier, series in zip(track.tiers, pair, strict=True):
+                tier.first = series.first_step
+                tier.columns = [unpack(getattr(series, name)) for name in COLUMNS[: len(tier.columns)]]
+        self._tracks |= tracks
+
+
+def _about(series: UsageSeries) -> UsageSeries:
+    """Returns a copy without the steps."""
+    left_out = (*COLUMNS, "first_step")
+    return UsageSeries(**{entry.name: value for entry, value in series.ListFields() if entry.name not in left_out})
+
+
+def _is_selected(about: UsageSeries, call: UsageCall) -> bool:
+    return (
+        call.detail == (UsageCall.DETAIL_TASKS if about.task_id else UsageCall.DETAIL_SERVICES)
+        and call.service_id in ("", about.service_id)
+        and call.stack_id in ("", about.stack_id)
+        and (not call.slots or about.slot in call.slots)
+    )

@@ -1,0 +1,86 @@
+"""Reads the history of usage that each node keeps."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from orch._connection.connection import Connection
+from orch._node_calls import ask_nodes
+from orch_model.usage import COLUMNS, unpack
+from orch_proto import defaults
+from orch_proto.node_pb2 import NodeCall, UsageCall, UsageSeries
+from orch_support.clock import now_unix_ms
+
+#: The time that nodes have to record a step after its end.
+_SAMPLING_MS: Final = 1000
+
+
+@dataclass(frozen=True)
+class UsageCurve:
+    """What a node, a service's tasks on one node, or one task has used. A step without a reading has 0 memory."""
+
+    #: The node's ID.
+    node_id: str
+    #: Says whose figures these are, and has the latest reading. The lists below start at its ``first_step``.
+    about: UsageSeries
+    #: The average number of cores in each step.
+    cpu: Sequence[float]
+    #: The number of cores in the busiest 10 seconds of each step.
+    cpu_peak: Sequence[float]
+    #: The peak of each step in bytes, without the cache that the kernel can reclaim.
+    memory: Sequence[float]
+    #: For a node, the bytes in use on the disk of its state directory.
+    disk: Sequence[float]
+
+
+@dataclass(frozen=True)
+class Usage:
+    """The usage of nodes over a period, in steps of equal length."""
+
+    #: When the first step starts.
+    since_unix_ms: int
+    #: The length of a step.
+    step_ms: int
+    #: The number of steps.
+    steps: int
+    #: The curves of whole nodes, by node ID.
+    nodes: dict[str, UsageCurve] = field(default_factory=dict)
+    #: The size of each node's disk, by node ID.
+    disk_size_bytes: dict[str, int] = field(default_factory=dict)
+    #: The curves of services or tasks, if they were requested.
+    curves: list[UsageCurve] = field(default_factory=list)
+    #: Why nodes gave no figures, by host name. Nodes that are down are not asked.
+    errors: dict[str, str] = field(default_factory=dict)
+
+
+async def read_usage(connection: Connection, call: UsageCall, span_ms: int, node: str) -> Usage:
+    """Fits at most `call.steps` steps to a period that ends now and to the nodes' resolution, and asks the nodes."""
+    span_ms = min(max(span_ms, 1), defaults.USAGE_COARSE_KEPT_MS)
+    unit_ms = defaults.USAGE_FINE_STEP_MS if span_ms <= defaults.USAGE_FINE_KEPT_MS else defaults.USAGE_COARSE_STEP_MS
+    call.step_ms = -(-span_ms // (max(call.steps, 1) * unit_ms)) * unit_ms
+    call.steps = min(call.steps, -(-span_ms // call.step_ms))
+    recorded_until = (now_unix_ms() - _SAMPLING_MS) // defaults.USAGE_FINE_STEP_MS * defaults.USAGE_FINE_STEP_MS
+    call.since_unix_ms = -(-recorded_until // unit_ms) * unit_ms - call.steps * call.step_ms
+    usage = Usage(call.since_unix_ms, call.step_ms, call.steps)
+    for response in await ask_nodes(connection, NodeCall(usage=call), "read the history of usage", node):
+        result = response.result.usage
+        if response.result.HasField("error"):
+            usage.errors[response.node_hostname] = response.result.error.message
+            continue
+        try:
+            whole, *parts = (_curve(response.node_id, series, call.steps) for series in (result.node, *result.series))
+        except ValueError as error:
+            usage.errors[response.node_hostname] = str(error)
+            continue
+        usage.nodes[response.node_id], usage.disk_size_bytes[response.node_id] = whole, result.disk_size_bytes
+        usage.curves.extend(parts)
+    return usage
+
+
+def _curve(node_id: str, series: UsageSeries, steps: int) -> UsageCurve:
+    columns = [unpack(data) if (data := getattr(series, name)) else () for name in COLUMNS]
+    if series.first_step + max(map(len, columns)) > steps:
+        raise ValueError("the figures do not fit the period")
+    return UsageCurve(node_id, series, *columns)

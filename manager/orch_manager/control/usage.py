@@ -1,0 +1,26 @@
+"""Checks the usage that nodes report against the tasks that they were given."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from orch_manager.store.tables import StoreReader
+from orch_proto.control_pb2 import NodeResponse
+from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import TASK_STATE_RUNNING
+
+
+def drop_foreign_usage(reader: StoreReader, responses: Iterable[NodeResponse]) -> None:
+    """Removes the series of other nodes' tasks, and the latest readings of whatever does not run on the node."""
+    for response in responses:
+        if not (series := response.result.usage.series):
+            continue
+        tasks = reader.find(Task, node_id=response.node_id)
+        running = {task.id: task.service_id for task in tasks if task.status.state <= TASK_STATE_RUNNING}
+        services = set(running.values())
+        for index, item in reversed(list(enumerate(series))):
+            task = reader.get(Task, item.task_id) if item.task_id else None
+            if task is not None and (task.node_id, task.service_id) != (response.node_id, item.service_id):
+                del series[index]
+            elif not (item.task_id in running if item.task_id else item.service_id in services):
+                item.ClearField("latest")
