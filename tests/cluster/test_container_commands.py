@@ -144,6 +144,24 @@ def test_pause_and_usage(web: Playground) -> None:
     assert [row.split()[0] for row in rows if row] == ["box_web.1", "box_web.2"]
 
 
+@pytest.mark.long
+def test_past_usage_outlasts_the_task_and_orchd(clean: Playground) -> None:
+    """`orch stats --since` shows the CPU of a busy task, and the memory of one that was killed between two samples."""
+    busy = "busy:\n    image: test:1\n    command: sh -c 'while true; do :; done'\n    stop_signal: KILL"
+    limits = "deploy: {resources: {limits: {memory: 16m}}, restart_policy: {condition: none}}"
+    eater = f"eater:\n    image: test:1\n    command: tail -c 64m /dev/zero\n    {limits}"
+    clean.orch("deploy", "--detach", "-c", clean.file(f"services:\n  {busy}\n  {eater}\n"), "past")
+
+    def rows() -> dict[str, list[str]]:
+        text = clean.orch("stats", "--since", "1h", "--format", "{{.Name}} {{.CPUPeak}} {{.MemPeak}}").stdout
+        return {name: rest for name, *rest in map(str.split, text.splitlines()) if name.startswith("past_")}
+
+    wait_for(lambda: len(found := rows()) == 2 and found["past_busy.1"][0] != "0.00%", "both are recorded", 60)
+    clean.orch("stack", "rm", "past")
+    clean.restart_daemon()
+    assert wait_for(rows, "the node answers again", 60)["past_eater.1"][1] == "16MiB"
+
+
 def test_an_oom_kill_is_reported(clean: Playground) -> None:
     """The task list reports an out-of-memory kill even if the task keeps running."""
     command = "sh -c 'while true; do tail -c 64m /dev/zero > /dev/null; sleep 0.2; done'"

@@ -296,9 +296,15 @@ def test_node_responses_omit_other_stacks() -> None:
         state.put(Task(id=name, service_name=name))
         volumes.volume_list.volumes.add(name=name)
         stats.task_stats.stats.add(task_id=name)
+    usage = NodeCallResult()
+    for name in ("bank_web", "shop_web"):
+        state.put(Service(id=name, spec={"annotations": {"name": name}}))
+        usage.usage.series.add(service_id=name, task_id="finished-and-gone")
+    usage.usage.series.add(service_id="removed", service_name="shop_web")
     context = contextvars.copy_context()
     context.run(calling_as, LIMITED)
-    for result in (volumes, stats):
+    for result in (volumes, stats, usage):
         context.run(hide_other_stacks, state, result)
+    assert [series.service_id for series in usage.usage.series] == ["shop_web"]
     assert [volume.name for volume in volumes.volume_list.volumes] == ["shop_a"]
     assert [sample.task_id for sample in stats.task_stats.stats] == ["shop_a"]

@@ -8,16 +8,19 @@ from collections.abc import Iterable, Mapping
 from contextlib import aclosing
 from typing import Final
 
+from orch import Client
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, UsageError
+from orch_cli.errors import EXIT_OK, UsageError, warn
 from orch_cli.handler import CommandHandler
+from orch_cli.options.values import parse_time
 from orch_cli.output.escaping import write_control
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
-from orch_cli.output.units import format_memory, format_size
+from orch_cli.output.units import format_ago, format_memory, format_size
 from orch_model.name_resolution import Names, best_matches
 from orch_model.templates.placeholders import slot_name
 from orch_proto.node_pb2 import TaskStats
 from orch_proto.objects_pb2 import Node, Task
+from orch_support.clock import now_unix_ms
 
 _COLUMNS: Final = Listing(
     columns=(
@@ -33,6 +36,16 @@ _COLUMNS: Final = Listing(
     ),
     quiet="ID",
 )
+_PAST_COLUMNS: Final = Listing(
+    columns=(
+        *_COLUMNS.columns[:3],
+        ("CPUAverage", "AVG CPU %"),
+        ("CPUPeak", "PEAK CPU %"),
+        ("MemPeak", "PEAK MEM"),
+        ("Ended", "ENDED"),
+    ),
+    quiet="ID",
+)
 _CLEAR = "\x1b[H\x1b[J"
 
 
@@ -40,10 +53,18 @@ def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("targets", metavar="SERVICE|TASK", nargs="*", help="names, IDs or ID prefixes")
     parser.add_argument("--stack", default="", metavar="NAME", help="only the tasks of a stack")
     parser.add_argument("--no-stream", action="store_true", help="print one sample and exit")
+    parser.add_argument(
+        "--since", default="", metavar="TIME", help="show averages and peaks since this time, such as 1h (at most 24h)"
+    )
     add_list_options(parser, no_trunc=True)
 
 
 async def _run(arguments: argparse.Namespace) -> int:
+    if arguments.since:
+        span_ms = now_unix_ms() - parse_time(arguments.since)
+        async with connect(arguments) as cluster:
+            print_listing(_PAST_COLUMNS, await _past_rows(cluster, span_ms, arguments), arguments)
+        return EXIT_OK
     async with connect(arguments) as cluster, aclosing(cluster.tasks.follow_stats(stack=arguments.stack)) as samples:
         async for sample in samples:
             tasks = select_tasks(sample.tasks, arguments.targets)
@@ -55,6 +76,34 @@ async def _run(arguments: argparse.Namespace) -> int:
             if arguments.no_stream:
                 break
     return EXIT_OK
+
+
+async def _past_rows(cluster: Client, span_ms: int, arguments: argparse.Namespace) -> list[dict[str, str]]:
+    """Returns a row for each task that ran during the period, even if the cluster has forgotten it."""
+    stack_id = (await cluster.stacks.get(arguments.stack)).id if arguments.stack else ""
+    usage = await cluster.nodes.usage(round(span_ms, -3), steps=1, by="task", stack_id=stack_id)
+    for hostname, reason in usage.errors.items():
+        warn(f"the tasks of node {hostname} are missing: {reason}")
+    curves = {curve.about.task_id: curve for curve in usage.curves if curve.cpu and curve.cpu_peak and curve.memory}
+    stored, nodes = {task.id: task for task in await cluster.tasks.list(brief=True)}, await cluster.nodes.by_id()
+    for key, curve in sorted(curves.items(), key=lambda item: item[1].about.since_unix_ms):
+        about = curve.about
+        past = Task(id=key, service_id=about.service_id, service_name=about.service_name, slot=about.slot)
+        past.node_id = curve.node_id
+        stored[key] = stored.pop(key, past)  # the tasks of a slot stay in this order
+    return [
+        {
+            "ID": short_id(task.id, full=arguments.no_trunc),
+            "Name": slot_name(task),
+            "Node": nodes.get(task.node_id, Node()).description.hostname,
+            "CPUAverage": f"{found.cpu[0]:.2%}",
+            "CPUPeak": f"{found.cpu_peak[0]:.2%}",
+            "MemPeak": format_memory(int(found.memory[0])) if found.memory[0] else "-",
+            "Ended": "" if found.about.HasField("latest") else format_ago(found.about.until_unix_ms),
+        }
+        for task in select_tasks(stored.values(), arguments.targets)
+        if (found := curves.get(task.id))
+    ]
 
 
 def select_tasks(tasks: Iterable[Task], targets: Iterable[str]) -> list[Task]:

@@ -1,0 +1,190 @@
+"""CPU and memory for the page. Nodes are asked only while a page listens, and once for all pages of a feed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from operator import add
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from orch import InvalidArgument, NotFound, OrchError, Usage, UsageCurve
+from orch_docker.documents import Json
+from orch_gateway.web.calls import Call, Route
+from orch_gateway.web.feed import Feed, encode
+from orch_model.enums import enum_word
+from orch_proto import defaults
+from orch_proto.types_pb2 import FailureReason
+from orch_support.clock import now_unix_ms
+
+_PERIOD_MS: Final = defaults.USAGE_FINE_STEP_MS
+#: A round starts this long after the nodes have sampled.
+_LAG_MS: Final = 1100
+#: How long a slow node may hold up a page's first figures, and later ones.
+_FIRST_WAIT_MS: Final = 300
+_WAIT_MS: Final = 2000
+_LANES: Final = 10
+_LINES: Final = 200
+_STEPS: Final = 180
+_HOUR_MS: Final = 3_600_000
+
+#: Takes the feed, an object's ID, the period and the wait for slow nodes.
+_Reader = Callable[[Feed, str, int, int], Awaitable[Json]]
+#: The reads of each feed by round. Each returns its JSON, and whether all nodes have answered.
+_reads: Final[WeakKeyDictionary[Feed, dict[int, dict[object, asyncio.Task[tuple[str, bool]]]]]] = WeakKeyDictionary()
+
+
+async def _poll(feed: Feed, reader: _Reader, object_id: str = "", span_ms: int = 0) -> AsyncGenerator[Json | str]:
+    """Yields what a reader returns in each round."""
+
+    async def read(wait_ms: int) -> tuple[str, bool]:
+        try:
+            answer = await reader(feed, object_id, span_ms, wait_ms)
+        except OrchError as error:
+            answer = {"error": {"what": error.what, "why": error.why, "advice": error.advice}}
+        return encode(answer), not answer.get("silent")
+
+    key, wait_ms = (reader, object_id, span_ms), _FIRST_WAIT_MS
+    while True:
+        number = (now_unix_ms() - _LAG_MS) // _PERIOD_MS
+        reads = _reads.get(feed, {}).get(number, {})
+        _reads[feed] = {number: reads}
+        if (key, _WAIT_MS) in reads and reads[key, _WAIT_MS].done():
+            wait_ms = _WAIT_MS
+        if (key, wait_ms) not in reads:
+            reads[key, wait_ms] = asyncio.create_task(read(wait_ms))
+        answer, is_complete = await asyncio.shield(reads[key, wait_ms])
+        yield answer
+        if is_complete or wait_ms == _WAIT_MS:
+            await asyncio.sleep(min((number + 1) * _PERIOD_MS + _LAG_MS + 1 - now_unix_ms(), _PERIOD_MS) / 1000)
+        wait_ms = _WAIT_MS
+
+
+def _sum(usage: Usage, curves: Sequence[UsageCurve], column: str) -> list[float]:
+    total = [0.0] * usage.steps
+    for curve in curves:
+        values, first = getattr(curve, column), curve.about.first_step
+        total[first : first + len(values)] = map(add, total[first:], values)
+    return total
+
+
+def _by_service(usage: Usage) -> dict[str, list[UsageCurve]]:
+    grouped: dict[str, list[UsageCurve]] = {}
+    for curve in usage.curves:
+        grouped.setdefault(curve.about.service_id, []).append(curve)
+    return grouped
+
+
+def _latest(curve: UsageCurve) -> Json:
+    return {"cpu": round(curve.about.latest.cpu, 3), "memory": int(curve.about.latest.memory_bytes)}
+
+
+async def _read_overview(feed: Feed, _id: str, span_ms: int, wait_ms: int) -> Json:
+    usage = await feed.client.nodes.usage(span_ms, steps=30, by="service", only_cpu=True, wait_ms=wait_ms)
+    known = (await feed.wait_loaded()).services
+    nodes = {
+        key: _latest(curve) | {"disk": int(curve.about.latest.disk_bytes), "diskSize": usage.disk_size_bytes[key]}
+        for key, curve in usage.nodes.items()
+        if curve.about.HasField("latest")
+    }
+    services = {
+        key: {
+            "cpu": [round(value, 3) for value in _sum(usage, curves, "cpu")],
+            "memory": int(max(curve.about.latest.memory_bytes for curve in curves)),
+        }
+        for key, curves in _by_service(usage).items()
+        if key in known
+    }
+    return {"nodes": nodes, "services": services, "silent": sorted(usage.errors)}
+
+
+async def _read_tasks(feed: Feed, service_id: str, _span_ms: int, wait_ms: int) -> Json:
+    usage = await feed.client.nodes.usage(steps=0, by="task", service_id=service_id, wait_ms=wait_ms)
+    tasks = {curve.about.task_id: _latest(curve) for curve in usage.curves if curve.about.HasField("latest")}
+    return {"tasks": tasks, "silent": sorted(usage.errors)}
+
+
+def _line(first: int, cpu: Sequence[float], memory: Sequence[float], **more: object) -> Json:
+    return {"first": first, "cpu": [round(value, 3) for value in cpu], "memory": list(map(int, memory)), **more}
+
+
+def _chart(usage: Usage, lines: list[Json]) -> Json:
+    period = {"since": usage.since_unix_ms, "step": usage.step_ms, "steps": usage.steps}
+    return {**period, "lines": lines, "silent": sorted(usage.errors)}
+
+
+async def _read_node(feed: Feed, node_id: str, span_ms: int, wait_ms: int) -> Json:
+    usage = await feed.client.nodes.usage(span_ms, steps=_STEPS, node=node_id, wait_ms=wait_ms)
+    lines = [
+        _line(curve.about.first_step, curve.cpu_peak, curve.memory, disk=list(map(int, curve.disk)))
+        for curve in usage.nodes.values()
+    ]
+    return _chart(usage, lines) | {"diskSize": usage.disk_size_bytes.get(node_id)}
+
+
+async def _read_stack(feed: Feed, stack_id: str, span_ms: int, wait_ms: int) -> Json:
+    usage = await feed.client.nodes.usage(span_ms, steps=_STEPS // 2, by="service", stack_id=stack_id, wait_ms=wait_ms)
+    known = feed.snapshot().services
+    lines = [
+        _line(0, _sum(usage, curves, "cpu"), _sum(usage, curves, "memory"), service=key)
+        for key, curves in _by_service(usage).items()
+        if key in known and known[key].stack_id == stack_id
+    ]
+    return _chart(usage, lines)
+
+
+async def _read_service(feed: Feed, service_id: str, span_ms: int, wait_ms: int) -> Json:
+    """Returns a line for each task. A lane is a slot, or the node of a global task. Those with failures come first."""
+    failures: Counter[int | str] = Counter()
+    for task in feed.snapshot().tasks_by_service.get(service_id, ()):
+        failures[task.slot or task.node_id] += bool(task.status.reason)
+    lanes = sorted(failures, key=lambda lane: (-failures[lane], str(lane).zfill(12)))[:_LANES]
+    slots = [lane for lane in lanes if isinstance(lane, int)] if len(failures) > _LANES else []
+    usage = await feed.client.nodes.usage(
+        span_ms, steps=_STEPS, by="task", service_id=service_id, slots=slots, wait_ms=wait_ms
+    )
+    curves = sorted(usage.curves, key=lambda curve: (curve.about.until_unix_ms, curve.about.since_unix_ms))
+    if len(failures) <= _LANES:  # there is room for slots that no longer exist
+        lanes = list(dict.fromkeys([*lanes, *(item.about.slot or item.node_id for item in reversed(curves))]))[:_LANES]
+    shown = [curve for curve in curves if (curve.about.slot or curve.node_id) in lanes][-_LINES:]
+    return _chart(usage, list(map(_task_line, shown))) | {"lanes": lanes, "hidden": max(len(failures) - _LANES, 0)}
+
+
+def _task_line(curve: UsageCurve) -> Json:
+    about = curve.about
+    return _line(about.first_step, curve.cpu_peak, curve.memory, task=about.task_id, slot=about.slot) | {
+        "node": curve.node_id,
+        "started": about.since_unix_ms,
+        "ended": about.until_unix_ms,
+        "failure": enum_word(FailureReason, about.failure) if about.failure else "",
+    }
+
+
+async def _visible_id(call: Call, kind: str) -> str:
+    snapshot = await call.feed.wait_loaded()
+    if (object_id := call.text("id")) not in getattr(snapshot, f"{kind}s"):
+        raise NotFound("cannot show the usage", f"there is no such {kind}")
+    return object_id
+
+
+async def _overview(call: Call) -> AsyncGenerator[Json | str]:
+    async for answer in _poll(call.feed, _read_overview, span_ms=_HOUR_MS // 2):
+        yield answer
+
+
+async def _tasks(call: Call) -> AsyncGenerator[Json | str]:
+    async for answer in _poll(call.feed, _read_tasks, await _visible_id(call, "service")):
+        yield answer
+
+
+async def _history(call: Call) -> AsyncGenerator[Json | str]:
+    kind, hours = call.text("kind"), call.integer("hours")
+    reader = {"node": _read_node, "service": _read_service, "stack": _read_stack}.get(kind)
+    if reader is None or hours not in (1, 6, 24):
+        raise InvalidArgument("invalid request", "a chart shows a node, a service or a stack for 1, 6 or 24 hours")
+    async for answer in _poll(call.feed, reader, await _visible_id(call, kind), hours * _HOUR_MS):
+        yield answer
+
+
+ROUTES: Final = (Route("usage", _overview), Route("usage.tasks", _tasks), Route("usage.chart", _history))
