@@ -265,8 +265,11 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
         default="all",
     ),
     "system": CommandGroup(
-        "Show events, versions and disk usage",
+        "Show problems, events, versions and disk usage",
         {
+            "status": Subcommand(
+                "status:STATUS", "Show what needs attention, and why", shortcuts=("status",), common=True
+            ),
             "df": Subcommand("image.disk:DF", "Show disk usage on the nodes"),
             "events": Subcommand("events:EVENTS", "Follow cluster events", shortcuts=("events",), common=True),
             "inspect": Subcommand("inspect:ANY", "Show details of any object", shortcuts=("inspect",), common=True),

@@ -42,6 +42,8 @@ from orch_compose.stack_name import NameSource
 from orch_compose.syntax.report import Problem
 from orch_model.builds.events import BuildEvent, BuildEventKind
 from orch_model.builds.spec import Build
+from orch_model.status.problem import ClusterProblem, Severity
+from orch_model.status.snapshot import Snapshot
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import (
     AlreadyExists,
@@ -71,6 +73,7 @@ __all__ = [
     "Cancelled",
     "Client",
     "ClusterHandle",
+    "ClusterProblem",
     "Configs",
     "Container",
     "ContainerNotStartedError",
@@ -117,6 +120,8 @@ __all__ = [
     "ServiceProgress",
     "ServiceVersion",
     "Services",
+    "Severity",
+    "Snapshot",
     "StackFileError",
     "StackRemoval",
     "Stacks",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import BinaryIO, Final, Literal
 
 from orch._connection.connection import CALL_TIMEOUT_S, Connection, closing_call
@@ -12,6 +12,9 @@ from orch._connection.notices import Notice
 from orch._connection.reconnect import ending_at, resuming, retrying
 from orch._datastore import Datastore
 from orch._objects import WriteResult, as_filters, repeat_if_out_of_date
+from orch._status import find_status, read_snapshot
+from orch_model.status.problem import ClusterProblem
+from orch_model.status.snapshot import Snapshot
 from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -134,6 +137,29 @@ class ClusterHandle:
             del spec.quotas[prefixes.index(prefix)]
 
         return await self.edit(edit)
+
+    # ---- status ----------------------------------------------------------------------------------
+
+    async def snapshot(self) -> Snapshot:
+        """Returns what the user may see of the cluster. Without a leader, that is one manager's own copy."""
+        info = await self.info()
+        with suppress(Unavailable):  # the leader may have lost its quorum without knowing it yet
+            if not info.no_leader_for_ms:
+                return await read_snapshot(self._connection, info)
+        return await read_snapshot(
+            self._connection.allowing_stale(), info if info.no_leader_for_ms else await self.info()
+        )
+
+    async def status(self, stack: str = "") -> list[ClusterProblem]:
+        """Returns what needs attention, worst first. It works without a leader.
+
+        Args:
+            stack: only the problems of this stack, their causes, and a missing leader.
+
+        Raises:
+            NotFound: there is no such stack.
+        """
+        return find_status(await self.snapshot(), stack)
 
     # ---- trust -----------------------------------------------------------------------------------
 

@@ -924,6 +924,44 @@ class Service(_message.Message):
 Global___Service: _TypeAlias = Service  # noqa: Y015
 
 @_typing.final
+class Refusal(_message.Message):
+    """Why the scheduler refused some nodes for a task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FILTER_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    NODE_IDS_FIELD_NUMBER: _builtins.int
+    NODE_COUNT_FIELD_NUMBER: _builtins.int
+    VOLUME_FIELD_NUMBER: _builtins.int
+    filter: _builtins.str
+    """A filter of the scheduler, such as "resource" or "constraint"; or "volume" or "quota"."""
+    reason: _builtins.str
+    node_count: _builtins.int
+    volume: _builtins.str
+    """The volume that ties the task to these nodes, if any."""
+    @_builtins.property
+    def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The first few of these nodes. A quota refuses no node in particular."""
+
+    def __init__(
+        self,
+        *,
+        filter: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        node_ids: _abc.Iterable[_builtins.str] | None = ...,
+        node_count: _builtins.int = ...,
+        volume: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "node_count", b"node_count", "node_ids", b"node_ids", "reason", b"reason", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Refusal: _TypeAlias = Refusal  # noqa: Y015
+
+@_typing.final
 class Task(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -995,6 +1033,7 @@ class Task(_message.Message):
     AWAITS_PROXY_FIELD_NUMBER: _builtins.int
     STOP_FIRST_REASON_FIELD_NUMBER: _builtins.int
     OWNER_NAME_FIELD_NUMBER: _builtins.int
+    REFUSALS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
     service_id: _builtins.str
@@ -1052,6 +1091,10 @@ class Task(_message.Message):
         Until it is assigned, the volumes of the move or import that has restarted it.
         """
 
+    @_builtins.property
+    def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Refusal]:
+        """Why a PENDING task has no node. `status.message` is the summary."""
+
     def __init__(
         self,
         *,
@@ -1083,10 +1126,11 @@ class Task(_message.Message):
         awaits_proxy: _builtins.bool = ...,
         stop_first_reason: _builtins.str = ...,
         owner_name: _builtins.str = ...,
+        refusals: _abc.Iterable[Global___Refusal] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "refusals", b"refusals", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__job_iteration: _TypeAlias = _typing.Literal["job_iteration"]  # noqa: Y015
     _WhichOneofArgType__job_iteration: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration"]  # noqa: Y015

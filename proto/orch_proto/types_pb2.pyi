@@ -1029,10 +1029,13 @@ class UpdateStatus(_message.Message):
     STARTED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     COMPLETED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    IS_AUTOMATIC_ROLLBACK_FIELD_NUMBER: _builtins.int
     state: Global___UpdateState.ValueType
     started_at_unix_ms: _builtins.int
     completed_at_unix_ms: _builtins.int
     message: _builtins.str
+    is_automatic_rollback: _builtins.bool
+    """The rollback was the failure action of an update, and no user asked for it."""
     def __init__(
         self,
         *,
@@ -1040,10 +1043,11 @@ class UpdateStatus(_message.Message):
         started_at_unix_ms: _builtins.int = ...,
         completed_at_unix_ms: _builtins.int = ...,
         message: _builtins.str = ...,
+        is_automatic_rollback: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at_unix_ms", b"completed_at_unix_ms", "message", b"message", "started_at_unix_ms", b"started_at_unix_ms", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at_unix_ms", b"completed_at_unix_ms", "is_automatic_rollback", b"is_automatic_rollback", "message", b"message", "started_at_unix_ms", b"started_at_unix_ms", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from orch._convergence.evaluation import is_unplaced
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import (
     CURRENT,
@@ -20,6 +19,7 @@ from orch_manager.state.volume_copies import (
     stays_with_volumes,
 )
 from orch_manager.store.transaction import Transaction
+from orch_model.services.slots import is_unplaced
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Cluster, Node, Task, VolumeHold
 from orch_proto.specs_pb2 import NodeAvailability, NodeSpec, ServiceSpec

@@ -15,6 +15,7 @@ from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import CAStub
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.daemon_pb2_grpc import DaemonStub
+from orch_rpc.channels import STALE_METADATA
 from orch_rpc.errors import PermissionDenied, Unavailable
 
 if TYPE_CHECKING:
@@ -47,10 +48,15 @@ class Connection:
         self, channel: Any, metadata: Metadata = (), *, on_notice: NoticeHandler = log_notice, local_socket: str = ""
     ) -> None:
         self._channel = cast("grpc.aio.Channel", _CallDefaults(channel, metadata))
+        self._plain_channel, self._metadata = channel, metadata
         self.on_notice = on_notice
         self.local_socket = local_socket
         #: Whether the last list came from a full datastore. Only a change is worth a notice.
         self.is_datastore_full = False
+
+    def allowing_stale(self) -> Connection:
+        """Returns a connection on the same channel that accepts reads from a manager without a quorum."""
+        return Connection(self._plain_channel, (*self._metadata, *STALE_METADATA), on_notice=self.on_notice)
 
     @cached_property
     def control(self) -> ControlAsyncStub:

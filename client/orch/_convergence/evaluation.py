@@ -15,14 +15,13 @@ from orch_model.enums import enum_word
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, slot_of
+from orch_model.services.slots import is_current, is_unplaced, not_restarted
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
-    TASK_STATE_COMPLETE,
     TASK_STATE_FAILED,
-    TASK_STATE_PENDING,
     TASK_STATE_REJECTED,
     TASK_STATE_RUNNING,
     TASK_STATE_STARTING,
@@ -135,11 +134,6 @@ STALLED: Final = {
 }
 
 
-def is_current(task: Task, service: Service) -> bool:
-    """Returns whether a task was created from the current version of its service's spec."""
-    return task.spec_version == service.spec_version
-
-
 def may_be_one_shot(service: Service) -> bool:
     """Returns whether a regular service looks like a job: it can exit without a restart and publishes no ports."""
     return (
@@ -219,7 +213,7 @@ def _evaluate_replicas(service: Service, tasks: Iterable[Task], down: Mapping[st
         (live if task.desired_state <= TASK_STATE_RUNNING else ended).append(task)
     if service.update_status.state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_UNSPECIFIED):
         # A start-first update that tolerates failures keeps the old task if its replacement fails.
-        failed = {slot_of(task) for task in _not_restarted(service, [], ended)[1]}
+        failed = {slot_of(task) for task in not_restarted(service, [], ended)[1]}
         live = [task for task in live if is_current(task, service) or slot_of(task) not in failed]
     current = [task for task in live if is_current(task, service)]
     if service.update_status.state in (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED):
@@ -231,7 +225,7 @@ def _evaluate_replicas(service: Service, tasks: Iterable[Task], down: Mapping[st
     )
     counted = desired_tasks(service)
     desired = counted or 0
-    done, exhausted = _not_restarted(service, live, ended)
+    done, exhausted = not_restarted(service, live, ended)
     reason, failing = _main_reason(service, live, ended)
     if counted == 0 and is_global(service):
         reason = _NO_ELIGIBLE_NODE
@@ -287,29 +281,6 @@ def _permanent_failure(tasks: Iterable[Task]) -> tuple[str, str]:
     return f"{short_name(last)} failed: {why}; its restart policy allows no more attempts", last.id
 
 
-def _not_restarted(service: Service, live: list[Task], ended: list[Task]) -> tuple[list[Task], list[Task]]:
-    """Returns the completed and the failed tasks that the restart policy will not replace."""
-    policy = service.spec.task.restart
-    occupied = {slot_of(task) for task in live}
-    by_slot: dict[Slot, list[Task]] = {}
-    for task in ended:
-        slot = slot_of(task)
-        if slot not in occupied and is_current(task, service):
-            by_slot.setdefault(slot, []).append(task)
-    done, exhausted = [], []
-    for tasks in by_slot.values():
-        last = max(tasks, key=lambda task: task.status.timestamp_unix_ms)
-        never_restarts = policy.condition == RestartCondition.RESTART_CONDITION_NONE
-        if last.status.state == TASK_STATE_COMPLETE:
-            if never_restarts or policy.condition == RestartCondition.RESTART_CONDITION_ON_FAILURE:
-                done.append(last)
-        elif last.status.state in (TASK_STATE_FAILED, TASK_STATE_REJECTED) and (
-            never_restarts or 0 < policy.max_attempts < len(tasks)
-        ):
-            exhausted.append(last)
-    return done, exhausted
-
-
 def _verdict(
     service: Service,
     live: list[Task],
@@ -348,12 +319,6 @@ def _is_verified(task: Task) -> bool:
     limits = task.status.limits
     has_limits = not task.limits_version or (limits.version == task.limits_version and not limits.error)
     return has_limits and task.status.health.state == HealthState.HEALTH_STATE_HEALTHY
-
-
-def is_unplaced(task: Task) -> bool:
-    """Returns whether the scheduler found no node for a task, and no stopping task is about to make room."""
-    status = task.status
-    return status.state == TASK_STATE_PENDING and (status.unschedulable or bool(status.error))
 
 
 def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple[str, str]:

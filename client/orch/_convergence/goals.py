@@ -10,12 +10,12 @@ from orch._convergence.evaluation import (
     ServiceConvergence,
     ServiceProgress,
     evaluate_removal,
-    is_current,
     waiting_to_stop,
 )
 from orch._convergence.monitor import TaskMonitor
 from orch._convergence.watch import StackState
 from orch_model.services.modes import is_global, is_job, is_standalone, monitor_ms, slot_of
+from orch_model.services.slots import is_current
 from orch_model.services.task_counts import is_on_node
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task

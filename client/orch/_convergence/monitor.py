@@ -18,12 +18,12 @@ from orch._convergence.evaluation import (
     ServiceProgress,
     apply_dependencies,
     evaluate_services,
-    is_current,
     may_be_one_shot,
     short_name,
 )
 from orch_model.services.modes import Slot, is_job, monitor_ms, slot_of
 from orch_model.services.restart import was_lost
+from orch_model.services.slots import is_current
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import (

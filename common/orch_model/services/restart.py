@@ -82,7 +82,8 @@ def stop_wait_ms(old: Task) -> int:
     return defaults.OLD_TASK_WAIT_MS + (fixed_stop_delay_ms(old) or 0) + old.spec.container.stop_grace_ms
 
 
-def _uptime_ms(task: Task) -> int:
+def uptime_ms(task: Task) -> int:
+    """Returns how long the program of a finished task ran."""
     container = task.status.container
     if not container.started_at_unix_ms:
         return 0
@@ -116,7 +117,7 @@ def decide_restart(task: Task, history: Sequence[Task], policy: RestartPolicy, n
             return RestartDecision(
                 restart=False, delay_ms=0, count=0, reason=f"restarted {done} times, reaching max_attempts"
             )
-    crashed_late = _uptime_ms(task) >= defaults.RESTART_BACKOFF_RESET_MS
+    crashed_late = uptime_ms(task) >= defaults.RESTART_BACKOFF_RESET_MS
     count = 1 if crashed_late else min(task.restart_count + 1, _MAX_RESTART_COUNT)
     delay_ms = backoff_ms(policy, count)
     reason = f"task {state_reason(task)}"

@@ -1,53 +1,196 @@
-"""Finds what needs attention."""
+"""Finds what needs attention. The rules for services are in `service_problems`."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from enum import IntEnum
-from typing import Literal
+from collections.abc import Iterator, Mapping
+from shlex import quote
+from typing import Final
 
+from orch_model.nodes import node_problems
+from orch_model.services.releases import version_has_run
+from orch_model.status.problem import ClusterProblem, Severity, counted, duration
+from orch_model.status.service_problems import FAULT_ADVICE, service_problems
 from orch_model.status.snapshot import Snapshot
+from orch_proto import defaults
+from orch_proto.objects_pb2 import NODE_STOP_REASON_LEAVE, RELEASE_OUTCOME_FAILED, Node
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 
+__all__ = ["NO_LEADER", "ClusterProblem", "Severity", "find_problems"]
 
-class Severity(IntEnum):
-    """How bad a problem is. The values are the exit statuses of a monitoring plugin."""
-
-    WARNING = 1
-    CRITICAL = 2
-
-
-@dataclass(frozen=True, slots=True)
-class ClusterProblem:
-    """Something that needs attention."""
-
-    #: Identifies the problem for as long as it lasts, even if its text changes.
-    key: str
-    severity: Severity
-    #: The kind of object that has the problem.
-    kind: Literal["cluster", "node", "stack", "service"]
-    #: The name of that object.
-    name: str
-    #: What is wrong, as the rest of a sentence that begins with the name: "has been down for 2 minutes".
-    summary: str
-    #: Why.
-    cause: str
-    #: What to do.
-    advice: str = ""
-    #: The command that helps.
-    command: str = ""
-    #: The last output of a task that failed.
-    output: str = ""
-    #: When it began, or 0 if that is unknown.
-    since_unix_ms: int = 0
-    #: The key of the problem that this one follows from, if any.
-    caused_by: str = ""
+#: The key of the problem that the cluster has no leader. Everything else may then be out of date.
+NO_LEADER: Final = "cluster/leader"
+_KINDS: Final = ("cluster", "node", "network", "service", "container", "stack", "volume")
+_WARNING, _CRITICAL = Severity.WARNING, Severity.CRITICAL
 
 
 def find_problems(snapshot: Snapshot) -> list[ClusterProblem]:
-    """Returns what needs attention, worst first."""
-    return [
-        ClusterProblem(
-            f"node/{node.id}", Severity.CRITICAL, "node", node.description.hostname, "is down", node.status.message
-        )
-        for node in snapshot.down.values()
+    """Returns what needs attention, worst first. Keys are unique, and every ``caused_by`` is among them."""
+    lost = {each.node_id for each in snapshot.info.members if not each.reachable and not each.learner}
+    nodes = {
+        node.id: problem
+        for node in snapshot.nodes.values()
+        if (problem := _node_problem(snapshot, node, is_lost_manager=node.id in lost))
+    }
+    services = service_problems(snapshot, nodes)
+    found = [
+        *_managers(snapshot, nodes),
+        *nodes.values(),
+        *_certificates(snapshot, nodes),
+        *services,
+        *_deploys(snapshot, services),
+        *_faults(snapshot),
+        *_volumes(snapshot),
     ]
+    unique = {each.key: each for each in found}.values()
+    return sorted(unique, key=lambda each: (-each.severity, _KINDS.index(each.kind), each.name, each.key))
+
+
+def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> ClusterProblem | None:
+    """Returns one problem with one key, because a manager that loses power is unreachable first and down later."""
+    is_down = node.id in snapshot.down
+    is_drained = node.spec.availability == NODE_AVAILABILITY_DRAIN
+    if not is_lost_manager and not (not is_drained if is_down else node_problems(node)):
+        return None
+    name, since_ms = snapshot.node_name(node.id), node.status.since_unix_ms if is_down else 0
+    severity = _WARNING if is_drained or node.description.stop_reason else _CRITICAL
+    command = f"orch explain {quote(name)}"
+    if is_down and node.description.stop_reason == NODE_STOP_REASON_LEAVE and not is_lost_manager:
+        summary, cause = "has left the cluster", "`orch cluster leave` was run on it"
+        advice, command = "Remove it from the list of nodes.", f"orch node rm {quote(name)}"
+    elif is_down:
+        summary = f"has been down for {duration(snapshot.now_unix_ms - since_ms)}"
+        cause = (
+            "its host was shut down" if node.description.stop_reason else node.status.message or "it does not answer"
+        )
+        removal = f"orch node demote {name}`, then `" * is_lost_manager + f"orch node rm {name}"
+        advice = f"Check its power, its network and orchd. If it is gone for good, run `{removal}`."
+    elif is_lost_manager:
+        summary, cause = "is unreachable as a manager", f"its manager does not answer at {node.manager.address}"
+        advice, command = "Check its power, its network and orchd.", "orch cluster info"
+        if snapshot.info.cluster.spec.autolock:
+            advice += " After a restart, run `orch cluster unlock` on it."
+    else:
+        severity, summary, cause = _WARNING, "cannot start tasks", node_problems(node)
+        advice = "Its tasks keep running. Look at orchd's log on that host. If a disk is full, see what uses it."
+        command = f"orch system df --node {quote(name)}"
+    return ClusterProblem(f"node/{node.id}", severity, "node", name, summary, cause, advice, command, "", since_ms)
+
+
+def _managers(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterator[ClusterProblem]:
+    info = snapshot.info
+    voters = [member for member in info.members if not member.learner]
+    lost = [member.node_id for member in voters if not member.reachable]
+    available = f"{len(voters) - len(lost)} of {counted(len(voters), 'manager')} can be reached"
+    if info.no_leader_for_ms:
+        yield ClusterProblem(
+            NO_LEADER,
+            _CRITICAL,
+            "cluster",
+            "cluster",
+            "has no leader: tasks keep running, but nothing can be changed",
+            info.no_leader_reason + f" ({available})" * bool(lost),
+            info.no_leader_advice[:1].upper() + info.no_leader_advice[1:] + ".",
+            "orch --stale cluster info",
+            since_unix_ms=snapshot.now_unix_ms - info.no_leader_for_ms,
+        )
+    elif len(voters) > 1 and not info.tolerates:
+        yield ClusterProblem(
+            "cluster/tolerance",
+            _WARNING,
+            "cluster",
+            "cluster",
+            f"cannot tolerate the loss of {'another' if lost else 'a'} manager",
+            f"{available}, and {info.managers_needed} must be",
+            "Bring the others back." if lost else "Add a third with `orch node promote`, or demote one.",
+            "orch cluster info" if lost else "orch node ls",
+            caused_by=next((nodes[each].key for each in lost if each in nodes), ""),
+        )
+    for subject in dict.fromkeys(each.subject for each in info.datastore.findings if not each.note):
+        found = [each for each in info.datastore.findings if each.subject == subject and not each.note]
+        is_full = subject == "space" and info.datastore.full
+        yield ClusterProblem(
+            f"cluster/etcd/{subject}",
+            _CRITICAL if is_full else _WARNING,
+            "cluster",
+            "etcd",
+            "is full" if is_full else f"needs attention ({subject})",
+            "; ".join(each.what for each in found),
+            found[0].advice[:1].upper() + found[0].advice[1:] + ".",
+            "orch doctor etcd",
+        )
+
+
+def _certificates(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterator[ClusterProblem]:
+    """Yields the certificates that have used up half the time that the latest renewal leaves."""
+    lifetime_ms = snapshot.info.cluster.spec.ca.node_certificate_lifetime_ms or defaults.NODE_CERTIFICATE_LIFETIME_MS
+    due_ms = snapshot.now_unix_ms + lifetime_ms * (1 - defaults.RENEWAL_LATEST) / 2
+    for node in snapshot.nodes.values():
+        if 0 < node.certificate.not_after_unix_ms < due_ms:
+            name, left_ms = snapshot.node_name(node.id), node.certificate.not_after_unix_ms - snapshot.now_unix_ms
+            yield ClusterProblem(
+                f"node/{node.id}/certificate",
+                _WARNING,
+                "node",
+                name,
+                f"has a certificate that {f'expires in {duration(left_ms)}' if left_ms > 0 else 'has expired'}",
+                node.certificate.error or "the node has not renewed it",
+                "Check its clock, its network and orchd's log. With an expired certificate, it must join again.",
+                f"orch node inspect {quote(name)}",
+                caused_by=nodes[node.id].key if node.id in nodes else "",
+            )
+
+
+def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[ClusterProblem]:
+    """Yields the failed deploys that can be undone. For a first deploy, the problems of its services say it all."""
+    for stack in snapshot.stacks.values():
+        name, version = stack.annotations.name, stack.current
+        if version.outcome != RELEASE_OUTCOME_FAILED or stack.pending_delete:
+            continue
+        cause = next((each for each in services if each.stack == name), None)
+        if cause and (earlier := next(filter(version_has_run, stack.history), None)):
+            yield ClusterProblem(
+                f"stack/{name}/deploy",
+                _WARNING,
+                "stack",
+                name,
+                f"failed to deploy version {version.number}",
+                f"{version.author or 'somebody'} deployed it, and {cause.name} has not come up",
+                f"Correct the stack file and deploy it again, or return to version {earlier.number}.",
+                f"orch stack rollback {quote(name)}",
+                since_unix_ms=version.deployed_at_unix_ms,
+                caused_by=cause.key,
+                stack=name,
+            )
+
+
+def _faults(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    info = snapshot.info
+    for kind, name, fault in (
+        ("cluster", "cluster", info.cluster.fault),
+        *(("node", snapshot.node_name(key), each.fault) for key, each in snapshot.nodes.items() if each.fault),
+        *(("stack", each.annotations.name, each.fault) for each in snapshot.stacks.values() if each.fault),
+        *(("network", each.spec.annotations.name, each.fault) for each in info.faulted_networks),
+    ):
+        if fault:
+            command = "orch cluster info" if kind == "cluster" else f"orch {kind} inspect {quote(name)}"
+            key, stack = f"{kind}/{name}/fault", name if kind == "stack" else ""
+            yield ClusterProblem(key, _WARNING, kind, name, "is faulted", fault, FAULT_ADVICE, command, stack=stack)  # type: ignore[arg-type]
+
+
+def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    stacks = {each.spec.annotations.name: snapshot.stack_name(each) for each in snapshot.services.values()}
+    for copy in snapshot.info.left_behind_volumes:
+        node = snapshot.node_name(copy.node_id)
+        target = f"--node {quote(node)} {quote(copy.volume)}"
+        yield ClusterProblem(
+            f"volume/{copy.id}",
+            _WARNING,
+            "volume",
+            copy.volume,
+            f"was left behind on {node}",
+            "a forced drain let its users start elsewhere without this data",
+            f"Save it with `orch volume export {target}` if you need it, then run `orch volume rm {target}`.",
+            f"orch volume inspect {quote(copy.volume)}",
+            since_unix_ms=copy.meta.updated_at_unix_ms,
+            stack=next((stacks.get(each.service_name, "") for each in copy.replicas), ""),
+        )

@@ -6,9 +6,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.services.modes import is_standalone
+from orch_model.services.slots import given_up_at_ms
 from orch_model.services.task_counts import down_nodes
+from orch_model.templates.placeholders import slot_name
 from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
+from orch_proto.types_pb2 import FAILURE_REASON_OOM, TASK_STATE_READY, TASK_STATE_RUNNING
 
 
 @dataclass(frozen=True)
@@ -36,3 +41,65 @@ class Snapshot:
     def down(self) -> Mapping[str, Node]:
         """The nodes that are down."""
         return down_nodes(self.nodes.values())
+
+    @cached_property
+    def containers(self) -> Sequence[tuple[Service, Sequence[Task]]]:
+        """The standalone containers that should run, with their tasks. Lists omit their services, so these stand in."""
+        grouped: dict[str, list[Task]] = {}
+        for task in self.tasks.values():
+            if task.service_id not in self.services and is_standalone(task):
+                grouped.setdefault(task.service_id, []).append(task)
+        found = []
+        for service_id, tasks in grouped.items():
+            # One that was created but not started waits in READY, as does one that is about to be restarted.
+            if any(
+                task.desired_state == TASK_STATE_RUNNING
+                or (task.desired_state == TASK_STATE_READY and task.restart_count)
+                for task in tasks
+            ):
+                service = Service(id=service_id, stack_id=tasks[-1].stack_id)
+                service.spec.annotations.name = tasks[-1].service_name
+                service.spec.task.CopyFrom(tasks[-1].spec)
+                found.append((service, tasks))
+        return found
+
+    @cached_property
+    def memory_kills(self) -> Mapping[str, Mapping[str, tuple[int, int]]]:
+        """By service name and task ID: when the task last ran out of memory, and how many processes were killed."""
+        found: dict[str, dict[str, tuple[int, int]]] = {}
+        for event in self.events:
+            if event.failure == FAILURE_REASON_OOM:
+                found.setdefault(event.attributes.get("service", ""), {})[event.object_id] = event.timestamp_unix_ms, 1
+        for task in self.tasks.values():
+            status = task.status
+            if status.oom_kills or status.reason == FAILURE_REASON_OOM:
+                count = 1 if status.reason == FAILURE_REASON_OOM else status.oom_kills
+                found.setdefault(task.service_name, {})[task.id] = status.timestamp_unix_ms, count
+        return found
+
+    @cached_property
+    def _outputs(self) -> Mapping[str, str]:
+        return {event.object_id: event.output for event in self.events if event.output}
+
+    def last_output(self, task: Task) -> str:
+        """Returns the last output of a failed task, or an empty string."""
+        return self._outputs.get(task.id, "")
+
+    def node_name(self, node_id: str) -> str:
+        """Returns the name of a node, or its ID if it has none."""
+        node = self.nodes.get(node_id)
+        return node.description.hostname or node_id if node else node_id
+
+    def stack_name(self, service: Service) -> str:
+        """Returns the name of a service's stack, or an empty string."""
+        stack = self.stacks.get(service.stack_id)
+        return stack.annotations.name if stack else service.spec.annotations.labels.get(NAMESPACE_LABEL, "")
+
+    def task_name(self, task: Task) -> str:
+        """Returns a name such as ``shop_web.2``. A global task has the name of its service, without its node's ID."""
+        return slot_name(task) if task.slot else task.service_name
+
+    def replaced_at_unix_ms(self, task: Task) -> int:
+        """Returns when orch gives up a task on a node that is down."""
+        service = self.services.get(task.service_id)
+        return given_up_at_ms(self.nodes[task.node_id], service.spec.task if service else task.spec)

@@ -13,7 +13,7 @@ from typing import Final
 from orch_consensus.engine import Suffrage
 from orch_consensus.errors import DatastoreFull
 from orch_manager.admission.quotas import quota_usage
-from orch_manager.authorization.ownership import is_visible
+from orch_manager.authorization.ownership import is_visible, owns_name
 from orch_manager.clock import Clock
 from orch_manager.control import datastore_health
 from orch_manager.control.autolock import UnlockKeys
@@ -24,11 +24,12 @@ from orch_manager.members.view import MemberView, members_of
 from orch_manager.state import task_states
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
+from orch_manager.state.volume_copies import LEFT_BEHIND
 from orch_manager.store.store import Store
 from orch_model.nodes import node_problems, node_status
 from orch_model.services.modes import is_standalone
 from orch_proto import control_pb2 as control
-from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task
+from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task, Volume, VolumeCopy
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import OrchError, Unavailable
 from orch_support import loggers
@@ -38,6 +39,7 @@ _PART_BYTES: Final = 1024 * 1024
 BACKUP_FORMAT: Final = 1
 #: How many faulted objects the cluster's status names.
 _FAULT_WARNINGS: Final = 10
+_LEFT_BEHIND_VOLUMES: Final = 100
 
 
 class ClusterApi:
@@ -186,6 +188,8 @@ class ClusterApi:
         response.warnings.extend(
             f"{label_of(type(item))} {name_of(item)} is faulted: {item.fault}" for item in faulted[:_FAULT_WARNINGS]
         )
+        response.faulted_networks.extend([item for item in faulted if isinstance(item, Network)][:_FAULT_WARNINGS])
+        response.left_behind_volumes.extend(self._left_behind()[:_LEFT_BEHIND_VOLUMES])
         response.warnings.extend(
             f"{node.description.hostname} cannot start tasks: {problems}"
             for node in nodes.values()
@@ -196,6 +200,11 @@ class ClusterApi:
             Counter(task_states.state_name(task.status.state) for task in self._store.all(Task))
         )
         return response
+
+    def _left_behind(self) -> list[VolumeCopy]:
+        prefix = current_call().caller.stack_prefix
+        copies = (copy for copy in self._store.all(VolumeCopy) if copy.state == LEFT_BEHIND)
+        return [copy for copy in copies if not prefix or owns_name(self._store, prefix, Volume, copy.volume)]
 
     def _warnings(self, response: control.ClusterInfoResponse) -> list[str]:
         voters = [member for member in response.members if not member.learner]

@@ -81,6 +81,7 @@ def set_status(task: Task, state: State.ValueType, message: str, *, now_ms: int,
     set_message(task, message)
     task.status.error = error
     task.status.ClearField("unschedulable")
+    task.ClearField("refusals")
     task.status.blocked_by_old_task = False
     task.status.term = term
     task.status.applied_by = "manager"

@@ -179,3 +179,23 @@ DEPLOY_RESTART_WAIT_MS: Final = _group.add(
 DEPLOY_STARTUP_WAIT_MS: Final = _group.add(
     "wait for a restart during startup", 60_000, "ms", "default", "the same, for a crash while other services start"
 )
+
+_group = SettingGroup("Status")
+TASK_REFUSALS: Final = _group.add("reasons that a pending task records", 10, "count", "limit", "bounds the store")
+REFUSAL_NODES: Final = _group.add("nodes named for each reason", 10, "count", "limit", "the others are counted")
+STATUS_SETTLE_MS: Final = _group.add(
+    "uptime that ends a crash loop", 30_000, "ms", "default", "plus twice the longest uptime between its crashes"
+)
+STATUS_UNASSIGNED_MS: Final = _group.add(
+    "wait for a node or a health check", 60_000, "ms", "default", "a longer one needs attention"
+)
+STATUS_STARTING_MS: Final = _group.add(
+    "wait for a replica to start", 300_000, "ms", "default", "a longer one needs attention; most pulls are shorter"
+)
+STATUS_RECENT_MS: Final = _group.add("period in which memory kills count", 3_600_000, "ms", "default", "an hour")
+STATUS_MEMORY_KILLS: Final = _group.add(
+    "memory kills that need attention", 3, "count", "default", "even if all replicas run again"
+)
+STATUS_ROLLBACK_MS: Final = _group.add(
+    "automatic rollback needs attention for", 86_400_000, "ms", "default", "or until the next deploy"
+)

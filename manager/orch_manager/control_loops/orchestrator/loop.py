@@ -398,6 +398,7 @@ def _write_update_state(transaction: Transaction, service: Service, change: roll
         edited.previous_spec_version = current.spec_version
         status.started_at_unix_ms = transaction.now_unix_ms
         status.completed_at_unix_ms = 0
+        status.is_automatic_rollback = True
         edited.has_run = edited.previous_never_ran = True
         if stack := transaction.get(Stack, service.stack_id):
             set_outcome(transaction, stack, RELEASE_OUTCOME_ROLLED_BACK)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.state import task_states
-from orch_proto import defaults
+from orch_model.services.slots import given_up_at_ms
 from orch_proto.objects_pb2 import NodeState, Task
 from orch_proto.specs_pb2 import NodeAvailability
 
@@ -31,9 +31,6 @@ def eviction_reason(task: Task, context: ServiceContext) -> tuple[str, int]:
         return f"node {name} no longer meets {broken}", 0
     if node.status.state == NodeState.NODE_STATE_DOWN:
         # Read the grace period from the service, because users may change it while a node is down.
-        grace_ms = context.service.spec.task.disconnect_grace_ms
-        if node.status.restored:  # It may be running, and wait for an admin to join it to the restored cluster.
-            grace_ms = max(grace_ms, defaults.RESTORED_NODE_GRACE_MS)
-        until = node.status.since_unix_ms + grace_ms
+        until = given_up_at_ms(node, context.service.spec.task)
         return (f"node {name} is down", 0) if context.now_ms >= until else ("", until)
     return "", 0

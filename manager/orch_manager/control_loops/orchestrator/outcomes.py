@@ -8,10 +8,10 @@ from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, ROLLI
 from orch_manager.state import task_states
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_job, monitor_ms, slot_of
-from orch_proto import defaults
+from orch_model.services.slots import has_finished_its_work
 from orch_proto import objects_pb2 as objects
-from orch_proto.objects_pb2 import ReleaseOutcome, Task
-from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE
+from orch_proto.objects_pb2 import ReleaseOutcome
+from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY
 
 
 def decide(context: ServiceContext, decisions: Decisions) -> ReleaseOutcome.ValueType:
@@ -51,7 +51,7 @@ def _task_results(context: ServiceContext, decisions: Decisions) -> tuple[int, b
     for task in context.tasks:
         if task.spec_version != service.spec_version or task.spec.placement != placement:
             continue
-        if task.status.state == task_states.COMPLETE and _has_finished_its_work(task):
+        if task.status.state == task_states.COMPLETE and has_finished_its_work(task):
             good.add(slot_of(task))
         elif task_states.has_failed(task):
             has_failed = True
@@ -66,12 +66,3 @@ def _task_results(context: ServiceContext, decisions: Decisions) -> tuple[int, b
             if context.now_ms < due_ms:
                 decisions.wake_at(due_ms)
     return len(good), has_failed
-
-
-def _has_finished_its_work(task: Task) -> bool:
-    """Returns whether a task that exited with code 0 is meant to: it runs once, or again after a long delay."""
-    policy = task.spec.restart
-    runs_once = policy.condition in (RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE)
-    return task.desired_state <= task_states.SHUTDOWN and (
-        runs_once or policy.delay_ms > defaults.DEPLOY_RESTART_WAIT_MS
-    )

@@ -7,13 +7,20 @@ from functools import cached_property, partial
 from typing import Final
 
 from orch_manager.control_loops.scheduler.constraints import first_violated
-from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements, first_rejection, may_fit_after_stops
+from orch_manager.control_loops.scheduler.filters import (
+    FILTERS,
+    Requirements,
+    first_rejection,
+    may_fit_after_stops,
+    refusal,
+)
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.control_loops.scheduler.volumes import Site
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import LEFT_BEHIND, SUPERSEDED, UNUSED, is_replica, local_volumes
 from orch_model.services.modes import is_standalone
-from orch_proto.objects_pb2 import Task, VolumeCopy
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Refusal, Task, VolumeCopy
 
 #: Filters that a replica fails because of another replica on the node.
 _ONE_PER_NODE: Final = tuple(check for name, check in FILTERS if name in ("host-port", "max-replicas"))
@@ -186,6 +193,12 @@ class Affinities:
             return f"volume {affinity.needs[0][0]} has separate copies on {nodes}; choose one: orch run --node NODE"
         reasons = [self._obstacle(task, self._nodes.infos[node_id], affinity) for node_id in affinity.node_ids]
         return reasons[0] if all(reasons) else ""
+
+    def refusals(self, affinity: Affinity) -> list[Refusal]:
+        """Returns what the filters have against the nodes with a waiting task's data."""
+        infos = (self._nodes.infos[node_id] for node_id in affinity.node_ids[: defaults.TASK_REFUSALS])
+        rejections = {info.node.id: first_rejection(self._requirements, info) for info in infos}
+        return [refusal(*each, [key], affinity.needs[0][0]) for key, each in rejections.items() if any(each)]
 
     def is_temporary(self, task: Task, affinity: Affinity) -> bool:
         """Returns whether the wait may end by itself, because a move, an import or a stopping task finishes."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -18,7 +18,8 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network import features
 from orch_model.network.published_ports import HostPort
 from orch_model.volumes.drivers import missing_plugin
-from orch_proto.objects_pb2 import Node, Task
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Node, Refusal, Task
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,9 +164,7 @@ FILTERS: Final[tuple[tuple[str, Filter], ...]] = (
     ("max-replicas", _max_replicas),
 )
 #: The filters whose result can change when a task of the same group is placed on the node.
-_CHANGED_BY_PLACING: Final = tuple(
-    check for name, check in FILTERS if name in ("resource", "host-port", "max-replicas")
-)
+_CHANGED_BY_PLACING: Final = tuple(each for each in FILTERS if each[0] in ("resource", "host-port", "max-replicas"))
 
 
 def first_rejection(requirements: Requirements, info: NodeInfo) -> tuple[str, str]:
@@ -197,13 +196,19 @@ def meets_placement(requirements: Requirements, node: Node) -> bool:
     return not (_constraints(requirements, info) or _platform(requirements, info))
 
 
-def rejection_after_placement(requirements: Requirements, info: NodeInfo) -> str:
-    """Returns why a previously suitable node cannot take another task of the group, or an empty string."""
-    for check in _CHANGED_BY_PLACING:
+def rejection_after_placement(requirements: Requirements, info: NodeInfo) -> tuple[str, str]:
+    """Works like `first_rejection` for a node that was suitable before it took another task of the group."""
+    for name, check in _CHANGED_BY_PLACING:
         reason = check(requirements, info)
         if reason:
-            return reason
-    return ""
+            return name, reason
+    return "", ""
+
+
+def refusal(name: str, reason: str, node_ids: Sequence[str], volume: str = "") -> Refusal:
+    """Returns the record that a pending task keeps of one reason against some nodes."""
+    first = sorted(node_ids)[: defaults.REFUSAL_NODES]
+    return Refusal(filter=name, reason=reason, node_ids=first, node_count=len(node_ids), volume=volume)
 
 
 def explain(reasons: Counter[str]) -> str:

@@ -154,11 +154,13 @@ class Scheduler:
         self._unplaced[placement.task.id] = None
         status, unschedulable = placement.task.status, not placement.awaits_stop
         # Only a new reason resets the flag, or every stop in a full cluster would rewrite all pending tasks.
-        if status.message != placement.reason or (unschedulable and not status.unschedulable):
+        is_new = status.message != placement.reason or list(placement.task.refusals) != list(placement.refusals)
+        if is_new or (unschedulable and not status.unschedulable):
             edited = copy_of(placement.task)
             task_states.set_status(
                 edited, task_states.PENDING, placement.reason, now_ms=transaction.now_unix_ms, term=transaction.term
             )
             edited.status.unschedulable = unschedulable
+            edited.refusals.extend(placement.refusals)
             edited.status.blocked_by_old_task = placement.blocked_by_old_task
             transaction.stage(edited)

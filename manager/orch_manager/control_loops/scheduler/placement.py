@@ -21,13 +21,15 @@ from orch_manager.control_loops.scheduler.filters import (
     first_rejection,
     may_fit_after_recovery,
     may_fit_after_stops,
+    refusal,
     rejection_after_placement,
 )
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state.faults import attempt
 from orch_manager.state.volume_copies import local_volumes, volume_sources
 from orch_model.services.modes import slot_of
-from orch_proto.objects_pb2 import Task
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Refusal, Task
 from orch_proto.types_pb2 import GenericResource, TaskState
 
 
@@ -44,6 +46,8 @@ class Placement:
     awaits_stop: bool = False
     #: The task has no node, but would have one without the task that it replaces.
     blocked_by_old_task: bool = False
+    #: The task has no node, and these are the reasons against each.
+    refusals: Sequence[Refusal] = ()
 
 
 @dataclass(slots=True)
@@ -144,7 +148,7 @@ def _place_group(
 ) -> None:
     """Places identical tasks. `only` limits the nodes, and `blocked` has the reasons against further ones."""
     requirements = Requirements.from_task(group[0])
-    reasons: Counter[str] = Counter()
+    refused: dict[tuple[str, str], list[str]] = {}
     fitting = []
     awaits_stop = False
     for info in [nodes.infos[node_id] for node_id in only] or _candidates(group[0], nodes):
@@ -155,16 +159,20 @@ def _place_group(
         if not reason and blocked and info.node.id in blocked:
             name, reason = "volume", blocked[info.node.id]
         if reason:
-            reasons[reason] += 1
+            refused.setdefault((name, reason), []).append(info.node.id)
             outcome.filtered[name] += 1
         else:
             fitting.append(info)
     root = _build_tree(requirements, fitting, nodes, now_ms)
-    for task in group:
+    for position, task in enumerate(group):
         picked = _pick(root)
         if picked is None:
-            outcome.placements.append(Placement(task, "", explain(reasons), awaits_stop=awaits_stop))
-            continue
+            reason = explain(Counter({reason: len(node_ids) for (_, reason), node_ids in refused.items()}))
+            refusals = [refusal(*key, refused[key]) for key in sorted(refused)[: defaults.TASK_REFUSALS]]
+            outcome.placements += [
+                Placement(each, "", reason, awaits_stop=awaits_stop, refusals=refusals) for each in group[position:]
+            ]
+            return
         path, rank = picked
         info = nodes.infos[rank[3]]
         placed = Task(id=task.id, service_id=task.service_id, spec_version=task.spec_version, node_id=rank[3])
@@ -180,8 +188,8 @@ def _place_group(
         for branch in path:
             branch.tasks += 1
         again = rejection_after_placement(requirements, info)
-        if again:
-            reasons[again] += 1
+        if any(again):
+            refused.setdefault(again, []).append(info.node.id)
         else:
             heapq.heappush(path[-1].heap, _rank(requirements, info, now_ms))
         reason = f"assigned to {info.node.description.hostname or rank[3]}"
@@ -213,7 +221,8 @@ def _place_near_data(tasks: list[Task], nodes: NodeSet, now_ms: int, outcome: Pl
         for (affinity, _), batch in sorted(batches.items(), key=lambda item: not item[0][0].is_own):
             if reason := affinities.waiting_reason(batch[0], affinity):
                 awaits_stop = affinities.is_temporary(batch[0], affinity)
-                waiting += [Placement(task, "", reason, awaits_stop=awaits_stop) for task in batch]
+                refusals = affinities.refusals(affinity)
+                waiting += [Placement(task, "", reason, awaits_stop=awaits_stop, refusals=refusals) for task in batch]
             elif affinity.needs:
                 placed += _try_nodes(batch, affinity.node_ids, affinities, nodes, now_ms)  # at least one
             else:

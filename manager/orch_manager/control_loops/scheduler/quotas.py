@@ -25,7 +25,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.services.modes import Slot, slot_of
 from orch_model.services.task_counts import is_on_node
-from orch_proto.objects_pb2 import Node, Task
+from orch_proto.objects_pb2 import Node, Refusal, Task
 from orch_proto.specs_pb2 import Quota
 
 
@@ -93,7 +93,8 @@ def within_quotas(reader: StoreReader, pending: Sequence[Task]) -> tuple[Sequenc
 
     def admit(task: Task) -> None:
         if full := next((account for account in accounts_of(task) if account.refusal_reason(task)), None):
-            waiting.append(Placement(task, "", full.refusal_reason(task), awaits_stop=full.has_stopping_tasks))
+            refusal = Refusal(filter="quota", reason=full.refusal_reason(task))
+            waiting.append(Placement(task, "", refusal.reason, awaits_stop=full.has_stopping_tasks, refusals=[refusal]))
         else:
             charge(task)
             admitted.append(task)

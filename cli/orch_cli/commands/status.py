@@ -1,0 +1,93 @@
+"""``orch status`` and ``orch explain``: what needs attention, and why."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from typing import Final
+
+import orch
+from orch_cli.connection import connect
+from orch_cli.errors import print_error
+from orch_cli.handler import CommandHandler
+from orch_cli.output.escaping import escape_line, strip_sequences
+from orch_model.status.problem import counted
+
+#: The names of a monitoring plugin's exit statuses.
+_STATUSES: Final = ("ok", "warning", "critical", "unknown")
+_UNKNOWN: Final = 3
+_OUTPUT_LINES: Final = 5
+
+
+def _add_format(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--format", choices=("text", "json"), default="text", help="the output format (default: text)")
+
+
+def _configure_status(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("stack", metavar="STACK", nargs="?", default="", help="show only what affects this stack")
+    _add_format(parser)
+    parser.epilog = "Exit status: 0 if all is well, 1 for a warning, 2 if something is critical, 3 if it is unknown."
+
+
+async def _run_status(arguments: argparse.Namespace) -> int:
+    try:
+        async with connect(arguments) as cluster:
+            problems = await cluster.cluster.status(arguments.stack)
+    except orch.OrchError as error:
+        if arguments.format == "json":
+            print(json.dumps({"status": _STATUSES[_UNKNOWN], "error": str(error), "problems": []}))
+        else:
+            print(f"The status is unknown: {escape_line(error.what)}.", flush=True)
+        print_error(error)
+        return _UNKNOWN
+    status = max((int(each.severity) for each in problems), default=0)
+    if arguments.format == "json":
+        print(json.dumps({"status": _STATUSES[status], "problems": [*map(_as_json, problems)]}, ensure_ascii=False))
+    elif problems:
+        roots = [each for each in problems if not each.caused_by]
+        need = "needs" if len(roots) == 1 else "need"
+        print(f"{counted(len(roots), 'problem')} {need} attention.")
+        _print_problems(problems)
+    else:
+        print(f"All is well{f' with {arguments.stack}' if arguments.stack else ''}.")
+    return status
+
+
+def _as_json(problem: orch.ClusterProblem) -> dict[str, object]:
+    return asdict(problem) | {"severity": _STATUSES[problem.severity]}
+
+
+def _print_problems(problems: Sequence[orch.ClusterProblem]) -> None:
+    """Prints consequences under their cause. A cause ranks as high as its worst consequence."""
+    effects: dict[str, list[orch.ClusterProblem]] = {}
+    for each in problems:
+        effects.setdefault(each.caused_by, []).append(each)
+
+    def worst(problem: orch.ClusterProblem) -> int:
+        return max([problem.severity, *map(worst, effects.get(problem.key, ()))])
+
+    def lines(problem: orch.ClusterProblem, depth: int) -> Iterator[str]:
+        margin = " " * (10 + 2 * depth)
+        subject = problem.name if problem.kind == "cluster" else f"{problem.kind} {problem.name}"
+        yield f"{problem.severity.name:<10}{'  ' * (depth - 1) + '└ ' if depth else ''}{subject} {problem.summary}"
+        yield f"{margin}Cause:  {problem.cause}"
+        for number, line in enumerate(_last_lines(problem.output)):
+            yield f"{margin}{'' if number else 'Output:':<8}{line}"
+        yield f"{margin}Advice: {problem.advice}"
+        yield f"{margin}Run:    {problem.command}"
+        for effect in effects.get(problem.key, ()):
+            yield from lines(effect, depth + 1)
+
+    for root in sorted(effects.get("", ()), key=worst, reverse=True):
+        print("", *map(escape_line, lines(root, 0)), sep="\n")
+
+
+def _last_lines(output: str) -> list[str]:
+    return [f"| {line.rstrip()}".expandtabs() for line in strip_sequences(output).split("\n") if line.strip()][
+        -_OUTPUT_LINES:
+    ]
+
+
+STATUS: Final = CommandHandler(_configure_status, _run_status)

@@ -1,0 +1,70 @@
+"""Tells why a slot has no running task. Deploys and `orch status` judge it in the same way."""
+
+from __future__ import annotations
+
+from orch_model.services.modes import Slot, slot_of
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.specs_pb2 import TaskSpec
+from orch_proto.types_pb2 import (
+    TASK_STATE_COMPLETE,
+    TASK_STATE_FAILED,
+    TASK_STATE_PENDING,
+    TASK_STATE_REJECTED,
+    TASK_STATE_SHUTDOWN,
+    RestartCondition,
+)
+
+
+def is_current(task: Task, service: Service) -> bool:
+    """Returns whether a task was created from the current version of its service's spec."""
+    return task.spec_version == service.spec_version
+
+
+def is_unplaced(task: Task) -> bool:
+    """Returns whether the scheduler found no node for a task, and no stopping task is about to make room."""
+    status = task.status
+    return status.state == TASK_STATE_PENDING and (status.unschedulable or bool(status.error))
+
+
+def not_restarted(service: Service, live: list[Task], ended: list[Task]) -> tuple[list[Task], list[Task]]:
+    """Returns the completed and the failed tasks that the restart policy will not replace."""
+    policy = service.spec.task.restart
+    occupied = {slot_of(task) for task in live}
+    by_slot: dict[Slot, list[Task]] = {}
+    for task in ended:
+        slot = slot_of(task)
+        if slot not in occupied and is_current(task, service):
+            by_slot.setdefault(slot, []).append(task)
+    done, exhausted = [], []
+    for tasks in by_slot.values():
+        last = max(tasks, key=lambda task: task.status.timestamp_unix_ms)
+        never_restarts = policy.condition == RestartCondition.RESTART_CONDITION_NONE
+        if last.status.state == TASK_STATE_COMPLETE:
+            if never_restarts or policy.condition == RestartCondition.RESTART_CONDITION_ON_FAILURE:
+                done.append(last)
+        elif last.status.state in (TASK_STATE_FAILED, TASK_STATE_REJECTED) and (
+            never_restarts or 0 < policy.max_attempts < len(tasks)
+        ):
+            exhausted.append(last)
+    return done, exhausted
+
+
+def has_finished_its_work(task: Task) -> bool:
+    """Returns whether a task that exited with code 0 is meant to: it runs once, or again after a long delay."""
+    policy = task.spec.restart
+    runs_once = policy.condition in (
+        RestartCondition.RESTART_CONDITION_NONE,
+        RestartCondition.RESTART_CONDITION_ON_FAILURE,
+    )
+    return task.desired_state <= TASK_STATE_SHUTDOWN and (
+        runs_once or policy.delay_ms > defaults.DEPLOY_RESTART_WAIT_MS
+    )
+
+
+def given_up_at_ms(node: Node, spec: TaskSpec) -> int:
+    """Returns when the tasks with a spec leave a node that is down."""
+    grace_ms = spec.disconnect_grace_ms
+    if node.status.restored:  # It may be running, and wait for an admin to join it to the restored cluster.
+        grace_ms = max(grace_ms, defaults.RESTORED_NODE_GRACE_MS)
+    return node.status.since_unix_ms + grace_ms

@@ -1,0 +1,69 @@
+"""A problem, and the wording that the rules share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Literal
+
+from orch_support.text import format_duration
+
+
+class Severity(IntEnum):
+    """How bad a problem is. The values are the exit statuses of a monitoring plugin."""
+
+    WARNING = 1
+    CRITICAL = 2
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterProblem:
+    """Something that needs attention. Its texts may come from tasks and nodes, so they must be escaped."""
+
+    #: Identifies the problem for as long as it lasts, even if its text changes.
+    key: str
+    severity: Severity
+    #: The kind of object that has the problem.
+    kind: Literal["cluster", "node", "stack", "service", "container", "volume", "network"]
+    #: The name of that object.
+    name: str
+    #: What is wrong, as the rest of a sentence that begins with the name: "has been down for 2 minutes".
+    summary: str
+    #: Why.
+    cause: str
+    #: What to do.
+    advice: str = ""
+    #: The command that helps.
+    command: str = ""
+    #: The last output of a task that failed.
+    output: str = ""
+    #: When it began, or 0 if that is unknown.
+    since_unix_ms: int = 0
+    #: The key of the problem that this one follows from, if any.
+    caused_by: str = ""
+    #: The name of the stack that the object belongs to, if any.
+    stack: str = ""
+    #: The ID of the task that `cause` and `output` are about, if any.
+    task_id: str = ""
+
+
+def with_causes(problems: Sequence[ClusterProblem], matches: Callable[[ClusterProblem], bool]) -> list[ClusterProblem]:
+    """Returns the problems that match and those that they follow from, in the same order."""
+    causes = {each.key: each.caused_by for each in problems}
+    keys: set[str] = set()
+    for key in (each.key for each in problems if matches(each)):
+        while key in causes and key not in keys:
+            keys.add(key)
+            key = causes[key]  # noqa: PLW2901
+    return [each for each in problems if each.key in keys]
+
+
+def duration(length_ms: int) -> str:
+    """Formats a duration for the middle of a sentence."""
+    return format_duration(length_ms / 1000).lower()
+
+
+def counted(number: int, noun: str) -> str:
+    """Returns ``1 replica`` or ``2 replicas``."""
+    return f"{number} {noun}{'s' * (number != 1)}"
