@@ -175,6 +175,7 @@ def test_what_is_not_restarted_is_a_problem_only_if_it_failed() -> None:
             spec.task.restart.condition = RESTART_CONDITION_NONE
             if is_job:
                 spec.mode.replicated_job.total_completions = 1
+                spec.ClearField("update")
             await cluster.apply(stack(spec))
             await asyncio.sleep(5)
             for agent in cluster.agents:
