@@ -1,0 +1,3 @@
+// Buttons that change the cluster.
+export const ActionButton = () => null;
+export const ActionDialog = () => null;

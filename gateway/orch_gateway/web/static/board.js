@@ -1,0 +1,231 @@
+// The first view: what needs attention, what has just happened, and where everything runs.
+import { EventList } from "./events.js";
+import { byName, bytes, link, percent, plural } from "./format.js";
+import { Choice, Command, Empty, Mark, Meter, memo } from "./parts.js";
+import { ProblemList } from "./problems.js";
+import { PortLinks, replicaCount } from "./service.js";
+import { cluster, currentTasks, events, hasRole, isLive, isUpdating, nodeName, nodes } from "./state.js";
+import { problems, serviceLevel, services, shortName, sorted } from "./state.js";
+import { Sparkline, useUsage } from "./usage.js";
+import { html, useLayoutEffect, useMemo, useRef, useState } from "./vendor/preact.js";
+
+const SHOWN_PROBLEMS = 6;
+/** With more services than this, a stack in which nothing changes takes one row. */
+const FOLD_ABOVE = 60;
+/** The narrowest column, in pixels, that has room for a node's name and for marks side by side. */
+const WIDE_COLUMN = 48;
+const MARK_PITCH = 14;
+const FILTERS = { all: () => true, changing: (level) => level === "change", problems: (level) => /fail|wait/.test(level) };
+const LEGEND = [
+  ["running", "running"],
+  ["running old", "older version"],
+  ["starting", "starting"],
+  ["pending", "pending"],
+  ["restarting", "restarting"],
+  ["unreachable", "unreachable"],
+];
+
+export function Board() {
+  return html`<div class="home">
+    <${Summary} />
+    <div class="top">
+      <${Attention} />
+      <section class="news" aria-labelledby="news">
+        <div class="tools"><h2 id="news">Recent events</h2><a class="dim" href="#/events">All events</a></div>
+        <${EventList} events=${events.value} limit=${6} />
+      </section>
+    </div>
+    <${Placement} />
+  </div>`;
+}
+
+function Summary() {
+  const allNodes = sorted(nodes);
+  const ready = allNodes.filter((node) => node.state === "ready").length;
+  const serving = sorted(services).filter((service) => service.completed === null);
+  const sum = (key) => serving.reduce((total, service) => total + service[key], 0);
+  const updating = serving.filter(isUpdating).map((service) => service.name);
+  const { managers, tolerates } = cluster.value;
+  const facts = [
+    `${ready} of ${plural(allNodes.length, "node")} ready`,
+    serving.length > 0 && `${sum("running")} of ${plural(sum("desired"), "task")} running`,
+    managers > 1 && `${managers} managers, ${tolerates || "none"} can fail`,
+    updating.length > 0 && `updating ${updating.length > 3 ? `${updating.length} services` : updating.join(", ")}`,
+  ];
+  const count = problems.value.length;
+  const calm = isLive.value ? "All is well" : "The current state is unknown";
+  return html`<header class="head"><div>
+    <h1>${count ? `${plural(count, "problem needs", "problems need")} attention` : calm}</h1>
+    <p class="dim">${facts.filter(Boolean).join(" · ")}</p>
+  </div></header>`;
+}
+
+function Attention() {
+  const [showsAll, showAll] = useState(false);
+  const all = problems.value;
+  const shown = showsAll ? all : all.slice(0, SHOWN_PROBLEMS);
+  const calm = isLive.value ? "Nothing needs attention." : "Nothing needed attention when the page was last current.";
+  return html`<section aria-label="Problems">
+    ${all.length ? html`<${ProblemList} problems=${shown} />` : html`<${Empty}>${calm}<//>`}
+    ${shown.length < all.length && html`<button class="more" onclick=${() => showAll(true)}>Show all ${all.length}</button>`}
+  </section>`;
+}
+
+/** Returns the columns of the table: a node's position by its ID, with one for tasks without a node if needed. */
+function useLayout(room) {
+  const hasUnplaced = sorted(services).some((service) => service.tasks.some((task) => task.state === "pending" && !task.node));
+  const zone = (node) => ({ name: node.labels.zone ?? "" });
+  const list = sorted(nodes).sort((a, b) => byName(zone(a), zone(b)));
+  const ids = [...(hasUnplaced ? [undefined] : []), ...list.map((node) => node.id)];
+  return useMemo(() => {
+    const fixedWidth = room < 600 ? 150 : room < 1000 ? 330 : 580;
+    const width = Math.min(92, (room - fixedWidth) / (ids.length || 1));
+    return { ids, columns: new Map(ids.map((id, index) => [id, index])), width, isNarrow: width < WIDE_COLUMN };
+  }, [room, ids.join()]);
+}
+
+function Placement() {
+  const section = useRef();
+  const [room, setRoom] = useState(0);
+  useLayoutEffect(() => {
+    const observer = new ResizeObserver(() => requestAnimationFrame(() => setRoom(section.current?.clientWidth ?? 0)));
+    observer.observe(section.current);
+    setRoom(section.current.clientWidth);
+    return () => observer.disconnect();
+  }, []);
+  const [filter, setFilter] = useState("all");
+  const layout = useLayout(room);
+  const usage = useUsage();
+  const size = room < 600 ? "small" : room < 1000 ? "medium" : "";
+  const style = { "--width": `${layout.width}px`, "--columns": layout.ids.length };
+  const options = Object.keys(FILTERS).map((key) => [key, key]);
+  return html`<section class="board ${size} ${layout.isNarrow ? "narrow" : ""}" ref=${section} style=${style} aria-labelledby="placement">
+    <div class="tools">
+      <h2 id="placement">Services and nodes</h2>
+      <${Choice} label="Services to show" options=${options} value=${filter} onChange=${setFilter} />
+      <span class="legend" aria-hidden="true">${LEGEND.map(([look, text]) => html`<span><i class="pip ${look}"></i>${text}</span>`)}</span>
+    </div>
+    ${room > 0 && html`<ul><${Headings} layout=${layout} usage=${usage.nodes} /><${Rows} layout=${layout} filter=${filter} usage=${usage.services} /></ul>`}
+    ${services.value.size === 0 && html`<${FirstStack} />`}
+  </section>`;
+}
+
+function FirstStack() {
+  return html`<div class="first-stack">
+    <h2>No services yet</h2>
+    ${hasRole("deploy") && html`<p><a class="button main" href="#/deploy">Deploy a stack</a></p>
+      <${Command} command="orch deploy stack.yml" />`}
+  </div>`;
+}
+
+function Headings({ layout, usage }) {
+  const left = (index) => ({ left: `${index * layout.width}px` });
+  const zones = layout.ids.map((id) => nodes.value.get(id)?.labels.zone);
+  return html`<li class="row heads">
+    <span class="stack">stack</span><span class="name">service</span><span class="tag">version</span>
+    <span class="count">tasks</span>
+    <span class="cells">
+      ${layout.ids.map((id, index) =>
+        id
+          ? html`<${NodeHeading} key=${id} node=${nodes.value.get(id)} used=${usage[id]} isNarrow=${layout.isNarrow} style=${left(index)} />`
+          : html`<span class="node none" style=${left(index)} title="no node"><span>no node</span></span>`,
+      )}
+      ${layout.isNarrow && zones.map((zone, index) => zone && zone !== zones[index - 1] && html`<span class="zone" style=${left(index)}>${zone}</span>`)}
+    </span>
+    <span class="cpu">CPU</span><span class="memory">memory</span><span class="ports">ports</span>
+  </li>`;
+}
+
+function NodeHeading({ node, used, isNarrow, style }) {
+  const state = node.state === "ready" ? (node.availability === "active" ? "" : node.availability) : node.state;
+  const [cpu, memory] = used ? [used.cpu / node.cpus, used.memory / node.memory] : [0, 0];
+  const title = `${node.name}: ${state || (used ? `CPU ${percent(cpu)}, memory ${percent(memory)}` : "ready")}`;
+  if (isNarrow) {
+    // Too small a target for a link. The list of nodes has the same links for keyboards and fingers.
+    const open = () => (location.hash = link("nodes", node.name));
+    const fill = html`<i class="fill" style=${{ height: `${Math.min(1, Math.max(cpu, memory)) * 100}%` }}></i>`;
+    return html`<span class="node ${node.state}" style=${style} title=${title} onclick=${open}>${!state && fill}</span>`;
+  }
+  return html`<a class="node ${node.state}" href=${link("nodes", node.name)} style=${style} title=${title}>
+    <b>${node.name}</b>
+    ${state ? html`<em>${state}</em>` : used && html`<span class="loads"><${Meter} share=${cpu} label="CPU" /><${Meter} share=${memory} label="memory" /></span>`}
+  </a>`;
+}
+
+function Rows({ layout, filter, usage }) {
+  const [unfolded, setUnfolded] = useState([]);
+  const groups = Map.groupBy(sorted(services), (service) => service.stack);
+  const names = [...groups.keys()].sort((a, b) => !a - !b || a.localeCompare(b));
+  const rows = names.flatMap((stack) => {
+    const group = groups.get(stack);
+    const levels = new Map(group.map((service) => [service, serviceLevel(service)]));
+    const isQuiet = group.length > 1 && group.every((service) => levels.get(service) === "fine");
+    if (filter === "all" && services.value.size > FOLD_ABOVE && isQuiet && !unfolded.includes(stack)) {
+      return html`<${FoldedRow} key="/${stack}" stack=${stack} layout=${layout} onUnfold=${setUnfolded} ...${{ ...group }} size=${group.length} />`;
+    }
+    return group
+      .filter((service) => FILTERS[filter](levels.get(service)))
+      .map((service, index) => html`<${Row} key=${service.id} service=${service} level=${levels.get(service)} isFirst=${index === 0} layout=${layout} used=${usage[service.id]} />`);
+  });
+  return rows.length || filter === "all" ? rows : html`<li class="row first dim"><p>No service matches.</p></li>`;
+}
+
+const Row = memo(({ service, level, isFirst, layout, used }) => {
+  const current = currentTasks(service);
+  const places = new Set(current.filter((task) => task.state === "running").map((task) => nodeName(task.node)));
+  const where = places.size > 8 ? plural(places.size, "node") : [...places].join(", ") || "no node";
+  const limit = service.memoryLimit;
+  return html`<li class="row ${level} ${isFirst ? "first" : ""}">
+    <${StackCell} stack=${isFirst ? service.stack : null} />
+    <a class="name" href=${link("services", service.name)} title=${service.name}>${shortName(service)}</a>
+    <span class="tag ${isUpdating(service) ? "new" : ""}" title=${service.image}>${service.tag}</span>
+    <span class="count">${replicaCount(service)}</span>
+    <span class="cells" role="img" aria-label="${service.running} of ${service.desired} running, on ${where}">${marks(current, layout)}</span>
+    <span class="cpu">${used?.cpu && html`<${Sparkline} values=${used.cpu} />`}</span>
+    <span class="memory dim" title=${used?.memory ? `The largest task uses ${bytes(used.memory)}${limit ? ` of ${bytes(limit)}` : ""}` : null}>
+      ${used?.memory > 0 && (limit ? html`<${Meter} share=${used.memory / limit} label="memory of the largest task" />` : bytes(used.memory))}
+    </span>
+    <span class="ports"><${PortLinks} service=${service} /></span>
+  </li>`;
+});
+
+function StackCell({ stack }) {
+  if (stack) return html`<a class="stack" href=${link("stacks", stack)} title=${stack}>${stack}</a>`;
+  return html`<span class="stack">${stack === "" && "no stack"}</span>`;
+}
+
+/** The services arrive as numbered properties, so that `memo` compares them one by one. */
+const FoldedRow = memo(({ stack, layout, onUnfold, size, ...group }) => {
+  const running = Object.values(group).flatMap((service) => service.tasks.filter((task) => task.state === "running"));
+  const heap = ([node, here]) => {
+    const style = { left: `${layout.columns.get(node) * layout.width}px`, opacity: Math.min(1, 0.25 + here.length / 8) };
+    return layout.columns.has(node) && html`<i class="heap" style=${style}></i>`;
+  };
+  return html`<li class="row first folded">
+    <${StackCell} stack=${stack} />
+    <button class="name" aria-expanded="false" onclick=${() => onUnfold((before) => [...before, stack])}>${size} services</button>
+    <span class="tag"></span><span class="count"><b>${running.length}</b></span>
+    <span class="cells">${[...Map.groupBy(running, (task) => task.node)].map(heap)}</span>
+  </li>`;
+});
+
+/** The marks of a service, each in the column of its node. A full cell shows those that are not running first. */
+function marks(tasks, { columns, width, isNarrow }) {
+  const isCalm = (task) => task.state === "running";
+  return [...Map.groupBy(tasks, (task) => task.node)].flatMap(([node, all]) => {
+    if (!columns.has(node)) return [];
+    const left = columns.get(node) * width;
+    const room = isNarrow ? 3 : Math.floor((width - 6) / MARK_PITCH);
+    const shown = all.length > room ? all.toSorted((a, b) => isCalm(a) - isCalm(b)).slice(0, isNarrow ? room : room - 2 || 1) : all;
+    const height = 15 / shown.length;
+    const style = (index) =>
+      isNarrow
+        ? { left: `${left}px`, top: `${5 + index * height}px`, height: `${height - 1}px` }
+        : { left: `${left + 5 + index * MARK_PITCH}px` };
+    const hidden = isNarrow ? 0 : all.length - shown.length;
+    return [
+      ...shown.map((task, index) => html`<${Mark} key=${task.id} task=${task} style=${style(index)} />`),
+      hidden > 0 && html`<small style=${style(shown.length)}>+${hidden}</small>`,
+    ];
+  });
+}

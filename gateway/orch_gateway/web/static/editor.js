@@ -1,0 +1,3 @@
+// A stack's file.
+export const StackFile = () => null;
+export const StackChanges = () => null;

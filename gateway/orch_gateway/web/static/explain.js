@@ -1,0 +1,2 @@
+// The chain of causes behind an object's state.
+export const Explanation = () => null;

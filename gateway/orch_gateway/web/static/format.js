@@ -1,0 +1,42 @@
+// Numbers, times and addresses of views, as text.
+
+/** A duration in milliseconds, in its largest unit: "3 min". */
+export function duration(ms) {
+  const seconds = Math.max(0, Math.round(ms / 1000));
+  if (seconds < 60) return `${seconds} s`;
+  if (seconds < 3600) return `${Math.floor(seconds / 60)} min`;
+  if (seconds < 2 * 86400) return `${Math.floor(seconds / 3600)} h`;
+  return `${Math.floor(seconds / 86400)} d`;
+}
+
+/** The local time of day of a Unix time in milliseconds: "14:02:11". */
+export function clock(at, withSeconds = true) {
+  return new Date(at).toTimeString().slice(0, withSeconds ? 8 : 5);
+}
+
+/** A size in binary units: "1.5 GiB". */
+export function bytes(count) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
+  const power = Math.min(Math.floor(Math.log2(Math.max(count, 1)) / 10), units.length - 1);
+  const value = count / 1024 ** power;
+  return `${Number(value.toFixed(value < 10 ? 1 : 0))} ${units[power]}`;
+}
+
+/** A number of CPU cores, without the unit. */
+export const cores = (count) => count.toFixed(count < 0.995 ? 2 : 1);
+
+/** A share from 0 to 1: "42 %". */
+export const percent = (share) => `${Math.round(share * 100)} %`;
+
+/** A count with its noun: "1 task", "2 tasks". */
+export const plural = (count, noun, nouns = `${noun}s`) => `${count} ${count === 1 ? noun : nouns}`;
+
+/** Text with a capital first letter and a full stop. */
+export const sentence = (text) => text && text[0].toUpperCase() + text.slice(1) + (/[.!?]$/.test(text) ? "" : ".");
+
+/** Orders objects by their names, so that "node-2" comes before "node-10". */
+export const byName = (first, second) => collator.compare(first.name, second.name);
+const collator = new Intl.Collator("en", { numeric: true });
+
+/** The link to a view: `link("services", name)`. */
+export const link = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;

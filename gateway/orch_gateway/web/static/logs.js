@@ -1,0 +1,2 @@
+// The logs of services.
+export const Logs = () => null;

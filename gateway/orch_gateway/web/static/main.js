@@ -1,0 +1,148 @@
+// The frame around the views: navigation, shortcuts, and the notice that the page is out of date.
+import { ActionDialog } from "./actions.js";
+import { Board } from "./board.js";
+import { Events } from "./events.js";
+import { clock, link, plural, sentence } from "./format.js";
+import { TaskHover } from "./hover.js";
+import { Logs } from "./logs.js";
+import { Node, Nodes } from "./nodes.js";
+import { Dot, Failure, Heading, Loading } from "./parts.js";
+import { Search } from "./search.js";
+import { Service } from "./service.js";
+import { SignIn, signOut } from "./session.js";
+import { Settings, shortcuts, toggleTheme } from "./settings.js";
+import { connect, connection } from "./socket.js";
+import { NewStack, Stack, Stacks } from "./stack.js";
+import { cluster, currentAt, isLive, named, problemLevel, problems, services, staleReason, user } from "./state.js";
+import { Component, computed, effect, html, render, signal } from "./vendor/preact.js";
+import { Volumes } from "./volumes.js";
+
+/** The top-level views. The first letter of each is its shortcut. */
+const SECTIONS = { Board: "", Stacks: "stacks", Nodes: "nodes", Volumes: "volumes", Logs: "logs", Events: "events" };
+const ICON_COLOURS = { fail: "#cf222e", wait: "#d4921e", fine: "#4f9a75", idle: "#8a929b" };
+
+function readRoute() {
+  try {
+    return location.hash.startsWith("#/") ? location.hash.slice(2).split("/").map(decodeURIComponent) : [""];
+  } catch {
+    return ["unknown"];
+  }
+}
+
+const route = signal(readRoute());
+const dialog = signal("");
+const closeDialog = () => (dialog.value = "");
+const focusContent = () => document.querySelector("main")?.focus({ preventScroll: true });
+const level = computed(() => (!isLive.value ? "idle" : problems.value.length ? problemLevel(problems.value[0]) : "fine"));
+
+addEventListener("hashchange", () => {
+  const isSameObject = readRoute().slice(0, 2).join() === route.value.slice(0, 2).join();
+  route.value = readRoute();
+  if (isSameObject) return;
+  scrollTo(0, 0);
+  focusContent();
+});
+
+document.addEventListener("keydown", (event) => {
+  const isTyping = event.target.matches("input, textarea, select") || document.querySelector("dialog[open]");
+  if (isTyping || event.ctrlKey || event.metaKey || event.altKey || shortcuts.value !== "on" || !cluster.value) return;
+  const section = Object.keys(SECTIONS).find((name) => name[0].toLowerCase() === event.key);
+  if (section) location.hash = link(SECTIONS[section]);
+  else if (event.key === "/") dialog.value = "search";
+  else if (event.key === "?") dialog.value = "settings";
+  else if (event.key === "t") toggleTheme();
+  else if (event.key === "Escape") location.hash = parentLink();
+  else return;
+  event.preventDefault();
+});
+
+function parentLink() {
+  const [view, name] = route.value;
+  if (view !== "services") return link(...route.value.slice(0, -1));
+  const stack = named(services, name)?.stack;
+  return stack ? link("stacks", stack) : link("stacks");
+}
+
+effect(() => {
+  const [view, name] = route.value;
+  const badge = !cluster.value ? "" : !isLive.value ? "(stale) " : problems.value.length ? `(${problems.value.length}) ` : "";
+  document.title = `${badge}${name || view || "board"} · ${cluster.value?.name || "orch"}`;
+});
+
+effect(() => {
+  const square = `<rect x="2" y="2" width="12" height="12" rx="3" fill="${ICON_COLOURS[level.value]}"/>`;
+  const icon = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 16 16">${square}</svg>`;
+  document.querySelector("link[rel=icon]").href = `data:image/svg+xml,${encodeURIComponent(icon)}`;
+});
+
+function View() {
+  const [view, name = "", tab] = route.value;
+  if (!cluster.value) return html`<h1 class="sr">orch</h1><${Loading} what="the cluster" />`;
+  if (view === "") return html`<${Board} />`;
+  if (view === "stacks") return name ? html`<${Stack} key=${name} name=${name} tab=${tab} />` : html`<${Stacks} />`;
+  if (view === "deploy") return html`<${NewStack} />`;
+  if (view === "services") return html`<${Service} key=${name} name=${name} />`;
+  if (view === "nodes") return name ? html`<${Node} key=${name} name=${name} />` : html`<${Nodes} />`;
+  if (view === "volumes") return html`<${Volumes} />`;
+  if (view === "logs") return html`<${Logs} key=${name} target=${name} />`;
+  if (view === "events") return html`<${Events} />`;
+  return html`<${Heading} title="There is no such view" /><p><a href="#/">Go to the board</a></p>`;
+}
+
+/** Shows an error instead of a view that has failed, which would otherwise freeze and look current. */
+class Guard extends Component {
+  componentDidCatch(error) {
+    console.error(error);
+    this.setState({ error: { message: `cannot draw this view: ${error.message}`, advice: "reload the page" } });
+  }
+  render({ children }, { error }) {
+    return error ? html`<${Heading} title="Something went wrong" /><${Failure} error=${error} />` : children;
+  }
+}
+
+function TopBar() {
+  const [view] = route.value;
+  const current = view === "services" || view === "deploy" ? "stacks" : view;
+  const section = ([text, key]) => html`<a href=${link(key)} aria-current=${key === current ? "page" : null}>${text}</a>`;
+  return html`<header class="bar">
+    <button class="skip" onclick=${focusContent}>Skip to the content</button>
+    <a class="cluster" href="#/"><${Dot} look=${level.value} label="" /><b>${cluster.value?.name || "orch"}</b></a>
+    <nav aria-label="Views">${Object.entries(SECTIONS).map(section)}</nav>
+    <button class="find" onclick=${() => (dialog.value = "search")}>Search <kbd aria-hidden="true">/</kbd></button>
+    <span class="live ${isLive.value ? "" : "off"}">${isLive.value ? "live" : cluster.value ? "stale" : "connecting"}</span>
+    ${user.value && html`<button class="plain user" title="Settings" onclick=${() => (dialog.value = "settings")}>
+      ${user.value.name} <span class="dim">${user.value.role}</span>
+    </button>`}
+  </header>`;
+}
+
+function StaleNotice() {
+  if (isLive.value || (!cluster.value && !connection.value.reason)) return null;
+  const asOf = currentAt.value ? `This page shows the cluster as of ${clock(currentAt.value)}.` : "This page may be out of date.";
+  return html`<p class="stale">${cluster.value && html`<b>${asOf}</b> `}${sentence(staleReason.value)} Reconnecting…</p>`;
+}
+
+/** Tells screen readers when the number of problems changes. Their text changes too often for that. */
+function Announcement() {
+  const count = problems.value.length;
+  const text = count ? `${plural(count, "problem needs", "problems need")} attention` : "No problems";
+  return html`<div class="sr" aria-live="polite">${isLive.value && text}</div>`;
+}
+
+function App() {
+  const { state, reason } = connection.value;
+  if (state === "signed-out") return html`<${SignIn} reason=${reason} />`;
+  const { name, role, prefix } = user.value ?? {};
+  const identity = `Signed in as ${name} (${role}${prefix ? `, stacks ${prefix}*` : ""})`;
+  return html`<${TopBar} />
+    <div class="notice" role="status"><${StaleNotice} /></div>
+    <main tabindex="-1" class=${isLive.value ? null : "outdated"}>
+      <${Guard} key=${route.value.slice(0, 2).join()}><${View} /><//>
+    </main>
+    <${Announcement} /><${TaskHover} /><${ActionDialog} />
+    ${dialog.value === "search" && html`<${Search} onClose=${closeDialog} />`}
+    ${dialog.value === "settings" && html`<${Settings} title=${identity} onClose=${closeDialog} onSignOut=${signOut} />`}`;
+}
+
+connect();
+render(html`<${App} />`, document.getElementById("app"));

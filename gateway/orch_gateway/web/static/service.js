@@ -1,0 +1,139 @@
+// A service: its problems, its tasks and what they use, and why the earlier ones ended.
+import { ActionButton } from "./actions.js";
+import { RecentEvents } from "./events.js";
+import { Explanation } from "./explain.js";
+import { bytes, cores, duration, link, plural, sentence } from "./format.js";
+import { Age, At, Dot, Empty, Facts, Heading, Meter, Missing, NodeLink, Table } from "./parts.js";
+import { ProblemCards } from "./problems.js";
+import { currentTasks, hasEnded, isUpdating, named, nodes, now, problemsOf } from "./state.js";
+import { serviceLevel, services, shortName, sorted, taskName } from "./state.js";
+import { UsageChart, useTaskUsage } from "./usage.js";
+import { html, useState } from "./vendor/preact.js";
+
+const SHOWN_TASKS = 20;
+const SHOWN_ENDED = 8;
+
+/** "2/3": running tasks of those desired, or the completions of a job. */
+export function replicaCount(service) {
+  if (service.completed === null) return html`<b>${service.running}</b>/${service.desired}`;
+  return html`<span title="completed"><b>${service.completed}</b>/${service.desired}</span>`;
+}
+
+/** What a service is doing besides running, or an empty string. */
+export function serviceNote(service) {
+  if (service.removing) return "being removed";
+  if (service.waitsFor) return service.waitsFor;
+  if (isUpdating(service)) {
+    return `${service.update === "updating" ? "updating" : "rolling back"}: ${service.upToDate} of ${service.desired} up to date`;
+  }
+  return service.update.endsWith("paused") ? service.updateMessage : "";
+}
+
+/** The published ports. Those that every node serves over TCP are links. */
+export function PortLinks({ service }) {
+  const isTunnelled = ["localhost", "127.0.0.1", "[::1]"].includes(location.hostname);
+  return service.ports.map(({ published, target, protocol, onEveryNode }) => {
+    const address = sorted(nodes).find((node) => node.state === "ready")?.address ?? "";
+    const host = isTunnelled ? address.replace(/.*:.*/, "[$&]") : location.hostname;
+    const text = `${published || target}${protocol === "tcp" ? "" : `/${protocol}`}`;
+    if (!published || !onEveryNode || protocol !== "tcp" || !host) return html`<span>${text}</span>`;
+    const scheme = published === 443 || target === 443 ? "https" : "http";
+    return html`<a href="${scheme}://${host}:${published}/" target="_blank" rel="noreferrer">${text}</a>`;
+  });
+}
+
+export function Service({ name }) {
+  const service = named(services, name);
+  if (!service) return html`<${Missing} kind="service" name=${name} />`;
+  const path = [["stacks", "#/stacks"], ...(service.stack ? [[service.stack, link("stacks", service.stack)]] : [])];
+  const count = service.completed === null ? `${service.running} of ${service.desired} running` : `${service.completed} of ${service.desired} completed`;
+  return html`<${Heading} path=${path} title=${shortName(service)}>
+      <a class="button" href=${link("logs", service.name)}>Logs</a>
+      <${Actions} service=${service} />
+    <//>
+    <p class="lead"><${Dot} look=${serviceLevel(service)} />${count}. ${sentence(serviceNote(service))}</p>
+    <${ProblemCards} problems=${problemsOf("service", service.name)} />
+    <${Facts} facts=${factsOf(service)} />
+    <${CurrentTasks} service=${service} />
+    <${UsageChart} kind="service" id=${service.id} />
+    <${EndedTasks} service=${service} />
+    <div class="pair"><${Explanation} kind="service" id=${service.id} /><${RecentEvents} service=${service.name} /></div>`;
+}
+
+function Actions({ service }) {
+  const isContainer = service.mode === "container";
+  const offers = [
+    ["shell", "Shell", service.running > 0],
+    ["pause", "Pause update", isUpdating(service)],
+    ["resume", "Resume update", service.update.endsWith("paused")],
+    ["rollback-service", "Roll back", service.canRollBack && !isContainer],
+    ["restart", "Restart", !isContainer],
+    ["scale", "Scale", service.mode === "replicated"],
+  ];
+  return offers
+    .filter(([, , applies]) => applies && !service.removing)
+    .map(([action, label]) => html`<${ActionButton} key=${action} action=${action} name=${service.name} label=${label} primary=${action === "scale"} />`);
+}
+
+function factsOf(service) {
+  const resources = (cpu, memory) => [cpu && plural(cpu, "core"), memory && bytes(memory)].filter(Boolean).join(", ");
+  return {
+    image: service.image,
+    mode: service.mode.replace("_", " "),
+    "limits per task": resources(service.cpuLimit, service.memoryLimit),
+    "reserved per task": resources(service.cpuReserved, service.memoryReserved),
+    ports: service.ports.length > 0 && html`<span class="ports"><${PortLinks} service=${service} /></span>`,
+    volumes: service.volumes.filter(Boolean).join(", "),
+    constraints: service.constraints.join(", "),
+  };
+}
+
+/** Why a task is not simply running. For a replacement, that is the failure of the task before it. */
+export function taskNote(task) {
+  if (task.state !== "restarting") return task.reason;
+  const isSameSlot = (other) => (task.slot ? other.slot === task.slot : other.node === task.node);
+  const failures = services.value.get(task.service)?.tasks.filter((other) => hasEnded(other) && isSameSlot(other));
+  const last = failures?.sort((a, b) => a.created - b.created).at(-1);
+  const wait = task.nextStart - now.value;
+  return [last?.reason, task.restarts > 1 && `${task.restarts} times in a row`, wait > 0 && `next start in ${duration(wait)}`]
+    .filter(Boolean)
+    .join("; ");
+}
+
+function CurrentTasks({ service }) {
+  const usage = useTaskUsage(service.id);
+  const [showsAll, showAll] = useState(false);
+  const all = currentTasks(service);
+  const isCalm = (task) => task.state === "running";
+  const shown = showsAll || all.length <= SHOWN_TASKS ? all : all.toSorted((a, b) => isCalm(a) - isCalm(b)).slice(0, SHOWN_TASKS);
+  const columns = ["task", "node", "state", "version", ["CPU", "num"], "memory", ["note", "sr"]];
+  const row = (task) => {
+    const used = isCalm(task) && usage[task.id];
+    return html`<tr key=${task.id} class=${task.state}>
+      <th scope="row"><${Dot} look=${task.state} label="" />${taskName(task)}</th>
+      <td><${NodeLink} id=${task.node} /></td>
+      <td>${task.state} <span class="dim"><${Age} at=${task.started ?? task.created} /></span></td>
+      <td class="tag">${task.tag}</td>
+      <td class="num">${used && cores(used.cpu)}</td>
+      <td>${used && service.memoryLimit > 0 && html`<${Meter} share=${used.memory / service.memoryLimit} label="memory" />`} ${used && bytes(used.memory)}</td>
+      <td class="note">${taskNote(task)}</td>
+    </tr>`;
+  };
+  return html`<h2>Tasks</h2>
+    ${all.length ? html`<${Table} label="Tasks" columns=${columns}>${shown.map(row)}<//>` : html`<${Empty}>No task is running.<//>`}
+    ${shown.length < all.length && html`<button class="more" onclick=${() => showAll(true)}>Show all ${all.length}</button>`}`;
+}
+
+function EndedTasks({ service }) {
+  const ended = service.tasks.filter(hasEnded).sort((a, b) => b.ended - a.ended).slice(0, SHOWN_ENDED);
+  const row = (task) => html`<tr key=${task.id} class=${task.state}>
+    <th scope="row"><a href=${link("logs", task.id)} title="Logs of this task">${taskName(task)}</a></th>
+    <td><${NodeLink} id=${task.node} /></td>
+    <td><${At} at=${task.ended} /> <span class="dim"><${Age} at=${task.ended} /> ago</span></td>
+    <td>${task.started ? duration(task.ended - task.started) : html`<span class="dim">never started</span>`}</td>
+    <td class="tag">${task.tag}</td>
+    <td class="note">${task.reason ?? task.state}</td>
+  </tr>`;
+  const columns = ["task", "node", "ended", "ran for", "version", "reason"];
+  return ended.length > 0 && html`<h2>Earlier tasks</h2><${Table} label="Earlier tasks" columns=${columns}>${ended.map(row)}<//>`;
+}

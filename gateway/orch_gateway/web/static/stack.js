@@ -1,0 +1,126 @@
+// The list of stacks, and one stack: how its last deploy is going, its file and its versions.
+import { ActionButton } from "./actions.js";
+import { StackChanges, StackFile } from "./editor.js";
+import { RecentEvents } from "./events.js";
+import { link } from "./format.js";
+import { Age, Dot, Empty, Heading, Mark, Missing, Table } from "./parts.js";
+import { ProblemCards, previousVersion } from "./problems.js";
+import { replicaCount, serviceNote } from "./service.js";
+import { currentTasks, hasRole, named, problemLevel, problemsOf, serviceLevel } from "./state.js";
+import { servicesOf, shortName, sorted, stacks } from "./state.js";
+import { UsageChart } from "./usage.js";
+import { html } from "./vendor/preact.js";
+
+const SHOWN_MARKS = 30;
+
+const stackProblems = (name) => [
+  ...problemsOf("stack", name),
+  ...servicesOf(name).flatMap((service) => problemsOf("service", service.name)),
+];
+
+/** The user can do nothing about a monitor period, so it is not worth a word of its own. */
+const outcomeOf = ({ outcome }) => (outcome === "monitored" ? "succeeded" : outcome);
+
+export function Stacks() {
+  const others = servicesOf("");
+  const columns = ["stack", ["version", "num"], "deployed", "by", ["services", "num"], ["tasks", "num"], ["note", "sr"]];
+  return html`<${Heading} title="Stacks">${hasRole("deploy") && html`<a class="button main" href="#/deploy">Deploy a stack</a>`}<//>
+    ${stacks.value.size
+      ? html`<${Table} label="List of stacks" columns=${columns}>${sorted(stacks).map((stack) => html`<${StackRow} key=${stack.id} stack=${stack} />`)}<//>`
+      : html`<${Empty}>No stacks yet. Deploy one with <code>orch deploy stack.yml</code>.<//>`}
+    ${others.length > 0 && html`<h2>Outside stacks</h2><${ServiceTable} services=${others} />`}`;
+}
+
+function StackRow({ stack }) {
+  const [current] = stack.versions;
+  const all = servicesOf(stack.name);
+  const sum = (key) => all.reduce((total, service) => total + (service.completed === null ? service[key] : 0), 0);
+  const found = stackProblems(stack.name).sort((a, b) => b.severity - a.severity);
+  const isChanging = all.some((service) => serviceLevel(service) === "change");
+  const level = found.length ? problemLevel(found[0]) : isChanging ? "change" : "fine";
+  const note = found.map((problem) => `${problem.name} ${problem.summary}`).join("; ");
+  return html`<tr class=${level}>
+    <th scope="row"><${Dot} look=${level} /><a href=${link("stacks", stack.name)}>${stack.name}</a></th>
+    <td class="num">${current.number}</td>
+    <td><${Age} at=${current.at} /> ago</td>
+    <td>${current.author}</td>
+    <td class="num">${all.length}</td>
+    <td class="num">${sum("running")}/${sum("desired")}</td>
+    <td class="note">${stack.removing ? "being removed" : note}</td>
+  </tr>`;
+}
+
+export function NewStack() {
+  return html`<${Heading} path=${[["stacks", "#/stacks"]]} title="Deploy a stack" />
+    ${hasRole("deploy") ? html`<${StackFile} name="" />` : html`<${Empty}>This needs the role deploy.<//>`}`;
+}
+
+export function Stack({ name, tab = "" }) {
+  const stack = named(stacks, name);
+  if (!stack) return html`<${Missing} kind="stack" name=${name} />`;
+  const [current] = stack.versions;
+  const previous = previousVersion(stack)?.number;
+  const tabs = { "": ["Services", Overview], file: ["File", StackFile], history: ["History", History] };
+  const [, Tab] = Object.hasOwn(tabs, tab) ? tabs[tab] : tabs[""];
+  const tabLink = ([key, [text]]) =>
+    html`<a href=${key ? link("stacks", name, key) : link("stacks", name)} aria-current=${key === tab ? "page" : null}>${text}</a>`;
+  return html`<${Heading} path=${[["stacks", "#/stacks"]]} title=${stack.name}>
+      <a class="button" href=${link("logs", stack.name)}>Logs</a>
+      <${ActionButton} action="remove-stack" name=${stack.name} label="Remove" />
+      ${previous && html`<${ActionButton} action="rollback-stack" name=${stack.name} version=${previous} label="Roll back to version ${previous}" />`}
+      ${hasRole("deploy") && tab !== "file" && html`<a class="button main" href=${link("stacks", name, "file")}>Edit and deploy</a>`}
+    <//>
+    <p class="lead">
+      Version ${current.number}, deployed${current.author && ` by ${current.author}`} <${Age} at=${current.at} /> ago:${" "}
+      ${stack.removing ? "being removed" : outcomeOf(current)}. ${current.message && html`<q>${current.message}</q>`}
+    </p>
+    <${ProblemCards} problems=${stackProblems(stack.name)} />
+    <nav class="tabs" aria-label="Parts of the stack">${Object.entries(tabs).map(tabLink)}</nav>
+    <${Tab} name=${stack.name} stack=${stack} />`;
+}
+
+function Overview({ stack }) {
+  return html`<${ServiceTable} services=${servicesOf(stack.name)} />
+    <div class="pair">
+      <${StackChanges} name=${stack.name} version=${stack.versions[0].number} /><${RecentEvents} stack=${stack.name} />
+    </div>
+    <${UsageChart} kind="stack" id=${stack.id} />`;
+}
+
+function ServiceTable({ services }) {
+  return html`<${Table} label="Services" class="rollout" columns=${["service", "version", "slots", ["tasks", "num"], ["note", "sr"]]}>
+    ${services.map((service) => html`<${ServiceRow} key=${service.id} service=${service} />`)}
+  <//>`;
+}
+
+/** A mark for each slot, filled when its task has the current version. */
+function ServiceRow({ service }) {
+  const slots = currentTasks(service);
+  const level = serviceLevel(service);
+  const oldTag = slots.find((task) => task.old && task.tag !== service.tag)?.tag;
+  return html`<tr class=${level}>
+    <th scope="row"><${Dot} look=${level} /><a href=${link("services", service.name)}>${shortName(service)}</a></th>
+    <td class="tag">${oldTag && html`<s>${oldTag}</s> `}${service.tag}</td>
+    <td class="slots"><span role="img" aria-label="${service.upToDate} of ${service.desired} up to date">
+      ${slots.slice(0, SHOWN_MARKS).map((task) => html`<${Mark} key=${task.id} task=${task} />`)}
+      ${slots.length > SHOWN_MARKS && html`<small class="dim">+${slots.length - SHOWN_MARKS}</small>`}
+    </span></td>
+    <td class="num">${replicaCount(service)}</td>
+    <td class="note">${serviceNote(service) || problemsOf("service", service.name)[0]?.summary}</td>
+  </tr>`;
+}
+
+function History({ stack }) {
+  const row = (version, index) => html`<tr key=${version.number}>
+    <th scope="row">${version.number}</th>
+    <td><${Age} at=${version.at} /> ago</td>
+    <td>${version.author}</td>
+    <td class=${/failed|paused|rolled/.test(version.outcome) ? "bad" : null}>${outcomeOf(version)}</td>
+    <td class="note">${version.message}</td>
+    <td class="end">${index === 0
+      ? html`<span class="dim">current</span>`
+      : html`<${ActionButton} action="rollback-stack" name=${stack.name} version=${version.number} label="Roll back to ${version.number}" />`}</td>
+  </tr>`;
+  const columns = ["version", "deployed", "by", "outcome", "message", ["action", "sr"]];
+  return html`<${Table} label="Versions" columns=${columns}>${stack.versions.map(row)}<//>`;
+}

@@ -1,0 +1,2 @@
+// Volumes and their copies.
+export const Volumes = () => null;
