@@ -2,7 +2,7 @@
 # Installs missing packages on a Debian or Ubuntu host, and creates .venv from the lock file.
 #
 #   deploy/prepare-host.sh                   packages for a node and the examples, plus .venv
-#   deploy/prepare-host.sh --tests           also the packages for the tests
+#   deploy/prepare-host.sh --tests           also the packages for the tests (add --no-browser to leave out Chromium)
 #   deploy/prepare-host.sh --python-only     only .venv, for unit tests or a remote client
 #   deploy/prepare-host.sh --packages-only   only the packages for a node
 #   deploy/prepare-host.sh --print-python    print the interpreter's path
@@ -28,6 +28,11 @@ test_needs=(
   sysctl:procps ping:iputils-ping setcap:libcap2-bin xz:xz-utils mkfs.ext4:e2fsprogs debootstrap:debootstrap
   curl:curl openssl:openssl zsh:zsh fish:fish groff:groff-base etcd:etcd-server etcdctl:etcd-client
 )
+# Chromium without a user interface needs far fewer libraries. Ubuntu offers Chromium only as a snap, which cannot run in
+# the tests' namespaces; tests/web uses another build if it finds one, and is skipped otherwise.
+if [ "${2:-}" != --no-browser ] && grep -qx ID=debian /etc/os-release 2>/dev/null; then
+  test_needs+=(chromium-headless-shell:chromium-headless-shell '/usr/share/fonts/*/dejavu/DejaVuSansMono.ttf:fonts-dejavu-core')
+fi
 
 say() { printf 'prepare-host: %s\n' "$*" >&2; }
 fail() { say "$*"; exit 1; }
@@ -123,8 +128,17 @@ for need in "${needs[@]}"; do
   is_installed "${need%%:*}" || [[ " ${missing[*]-} " == *" $package "* ]] || missing+=("$package")
 done
 if [ "${1:-}" = --packages-only ]; then python=$(find_python); else python=$(find_python "$venv/bin/python"); fi
-"$python" -I -c 'import ensurepip, venv' 2>/dev/null || missing+=("${python##*/}-venv")
-[ ${#missing[@]} = 0 ] || install_packages "${missing[@]}"
+installing=
+if ! "$python" -I -c 'import ensurepip, venv' 2>/dev/null; then
+  install_packages "${python##*/}-venv" "${missing[@]}"
+elif [ ${#missing[@]} != 0 ] && [ "${1:-}" = --tests ] && [[ " ${missing[*]} " != *" ca-certificates "* ]]; then
+  # There are many, and pip needs none of them.
+  install_packages "${missing[@]}" &
+  installing=$!
+  trap wait EXIT
+elif [ ${#missing[@]} != 0 ]; then
+  install_packages "${missing[@]}"
+fi
 if [ "${1:-}" = --packages-only ]; then exit; fi
 
 # The stamp covers every input of .venv. It is written last, so an interrupted installation is redone.
@@ -144,3 +158,4 @@ if [ "$(cat "$venv/orch-stamp" 2>/dev/null)" != "$stamp" ]; then
 fi
 # An editable installation has no bytecode. A user who cannot write it would compile the sources for every command.
 "$venv/bin/python" -I -m compileall -qq agent cli client common gateway manager proto || say "cannot write bytecode; orch will start slowly"
+[ -z "$installing" ] || wait "$installing"

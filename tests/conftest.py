@@ -21,7 +21,10 @@ os.environ["ORCH_MONITOR"] = "500ms"
 
 # Fixed examples make runs reproducible; the long tests use random ones. There is no deadline, because timing depends on
 # the machine's load.
-settings.register_profile("repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile(
+    "repeatable", max_examples=40, derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
+settings.register_profile("thorough", settings.get_profile("repeatable"), max_examples=200)  # tests/run.sh --long
 settings.load_profile("repeatable")
 
 _DESCRIPTORS = pytest.StashKey[list[int]]()

@@ -3,6 +3,7 @@
 #
 #   tests/python-versions.sh             the oldest and the newest tested version, except the one that .venv uses
 #   tests/python-versions.sh 3.13 3.14   these versions
+#   tests/python-versions.sh --prepare   only install the interpreters and their environments
 #
 # Each version gets its own .venv-VERSION. To run all tests on one version: PYTHON=python3.14 tests/run.sh
 set -euo pipefail
@@ -23,6 +24,8 @@ privileged=(
 say() { printf 'python-versions: %s\n' "$*" >&2; }
 version_of() { "$1" -c 'import sys; print(*sys.version_info[:2], sep=".")' 2>/dev/null; }
 
+prepare=
+if [ "${1:-}" = --prepare ]; then prepare=yes; shift; fi
 for version in "$@"; do
   [[ $version =~ ^3\.[0-9]+$ ]] || { say "$version is not a valid version: write it like $newest"; exit 2; }
 done
@@ -47,7 +50,8 @@ for version in "$@"; do
     micromamba create --quiet --yes --prefix "$cache" --override-channels --channel conda-forge "python=$version"
   fi
   venv=$PWD/.venv-$version
-  PYTHON=$python ORCH_VENV=$venv deploy/prepare-host.sh
+  PYTHON=$python ORCH_VENV=$venv deploy/prepare-host.sh ${prepare:+--python-only}
+  [ -z "$prepare" ] || continue
   PATH=$venv/bin:$PATH python -m pytest -m "not long and not slow" -k "not ($repeats)" "${unprivileged[@]}" \
     --numprocesses 2 --dist worksteal || status=$?
   PATH=$venv/bin:$PATH python -m pytest -m "not long" "${privileged[@]}" || status=$?

@@ -15,7 +15,7 @@ unset PYTHONDONTWRITEBYTECODE
 unprivileged=(tests/unit tests/mutation)
 # These do not depend on the wall clock, so they can run on whatever CPU time the others leave.
 background=(tests/simulation tests/fuzz)
-privileged=(tests/journeys tests/cluster tests/gateway tests/network tests/runtime_images tests/runtime tests/faults tests/guest)
+privileged=(tests/journeys tests/cluster tests/gateway tests/web tests/network tests/runtime_images tests/runtime tests/faults tests/guest)
 all_directories=("${unprivileged[@]}" "${background[@]}" "${privileged[@]}")
 marks=(-m "not long")
 quick=
@@ -24,7 +24,7 @@ original_args=("$@")
 while [ $# -gt 0 ]; do
   case "$1" in
     --quick) quick=yes ;;
-    --long) marks=() long=yes ;;
+    --long) marks=(--hypothesis-profile thorough) long=yes ;;
     --) shift; break ;;
     *) printf 'run.sh: unknown option %s: use --quick, --long or --\n' "$1" >&2; exit 2 ;;
   esac
@@ -40,15 +40,29 @@ if [ -z "$quick" ] && [ "$(id -u)" != 0 ]; then
   exec sudo env "PATH=$PATH" ${CI:+"CI=$CI"} bash tests/run.sh "${original_args[@]}"
 fi
 
-if [ -n "$quick" ]; then deploy/prepare-host.sh --python-only; else deploy/prepare-host.sh --tests; fi
+if [ -n "$quick" ]; then deploy/prepare-host.sh --python-only; else deploy/prepare-host.sh --tests --no-browser; fi
 export PATH="$PWD/.venv/bin:$PATH:/usr/sbin:/sbin"
-[ -n "$quick" ] || tests/gateway/install-clients.sh ${long:+--long}
 
 # The long tests include tests/guest, which boots its own kernel (User-Mode Linux, x86 only).
 if [ -z "$quick" ] && [ -n "$long" ] && [ "$(uname -m)" = x86_64 ]; then tests/guest/build-kernel.sh; fi
 
 logs=$(mktemp -d)
-trap 'kill $(jobs -p) 2>/dev/null || true; rm -rf "$logs"' EXIT
+install_pid=
+# An installation is left to finish, because an interrupted dpkg needs repair.
+trap 'kill $(jobs -p | grep -vx "$install_pid") 2>/dev/null || true; wait; rm -rf "$logs"' EXIT
+
+if [ -z "$quick" ]; then
+  # Only the tests that need root wait for these.
+  { deploy/prepare-host.sh --tests && tests/gateway/install-clients.sh ${long:+--long}; } </dev/null >"$logs/install" 2>&1 &
+  install_pid=$!
+
+  # At the lowest priority a test may wait long for a core, hence the timeout. A separate cache keeps --lf working.
+  set -m # gives them a process group of their own
+  nice -n 19 python -m pytest "${background[@]}" -m "not long" --timeout 3000 -o cache_dir=.pytest_cache/background "$@" \
+    </dev/null >"$logs/background" 2>&1 &
+  background_pid=$!
+  set +m
+fi
 
 # The checks run in parallel and are reported in order.
 names=() commands=() pids=()
@@ -90,20 +104,17 @@ if [ -n "$quick" ]; then
   run_tests tests/unit -m "not long and not slow" --numprocesses 2 --dist worksteal "$@"
   exit "$status"
 fi
-run_tests "${unprivileged[@]}" "${marks[@]}" --numprocesses 2 --dist worksteal "$@"
+# Some of them wait for managers and etcd, so there are more processes than cores.
+run_tests "${unprivileged[@]}" "${marks[@]}" --numprocesses 3 --dist worksteal "$@"
 
-# At the lowest priority a test may wait long for a core, hence the timeout. A separate cache keeps --lf working.
-set -m # gives them a process group of their own
-nice -n 19 python -m pytest "${background[@]}" -m "not long" --timeout 3000 -o cache_dir=.pytest_cache/background "$@" \
-  </dev/null >"$logs/background" 2>&1 &
-background_pid=$!
-set +m
+wait "$install_pid" || { cat "$logs/install" >&2; exit 1; }
+cat "$logs/install"
 
 # Cgroups are the one kind of leak that parallel test processes cannot attribute (tests/leaks.py).
 cgroups() { find /sys/fs/cgroup -type d -path '*orch*' | sort; }
 cgroups_before=$(cgroups)
 # These tests mostly wait, so several processes share the cores. Each has its own network and mounts.
-isolated=(--dist loadfile --no-loadscope-reorder --tx "3*popen//python=tests/isolated.sh python")
+isolated=(--dist loadfile --no-loadscope-reorder --tx "4*popen//python=tests/isolated.sh python")
 run_tests "${privileged[@]}" -m "not long" "${isolated[@]}" "$@"
 # On a busy machine, the lowest priority would never let them finish. This fails if they already have.
 renice "$(nice)" -g "$background_pid" >/dev/null 2>&1 || true

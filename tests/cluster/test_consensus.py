@@ -10,7 +10,7 @@ import os
 import random
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import grpc
@@ -40,12 +40,19 @@ def trio(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Pla
 
 
 @pytest.mark.timeout(600)
-def test_histories_under_faults_are_linearizable(trio: Playground, tmp_path: Path) -> None:
+@pytest.mark.parametrize("faults", ["some", pytest.param("all", marks=pytest.mark.long)])
+def test_histories_under_faults_are_linearizable(trio: Playground, tmp_path: Path, faults: str) -> None:
     """Reads and writes are linearizable while managers are killed, frozen, powered off and partitioned."""
     nemesis, history = Nemesis(trio, random.Random("faults")), History()
+    some: list[Callable[[], None]] = [
+        nemesis.kill_leader,
+        nemesis.isolate_leader,
+        nemesis.pause_leader,
+        nemesis.power_off,
+    ]
 
     def disturb() -> None:
-        for fault in nemesis.all_faults():
+        for fault in some if faults == "some" else nemesis.all_faults():
             target = acknowledged(history) + 11
             fault()
             wait_for_writes(history, target)

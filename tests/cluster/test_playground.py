@@ -195,6 +195,7 @@ def test_a_delay_is_symmetric_and_lossless(healthy_hosts: Playground) -> None:
         wait_for(lambda: round_trip_ms(near, far) < 80, "a round trip that the delay would not allow")
 
 
+@pytest.mark.long
 def test_a_delay_combines_with_other_faults(healthy_hosts: Playground) -> None:
     """A delay can be combined with a partition and survives a power cycle."""
     healthy_hosts.playground("delay", "2", "10")
@@ -209,6 +210,7 @@ def test_a_delay_combines_with_other_faults(healthy_hosts: Playground) -> None:
     assert tap_name("node-2") in leaks.links_of(healthy_hosts.layout.switch_path)
 
 
+@pytest.mark.long
 def test_a_dead_delay_process_is_reported(healthy_hosts: Playground) -> None:
     """If the delay process is killed, `status` reports that the node is cut off, and why."""
     healthy_hosts.playground("delay", "3", "10")

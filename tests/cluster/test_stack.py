@@ -181,6 +181,7 @@ def test_a_killed_task_is_replaced_in_its_slot(clean: Playground) -> None:
     assert tasks[other.id].status.state == types_pb2.TASK_STATE_RUNNING
 
 
+@pytest.mark.long
 def test_the_default_policy_waits_before_it_restarts(clean: Playground) -> None:
     """By default, a replacement is created immediately and starts five seconds after the failure."""
     clean.deploy("wait", sleeper(policy="condition: any"))
@@ -411,11 +412,11 @@ volumes: {{shared: }}
 """
 
 
-@pytest.mark.parametrize("versions", ["one", pytest.param("one two", marks=pytest.mark.long)])
-def test_services_wait_for_their_dependencies(clean: Playground, tmp_path: Path, versions: str) -> None:
+@pytest.mark.long
+def test_services_wait_for_their_dependencies(clean: Playground, tmp_path: Path) -> None:
     """On both deploy and update, `web` starts after `db` is healthy and `migrate` has completed."""
     host, output = f"unix://{clean.node.manager_socket}", tmp_path / "output"
-    for version in versions.split():
+    for version in ("one", "two"):
         file = clean.file(DEPENDENT.format(version=version, slow=1, stop=QUICK_STOP))
         with background(output, "--host", host, "deploy", "--name", "order", file) as deploy:
             wait_for(lambda: "waits for order_migrate to complete" in output.read_text(), "the reason to be shown", 60)

@@ -13,7 +13,7 @@ import pytest
 _PROGRAM = Path(__file__).with_name("faults.py")
 
 
-@pytest.mark.parametrize("step", [83, pytest.param(1, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
+@pytest.mark.parametrize("step", [151, pytest.param(1, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
 def test_reconciliation_recovers_from_any_fault(step: int) -> None:
     """After an error or a crash at any call, the final state equals that of a run without faults."""
     if os.geteuid() != 0:

@@ -55,7 +55,10 @@ def test_a_refused_step_is_retried_after_a_pause(monkeypatch: pytest.MonkeyPatch
     run(scenario())
 
 
-@pytest.mark.parametrize("steps", ["down drain remove", "drain down remove", "remove"])
+@pytest.mark.parametrize(
+    "steps",
+    ["down drain remove", *(pytest.param(steps, marks=pytest.mark.long) for steps in ("drain down remove", "remove"))],
+)
 def test_a_node_with_large_tasks_can_be_retired(monkeypatch: pytest.MonkeyPatch, steps: str) -> None:
     """Tasks move off a node that is down, drained or removed, although they do not fit into one transaction."""
 

@@ -366,15 +366,17 @@ def test_tasks_are_orphaned_after_a_day() -> None:
     run(scenario())
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
-def test_flapping_nodes_and_leaders_leave_one_task_in_each_slot(seed: int) -> None:
+@pytest.mark.parametrize(
+    ("seed", "flaps"), [(0, 10), *(pytest.param(seed, 25, marks=pytest.mark.long) for seed in range(10))]
+)
+def test_flapping_nodes_and_leaders_leave_one_task_in_each_slot(seed: int, flaps: int) -> None:
     """Each slot ends up with one task, whatever the outages, grace periods and leader changes."""
 
     async def scenario() -> None:
         rng = random.Random(seed)
         cluster = await running_cluster(seed, web(5, grace_s=rng.choice((0, 5, 60))), nodes=3)
         cluster.behaviour.crash_each_s = rng.choice((0, 10, 60))
-        for _ in range(25):
+        for _ in range(flaps):
             agent = rng.choice(cluster.agents)
             agent.connected = not agent.connected
             await asyncio.sleep(rng.choice((0.5, 4, 14, 15, 16, 40, 70)))

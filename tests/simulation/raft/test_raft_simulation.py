@@ -29,9 +29,7 @@ def _run(first: int, count: int, ticks: int) -> list[SimulatedManagers]:
     return worlds
 
 
-@pytest.mark.parametrize(
-    "part", [*range(5), *(pytest.param(part, marks=pytest.mark.long) for part in range(5, _TESTS))]
-)
+@pytest.mark.parametrize("part", [0, *(pytest.param(part, marks=pytest.mark.long) for part in range(1, _TESTS))])
 def test_invariants_hold_under_faults(part: int) -> None:
     """Safety and linearizability hold under random faults, and the cluster recovers afterwards."""
     worlds = _run(part * _SEEDS_PER_TEST, _SEEDS_PER_TEST, ticks=300)

@@ -52,6 +52,7 @@ class Writer:
         await until(is_reached, f"{count} more writes are acknowledged")
 
 
+@pytest.mark.long
 def test_every_manager_is_replaced_under_load_and_no_write_fails(tmp_path: Path) -> None:
     """All three managers, including the leader, are replaced without a failed or lost write."""
 
