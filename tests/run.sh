@@ -74,13 +74,14 @@ check "lint" ruff check --quiet .
 check "format" ruff format --quiet --check .
 check "types" mypy
 check "imports" lint-imports
+check "JavaScript" tests/lint-javascript.sh
 check "generated code" python tools/generate.py --check
 check "defaults page" python tools/defaults_page.py --check
 [ -n "$quick" ] || check "all tests collected" python tests/check_collected.py "${all_directories[@]}"
 failed=()
 for i in "${!names[@]}"; do
   if wait "${pids[i]}"; then
-    printf '%-22s ok\n' "${names[i]}"
+    printf '%-22s %s\n' "${names[i]}" "$(grep -m 1 '^SKIPPED' "$logs/$i" || echo ok)"
   else
     printf '%-22s FAILED: %s\n' "${names[i]}" "${commands[i]}"
     cat "$logs/$i"

@@ -247,7 +247,9 @@ def test_only_the_disk_survives_a_power_loss(healthy_hosts: Playground) -> None:
         assert_arrives(first, two)
 
 
-@pytest.mark.parametrize(("signal_name", "held_open"), [("KILL", False), ("KILL", True), ("TERM", False)])
+@pytest.mark.parametrize(
+    ("signal_name", "held_open"), [("KILL", False), pytest.param("KILL", True, marks=pytest.mark.long), ("TERM", False)]
+)
 def test_only_power_loss_drops_unsynced_data(healthy_hosts: Playground, signal_name: str, *, held_open: bool) -> None:
     """A power cut drops unsynced data, even while an outside process uses the disk. A shutdown keeps the data."""
     layout = healthy_hosts.node_layout(2)

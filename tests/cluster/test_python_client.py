@@ -33,6 +33,7 @@ def run(program: str, playground: Playground, directory: Path) -> subprocess.Com
     )
 
 
+@pytest.mark.long
 def test_the_example_prints_what_the_page_says(clean: Playground, tmp_path: Path) -> None:
     """It deploys, waits, reads logs, runs a command, scales and removes, without a warning or a leaked task."""
     result = run(blocks("python")[0], clean, tmp_path)

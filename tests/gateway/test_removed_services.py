@@ -29,7 +29,9 @@ def run(request: pytest.FixtureRequest, clean: Playground, docker: DockerCli, tm
     wait_for(lambda: "reuse_new" not in clean.services(), "the removal of the service")
 
 
-@pytest.mark.parametrize("verb", ["create", "update", "rollback", "deploy"])
+@pytest.mark.parametrize(
+    "verb", ["deploy", *(pytest.param(verb, marks=pytest.mark.long) for verb in ("create", "update", "rollback"))]
+)
 def test_the_port_of_a_removed_service_can_be_taken(
     request: pytest.FixtureRequest, clean: Playground, run: Command, verb: str
 ) -> None:
