@@ -181,7 +181,8 @@ def test_what_is_not_restarted_is_a_problem_only_if_it_failed() -> None:
             for agent in cluster.agents:
                 agent.end_programs(state)  # type: ignore[arg-type]
             await asyncio.sleep(600)
-            assert list(problems(cluster)) == ["service/shop_once/failed"] * (state == TASK_STATE_FAILED)
+            causes = [key for key, each in problems(cluster).items() if not each.caused_by]
+            assert causes == ["service/shop_once/failed"] * (state == TASK_STATE_FAILED)
 
     for state in (TASK_STATE_COMPLETE, TASK_STATE_FAILED):
         run(scenario(state, is_job=False))
