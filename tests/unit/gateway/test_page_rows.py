@@ -1,0 +1,89 @@
+"""A page that applies every change knows the same as one that has just been opened."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from orch_gateway.web.rows import RowTables, image_tag
+from orch_model.status.snapshot import Snapshot
+from orch_proto import types_pb2 as types
+from orch_proto.control_pb2 import ClusterEvent
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Node, NodeStatus, Service, Task
+
+_IDS = st.sampled_from("abc")
+_STATES = st.sampled_from(types.TaskState.values())
+_OBJECTS = st.one_of(
+    st.builds(Node, id=_IDS, status=st.builds(NodeStatus, state=st.sampled_from([NODE_STATE_READY, NODE_STATE_DOWN]))),
+    st.builds(Service, id=_IDS, spec_version=st.integers(1, 2)),
+    st.builds(
+        Task,
+        id=_IDS,
+        service_id=_IDS,
+        node_id=_IDS,
+        slot=st.integers(0, 2),
+        spec_version=st.integers(1, 2),
+        desired_state=_STATES,
+        status=st.builds(types.TaskStatus, state=_STATES),
+    ),
+    st.builds(ClusterEvent, timestamp_unix_ms=st.integers(1, 9)),
+)
+
+
+def _changed(snapshot: Snapshot, item: Any, *, is_removed: bool) -> Snapshot:
+    if isinstance(item, ClusterEvent):
+        return replace(snapshot, events=(*snapshot.events, item)[-3:])
+    table = f"{type(item).__name__.lower()}s"
+    objects = {key: value for key, value in getattr(snapshot, table).items() if key != item.id}
+    return replace(snapshot, **{table: objects if is_removed else objects | {item.id: item}})
+
+
+def _opened(snapshot: Snapshot) -> Any:
+    rows = RowTables()
+    rows.update(snapshot, "")
+    return json.loads(json.dumps(rows.everything()))
+
+
+@settings(max_examples=150, deadline=None)
+@given(st.lists(st.lists(st.tuples(_OBJECTS, st.sampled_from([False, False, True])), max_size=6), max_size=6))
+def test_changes_add_up_to_the_later_state(batches: list[list[tuple[Any, bool]]]) -> None:
+    """That includes the rows which change because another object did, such as the tasks of a node that goes down."""
+    snapshot, rows = Snapshot(1), RowTables()
+    rows.update(snapshot, "")
+    page = _opened(snapshot)
+    for batch in batches:
+        for item, is_removed in batch:
+            snapshot = _changed(snapshot, item, is_removed=is_removed)
+        for key, value in json.loads(json.dumps(rows.update(snapshot, ""))).items():
+            if key == "events":
+                page[key] = [*page[key], *value][-3:]
+            elif key in ("nodes", "services", "tasks"):
+                page[key] = {name: row for name, row in (page[key] | value).items() if row is not None}
+            else:
+                page[key] = value
+        assert page == _opened(snapshot) == json.loads(json.dumps(rows.everything()))
+
+
+def test_a_change_sends_only_its_own_rows() -> None:
+    """The size of an update does not depend on the size of the cluster."""
+    tasks = {str(slot): Task(id=str(slot), service_id="web", slot=slot) for slot in range(1, 200)}
+    snapshot, rows = Snapshot(1, services={"web": Service(id="web")}, tasks=tasks), RowTables()
+    rows.update(snapshot, "")
+    started = Task(id="7", service_id="web", slot=7, status=types.TaskStatus(state=types.TASK_STATE_RUNNING))
+    message = rows.update(replace(snapshot, tasks=tasks | {"7": started}), "")
+    assert message.keys() - {"problems"} == {"services", "tasks"}
+    assert list(message["tasks"]) == ["7"]
+
+
+@pytest.mark.parametrize(
+    ("image", "tag"),
+    [("web", "latest"), ("host:5000/web", "latest"), ("web:1.2@sha256:ab", "1.2"), ("web@sha256:0123456789", "0123456")],
+)
+def test_the_version_of_an_image(image: str, tag: str) -> None:
+    """A registry's port is not a tag."""
+    assert image_tag(image) == tag
