@@ -126,7 +126,7 @@ def test_a_page_cannot_exhaust_or_confuse_the_gateway(tmp_path: Path) -> None:
 
 
 def test_a_page_is_told_when_its_manager_has_no_quorum(tmp_path: Path) -> None:
-    """The watch on such a manager is merely silent. A page that opens meanwhile gets the last state, marked as stale."""
+    """Its watch is merely silent. A page that opens meanwhile gets the last state, marked as stale."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 2) as cluster:

@@ -82,7 +82,12 @@ def test_a_change_sends_only_its_own_rows() -> None:
 
 @pytest.mark.parametrize(
     ("image", "tag"),
-    [("web", "latest"), ("host:5000/web", "latest"), ("web:1.2@sha256:ab", "1.2"), ("web@sha256:0123456789", "0123456")],
+    [
+        ("web", "latest"),
+        ("host:5000/web", "latest"),
+        ("web:1.2@sha256:ab", "1.2"),
+        ("web@sha256:0123456789", "0123456"),
+    ],
 )
 def test_the_version_of_an_image(image: str, tag: str) -> None:
     """A registry's port is not a tag."""
