@@ -9,7 +9,7 @@ from typing import BinaryIO, Final, Literal
 
 from orch._connection.connection import CALL_TIMEOUT_S, Connection, closing_call
 from orch._connection.notices import Notice
-from orch._connection.reconnect import ending_at, resuming, retrying
+from orch._connection.reconnect import resuming, retrying
 from orch._datastore import Datastore
 from orch._objects import WriteResult, as_filters, repeat_if_out_of_date
 from orch._status import find_status, read_snapshot
@@ -323,29 +323,46 @@ class ClusterHandle:
                     yield event
 
     async def events(
-        self, *filters: control.Filter, since_unix_ms: int = 0, until_unix_ms: int = 0, **where: str | Iterable[str]
+        self,
+        *filters: control.Filter,
+        since_unix_ms: int = 0,
+        until_unix_ms: int = 0,
+        last: int = 0,
+        min_level: int = control.EVENT_LEVEL_DETAIL,
+        follow: bool = True,
+        **where: str | Iterable[str],
     ) -> AsyncGenerator[control.ClusterEvent]:
-        """Follows what happens in the cluster, and why. After an outage it resumes, with a notice about the gap.
+        """Yields what has happened in the cluster, oldest first, and then what happens.
+
+        After an outage it resumes without a gap or a repeat. Where the managers lack events, it yields one with the
+        action ``gap``. `orch_model.events.describe_event` puts an event into words.
 
         Args:
             *filters: conditions, as in `Objects.list`.
-            since_unix_ms: reserved for past events. Managers do not store them, so a time raises `InvalidArgument`.
-            until_unix_ms: stop following at this time. 0 means no limit.
+            since_unix_ms: start at this time. Without it and `last`, a call that follows yields only new events.
+            until_unix_ms: end at this time. 0 means no limit.
+            last: yield only this many of the past events, the newest. 0 means all.
+            min_level: skip the events below this level. ``EVENT_LEVEL_CHANGE`` skips the details.
+            follow: continue with new events.
             **where: conditions with the keys ``id``, ``name``, ``label``, ``stack``, ``service`` and ``node``.
 
         Raises:
             Unavailable: reconnecting failed.
         """
-        request = control.EventsRequest(since_unix_ms=since_unix_ms, filters=[*filters, *as_filters(**where)])
-        gap = "events that occurred while contact was lost are not shown"
-        stream = resuming(
-            self._connection, lambda: self._connection.control.Events(request), "follow the events", gap_warning=gap
+        request = control.EventsRequest(
+            since_unix_ms=since_unix_ms,
+            until_unix_ms=until_unix_ms,
+            last=last,
+            min_level=control.EventLevel.ValueType(min_level),
+            follow=follow and not 0 < until_unix_ms <= now_unix_ms(),
+            filters=[*filters, *as_filters(**where)],
         )
-        async with aclosing(ending_at(until_unix_ms, stream)) as events:
+        stream = resuming(self._connection, lambda: self._connection.control.Events(request), "read the events")
+        async with aclosing(stream) as events:
             async for event in events:
-                if 0 < until_unix_ms < event.timestamp_unix_ms:
-                    return
-                yield event
+                request.after_position, request.last = event.position, 0
+                if event.action:
+                    yield event
 
     async def object_events(
         self, *, since_unix_ns: int = 0, follow: bool = False

@@ -1344,25 +1344,46 @@ Global___AuditRecord: _TypeAlias = AuditRecord  # noqa: Y015
 
 @_typing.final
 class EventsRequest(_message.Message):
+    """With `follow`, past events are only sent if `since_unix_ms`, `last` or `after_position` is set."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
-    SINCE_INDEX_FIELD_NUMBER: _builtins.int
+    AFTER_POSITION_FIELD_NUMBER: _builtins.int
     FILTERS_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    MIN_LEVEL_FIELD_NUMBER: _builtins.int
+    FOLLOW_FIELD_NUMBER: _builtins.int
+    UNTIL_POSITION_FIELD_NUMBER: _builtins.int
     since_unix_ms: _builtins.int
-    since_index: _builtins.int
+    after_position: _builtins.int
+    """Resume after the event with this position."""
+    until_unix_ms: _builtins.int
+    last: _builtins.int
+    """Only this many of the past events, the newest."""
+    min_level: Global___EventLevel.ValueType
+    follow: _builtins.bool
+    """Continue with new events."""
+    until_position: _builtins.int
+    """Set by a manager that fills a gap. It gets what the other one has up to here, with `swarm_events`."""
     @_builtins.property
     def filters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Filter]: ...
     def __init__(
         self,
         *,
         since_unix_ms: _builtins.int = ...,
-        since_index: _builtins.int = ...,
+        after_position: _builtins.int = ...,
         filters: _abc.Iterable[Global___Filter] | None = ...,
+        until_unix_ms: _builtins.int = ...,
+        last: _builtins.int = ...,
+        min_level: Global___EventLevel.ValueType = ...,
+        follow: _builtins.bool = ...,
+        until_position: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["filters", b"filters", "since_index", b"since_index", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_position", b"after_position", "filters", b"filters", "follow", b"follow", "last", b"last", "min_level", b"min_level", "since_unix_ms", b"since_unix_ms", "until_position", b"until_position", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1484,6 +1505,26 @@ class ClusterEvent(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     INDEX_FIELD_NUMBER: _builtins.int
     TIMESTAMP_UNIX_MS_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
@@ -1496,6 +1537,10 @@ class ClusterEvent(_message.Message):
     AUTHOR_FIELD_NUMBER: _builtins.int
     OUTPUT_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    GAP_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    SWARM_EVENTS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     timestamp_unix_ms: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
@@ -1510,9 +1555,25 @@ class ClusterEvent(_message.Message):
     """The last output of a failed task."""
     failure: _types_pb2.FailureReason.ValueType
     """Why a task failed."""
+    position: _builtins.int
+    """Identifies and orders events. It is the same on all managers."""
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Where they apply: the names of the "stack" and the "service", and the ID of the "node"."""
+        """Where they apply: the names of the "stack" and the "service", the stack's "version" at the time, the ID of the "node"
+        and the "node_name".
+        """
+
+    @_builtins.property
+    def gap(self) -> Global___EventGap:
+        """Set if the action is "gap": events up to this one's position and time are missing."""
+
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The labels of an object other than a task."""
+
+    @_builtins.property
+    def swarm_events(self) -> _containers.RepeatedCompositeFieldContainer[Global___ObjectEvent]:
+        """The same change as `docker events` shows it. Only between managers."""
 
     def __init__(
         self,
@@ -1529,14 +1590,74 @@ class ClusterEvent(_message.Message):
         author: _builtins.str = ...,
         output: _builtins.str = ...,
         failure: _types_pb2.FailureReason.ValueType = ...,
+        position: _builtins.int = ...,
+        gap: Global___EventGap | None = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        swarm_events: _abc.Iterable[Global___ObjectEvent] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["gap", b"gap"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attributes", b"attributes", "author", b"author", "failure", b"failure", "index", b"index", "kind", b"kind", "level", b"level", "object_id", b"object_id", "object_name", b"object_name", "output", b"output", "reason", b"reason", "timestamp_unix_ms", b"timestamp_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attributes", b"attributes", "author", b"author", "failure", b"failure", "gap", b"gap", "index", b"index", "kind", b"kind", "labels", b"labels", "level", b"level", "object_id", b"object_id", "object_name", b"object_name", "output", b"output", "position", b"position", "reason", b"reason", "swarm_events", b"swarm_events", "timestamp_unix_ms", b"timestamp_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterEvent: _TypeAlias = ClusterEvent  # noqa: Y015
+
+@_typing.final
+class EventGap(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AFTER_POSITION_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    BUDGET_FIELD_NUMBER: _builtins.int
+    after_position: _builtins.int
+    since_unix_ms: _builtins.int
+    budget: _builtins.str
+    """Set if the events were deleted: from this budget for lack of space, or if it is empty, because of their age."""
+    def __init__(
+        self,
+        *,
+        after_position: _builtins.int = ...,
+        since_unix_ms: _builtins.int = ...,
+        budget: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_budget", b"_budget", "budget", b"budget"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_budget", b"_budget", "after_position", b"after_position", "budget", b"budget", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__budget: _TypeAlias = _typing.Literal["budget"]  # noqa: Y015
+    _WhichOneofArgType__budget: _TypeAlias = _typing.Literal["_budget", b"_budget"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__budget) -> _WhichOneofReturnType__budget | None: ...
+
+Global___EventGap: _TypeAlias = EventGap  # noqa: Y015
+
+@_typing.final
+class EventCoverage(_message.Message):
+    """What a manager's stored events cover: the log up to an index and a time, except for the gaps."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    time_unix_ms: _builtins.int
+    @_builtins.property
+    def gaps(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClusterEvent]: ...
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        time_unix_ms: _builtins.int = ...,
+        gaps: _abc.Iterable[Global___ClusterEvent] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gaps", b"gaps", "index", b"index", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EventCoverage: _TypeAlias = EventCoverage  # noqa: Y015
 
 @_typing.final
 class ClusterInfoRequest(_message.Message):

@@ -243,13 +243,14 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Events(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Streams past events, then one without an action that only carries a position, and then new events.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ObjectEvents(self, request, context):
-        """Streams this manager's recent service, node, network, secret and config events. Does not require a quorum.
+        """Streams the same events in Swarm's terms. Does not require a quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -54,8 +54,9 @@ class ControlStub:
     Watch: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]
     """Streams the current objects, an end-of-snapshot marker, and then every change."""
     Events: _grpc.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]
+    """Streams past events, then one without an action that only carries a position, and then new events."""
     ObjectEvents: _grpc.UnaryStreamMultiCallable[_control_pb2.ObjectEventsRequest, _control_pb2.ObjectEvent]
-    """Streams this manager's recent service, node, network, secret and config events. Does not require a quorum."""
+    """Streams the same events in Swarm's terms. Does not require a quorum."""
     AuditLog: _grpc.UnaryUnaryMultiCallable[_control_pb2.AuditLogRequest, _control_pb2.AuditLogResponse]
     """Returns one page of the audit records of all managers, oldest first. Needs no quorum."""
     ReportRefusal: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReportRefusalRequest, _control_pb2.ReportRefusalResponse]
@@ -98,8 +99,9 @@ class ControlAsyncStub(ControlStub):
     Watch: _aio.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]  # type: ignore[assignment]
     """Streams the current objects, an end-of-snapshot marker, and then every change."""
     Events: _aio.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]  # type: ignore[assignment]
+    """Streams past events, then one without an action that only carries a position, and then new events."""
     ObjectEvents: _aio.UnaryStreamMultiCallable[_control_pb2.ObjectEventsRequest, _control_pb2.ObjectEvent]  # type: ignore[assignment]
-    """Streams this manager's recent service, node, network, secret and config events. Does not require a quorum."""
+    """Streams the same events in Swarm's terms. Does not require a quorum."""
     AuditLog: _aio.UnaryUnaryMultiCallable[_control_pb2.AuditLogRequest, _control_pb2.AuditLogResponse]  # type: ignore[assignment]
     """Returns one page of the audit records of all managers, oldest first. Needs no quorum."""
     ReportRefusal: _aio.UnaryUnaryMultiCallable[_control_pb2.ReportRefusalRequest, _control_pb2.ReportRefusalResponse]  # type: ignore[assignment]
@@ -216,7 +218,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _control_pb2.EventsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_control_pb2.ClusterEvent], _abc.AsyncIterator[_control_pb2.ClusterEvent]]: ...
+    ) -> _typing.Union[_abc.Iterator[_control_pb2.ClusterEvent], _abc.AsyncIterator[_control_pb2.ClusterEvent]]:
+        """Streams past events, then one without an action that only carries a position, and then new events."""
 
     @_abc_1.abstractmethod
     def ObjectEvents(
@@ -224,7 +227,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ObjectEventsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.ObjectEvent], _abc.AsyncIterator[_control_pb2.ObjectEvent]]:
-        """Streams this manager's recent service, node, network, secret and config events. Does not require a quorum."""
+        """Streams the same events in Swarm's terms. Does not require a quorum."""
 
     @_abc_1.abstractmethod
     def AuditLog(

@@ -454,10 +454,13 @@ class Cluster(_message.Message):
     REMOVED_NODES_FIELD_NUMBER: _builtins.int
     SCHEMA_VERSION_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
+    EVENT_KEY_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     schema_version: _builtins.int
     """The version of the stored data. A manager rejects versions newer than its own."""
+    event_key: _builtins.bytes
+    """Encrypts the managers' stored events. Never in responses."""
     fault: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
     @_builtins.property
@@ -491,11 +494,12 @@ class Cluster(_message.Message):
         removed_nodes: _abc.Iterable[Global___RemovedNode] | None = ...,
         schema_version: _builtins.int = ...,
         users: _abc.Iterable[Global___User] | None = ...,
+        event_key: _builtins.bytes = ...,
         fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fault", b"fault", "id", b"id", "meta", b"meta", "network_keys", b"network_keys", "removed_members", b"removed_members", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "unlock_keys", b"unlock_keys", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_key", b"event_key", "fault", b"fault", "id", b"id", "meta", b"meta", "network_keys", b"network_keys", "removed_members", b"removed_members", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "unlock_keys", b"unlock_keys", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1649,25 +1653,55 @@ class StoreChanges(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class TaskOutputsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CHANGES_FIELD_NUMBER: _builtins.int
     PROPOSED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    AUTHOR_FIELD_NUMBER: _builtins.int
+    TASK_OUTPUTS_FIELD_NUMBER: _builtins.int
     proposed_at_unix_ms: _builtins.int
     """The proposer's clock, so that every replica writes the same times."""
     reason: _builtins.str
     """The purpose of the transaction, for logs and the audit trail."""
+    author: _builtins.str
+    """The user whose request this is. Empty if orch acts by itself."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoreChange]: ...
+    @_builtins.property
+    def task_outputs(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The last output of the tasks that fail, by ID. It goes into their events, not into the state."""
+
     def __init__(
         self,
         *,
         changes: _abc.Iterable[Global___StoreChange] | None = ...,
         proposed_at_unix_ms: _builtins.int = ...,
         reason: _builtins.str = ...,
+        author: _builtins.str = ...,
+        task_outputs: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "proposed_at_unix_ms", b"proposed_at_unix_ms", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "changes", b"changes", "proposed_at_unix_ms", b"proposed_at_unix_ms", "reason", b"reason", "task_outputs", b"task_outputs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

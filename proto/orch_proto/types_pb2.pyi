@@ -655,6 +655,7 @@ class TaskStatus(_message.Message):
     NOTICE_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     OOM_KILLS_FIELD_NUMBER: _builtins.int
+    OUTPUT_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     timestamp_unix_ms: _builtins.int
     """When the state was observed."""
@@ -678,6 +679,8 @@ class TaskStatus(_message.Message):
     """Whether the container of a RUNNING task is paused."""
     oom_kills: _builtins.int
     """How many processes of a RUNNING task the kernel has killed at the memory limit since the agent started."""
+    output: _builtins.str
+    """The last output of a FAILED task. Only in its node's report: the manager keeps it with the event."""
     @_builtins.property
     def container(self) -> Global___ContainerStatus: ...
     @_builtins.property
@@ -705,10 +708,11 @@ class TaskStatus(_message.Message):
         notice: _builtins.str = ...,
         paused: _builtins.bool = ...,
         oom_kills: _builtins.int = ...,
+        output: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "container", b"container", "health", b"health", "limits", b"limits", "unschedulable", b"unschedulable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "applied_by", b"applied_by", "blocked_by_old_task", b"blocked_by_old_task", "container", b"container", "error", b"error", "health", b"health", "limits", b"limits", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "term", b"term", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "applied_by", b"applied_by", "blocked_by_old_task", b"blocked_by_old_task", "container", b"container", "error", b"error", "health", b"health", "limits", b"limits", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "output", b"output", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "term", b"term", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unschedulable: _TypeAlias = _typing.Literal["unschedulable"]  # noqa: Y015
     _WhichOneofArgType__unschedulable: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable"]  # noqa: Y015

@@ -78,7 +78,7 @@ def test_commands_survive_the_loss_of_the_leader(
         def start(name: str, host: str, *words: str) -> subprocess.Popen[bytes]:
             return stack.enter_context(background(tmp_path / name, "--host", host, *words))
 
-        start("events", "remote", "events")
+        start("events", "remote", "events", "--all")
         deploy = start("deploy", "remote", "deploy", healthy_cluster.file(STACK))
         shows("deploy", "health check")
         start("local", local, "deploy", healthy_cluster.file(STACK))
@@ -106,5 +106,5 @@ def test_commands_survive_the_loss_of_the_leader(
         assert seen == list(range(len(seen)))
         healthy_cluster.orch("--host", "remote", "exec", "gate_web", "touch", "/open")
         assert deploy.wait(60) == 0
-        shows("events", "gate_web.1 running")
+        shows("events", "gate_web.1 is running")
         assert session.wait(60) != 0

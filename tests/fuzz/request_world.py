@@ -27,7 +27,6 @@ from orch_agent.task.setup.privileges import apply_privileges
 from orch_images.model import ImageConfig
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher.session import END_OF_STREAM
-from orch_manager.observability.object_events import record_object_events
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.state.faults import faulted_objects
 from orch_manager.store.schema import unwrap
@@ -165,7 +164,7 @@ class World:
             await self.store.update(lambda transaction: [transaction.create(item) for item in items], reason="init")
         self.manager.leader.changed(is_local=True)
         self._spawn(self.manager.leader_services.run())
-        self._spawn(record_object_events(self.store, self.manager.control.event_history))
+        self._spawn(self.manager.events.run())
         await self.manager.leader_services.wait_started()
         self.session.on_response = self._on_manager_message
         self.session.send(dispatcher.AgentMessage(open={"node_id": WORKER, "description": request_seeds.description()}))  # type: ignore[arg-type]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import secrets
 from dataclasses import dataclass
 
 from orch_agent.host.description import describe_node
@@ -66,6 +67,7 @@ def initial_objects(
     if not spec.network.subnet_prefix_length:
         spec.network.subnet_prefix_length = defaults.SUBNET_PREFIX_LENGTH
     cluster = objects.Cluster(id=membership.cluster_id, spec=spec, schema_version=SCHEMA_VERSION, root_ca=trust.root_ca)
+    cluster.event_key = secrets.token_bytes(32)
     node = objects.Node(
         id=membership.node_id,
         spec=specs.NodeSpec(

@@ -6,12 +6,10 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from orch_agent.local_control.scope import stack_of
-from orch_model.event_history import EventHistory
-from orch_model.services.modes import is_standalone
+from orch_agent.local_control.event_history import EventHistory
+from orch_model.events import container_event
 from orch_model.templates.placeholders import container_id
 from orch_proto import types_pb2 as types
-from orch_proto.control_pb2 import ObjectEvent
 from orch_proto.objects_pb2 import Task
 from orch_support.clock import now_unix_ms
 
@@ -57,25 +55,8 @@ class ContainerEventRecorder:
         self, task: Task, status: types.TaskStatus, action: str, attributes: Mapping[str, str] | None = None
     ) -> None:
         """Records one event of a task's container."""
-        event = ObjectEvent(
-            kind=types.OBJECT_KIND_TASK,
-            action=action,
-            id=task.id,
-            name=task.service_name,
-            stack=stack_of(task),
-            attributes=attributes,
-        )
-        # The event history outlives the task, so store only the fields needed for the container's name and labels.
-        brief = event.task
-        brief.id, brief.slot, brief.node_id, brief.status.state = task.id, task.slot, task.node_id, status.state
-        brief.service_id, brief.service_name = task.service_id, task.service_name
-        brief.service_labels.update(task.service_labels)
-        brief.spec.container.image = task.spec.container.image
-        brief.spec.container.labels.update(task.spec.container.labels)
-        if is_standalone(task):
-            brief.spec.standalone.SetInParent()
-        if action == "die":
-            event.attributes["exitCode"] = str(status.container.exit_code)
+        event = container_event(task, status, action)
+        event.attributes.update(attributes or {})
         self.history.add(event)
 
     def _notify(self) -> None:

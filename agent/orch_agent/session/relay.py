@@ -22,10 +22,10 @@ from orch_agent.image_jobs.build_server import BuildServer
 from orch_agent.image_jobs.gc import ImageGarbageCollector
 from orch_agent.image_jobs.peers import ImagePeers, archive_pipe, read_chunks
 from orch_agent.image_jobs.pool import ImageWorkers, parse_transfer, run_job
-from orch_agent.observability import log_reader as container_logs
 from orch_agent.observability.log_order import merge_by_time
 from orch_agent.runtime import EventSink
 from orch_agent.session.calls import call_error, image_summary, unix_ms
+from orch_agent.task import log_reader as container_logs
 from orch_agent.task.controller import TaskController
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.volumes.transfers import VolumeTransfers

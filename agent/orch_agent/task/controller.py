@@ -25,6 +25,7 @@ from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.health import HealthView, run_next_probe
 from orch_agent.task.hooks import run_hooks
 from orch_agent.task.limits import set_limits
+from orch_agent.task.log_reader import last_output
 from orch_agent.task.preparation import PreparedTask, TaskPreparer
 from orch_agent.task.record import TaskRecord, TaskRecords
 from orch_agent.task.start_gate import StartGate
@@ -488,6 +489,8 @@ class TaskController:
         state = types.TASK_STATE_FAILED if failed else types.TASK_STATE_REJECTED
         self.status.error = str(failure)
         self.status.reason = failure.reason
+        if failed:
+            self.status.output = last_output(self._context.preparer.log_path(self.task.id))
         self._finish(state, "failed" if failed else "rejected")
 
     def _finish(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:

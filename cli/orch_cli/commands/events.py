@@ -1,4 +1,4 @@
-"""``orch events``: follows the cluster's events, or the audit records of all managers."""
+"""``orch events``: shows the cluster's past and new events, or the audit records of all managers."""
 
 from __future__ import annotations
 
@@ -7,15 +7,17 @@ import json
 from typing import Final
 
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, warn
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters, parse_time
+from orch_cli.output.escaping import escape_line
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import to_json
 from orch_cli.output.units import format_time
 from orch_model.enums import enum_word
-from orch_proto.control_pb2 import AuditRecord
-from orch_proto.types_pb2 import ObjectKind
+from orch_model.events import describe_event
+from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EVENT_LEVEL_DETAIL, AuditRecord, ClusterEvent, EventLevel
+from orch_proto.types_pb2 import OBJECT_KIND_TASK, ObjectKind
 from orch_support.clock import now_unix_ms
 
 _AUDIT_FILTERS: Final = ("caller", "address", "action", "method", "object", "decision", "outcome")
@@ -24,11 +26,11 @@ _OUTCOMES: Final = {"OK": "done", "STARTED": "started", "CANCELLED": "cancelled"
 
 def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--audit", action="store_true", help="show the audit log of all managers (admins only)")
-    parser.add_argument("--no-follow", action="store_true", help="with --audit: exit after the stored records")
-    parser.add_argument(
-        "--since", default="", metavar="TIME", help="with --audit: start at this time (2026-01-31T12:00:00Z or 10m)"
-    )
-    parser.add_argument("--until", default="", metavar="TIME", help="exit at this time")
+    parser.add_argument("-a", "--all", action="store_true", help="include details, such as each step of each task")
+    parser.add_argument("--no-follow", action="store_true", help="exit after the stored events")
+    parser.add_argument("--since", default="", metavar="TIME", help="start at this time (2026-01-31T12:00:00Z or 12h)")
+    parser.add_argument("--until", default="", metavar="TIME", help="end at this time")
+    parser.add_argument("-n", "--last", type=int, default=0, metavar="N", help="start with the last N events")
     parser.add_argument(
         "-f", "--filter", metavar="KEY=VALUE", action="append", default=[], help="show only matching events"
     )
@@ -37,35 +39,81 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 async def _run(arguments: argparse.Namespace) -> int:
     since, until = parse_time(arguments.since), parse_time(arguments.until)
+    if 0 < until < since:
+        raise UsageError(
+            "cannot show events", "--since is later than --until", "swap them, as in --since 12h --until 1h"
+        )
+    if not 0 <= arguments.last < 2**32 or (arguments.last and arguments.audit):
+        raise UsageError("cannot show events", "--last takes a positive number, and does not apply to --audit")
     if arguments.audit:
         return await _show_audit_log(arguments, since, until)
-    if arguments.no_follow:
-        raise UsageError("cannot show events", "--no-follow applies only to the audit log", "add --audit")
-    if 0 < until <= now_unix_ms() and not since:
-        warn("the time of --until has passed, and past events are not stored")
-        return EXIT_OK
     template = chosen_template(arguments.format)
     filters = parse_filters(arguments.filter, ("id", "name", "label", "stack", "service", "node"))
+    story = _Story(0 if arguments.all else now_unix_ms())
     async with connect(arguments) as cluster:
-        async for event in cluster.cluster.events(*filters, since_unix_ms=since, until_unix_ms=until):
-            kind = enum_word(ObjectKind, event.kind)
+        async for event in cluster.cluster.events(
+            *filters,
+            since_unix_ms=since,
+            until_unix_ms=until,
+            last=arguments.last,
+            min_level=EVENT_LEVEL_DETAIL if arguments.all else EVENT_LEVEL_CHANGE,
+            follow=not arguments.no_follow,
+        ):
             if template:
-                fields = {
-                    "Type": kind,
-                    "Action": event.action,
-                    "Actor": {"ID": event.object_id, "Attributes": {**event.attributes, "name": event.object_name}},
-                    "Reason": event.reason,
-                    "Time": event.timestamp_unix_ms // 1000,
-                    "TimeNano": event.timestamp_unix_ms * 10**6,
-                }
-                print(template.render(fields), flush=True)
+                print(template.render(_event_fields(event)), flush=True)
             elif arguments.format == "json":
                 print(json.dumps(to_json(event), ensure_ascii=False), flush=True)
             else:
-                reason = f": {event.reason}" if event.reason else ""
-                stamp = format_time(event.timestamp_unix_ms)
-                print(f"{stamp} {kind} {event.object_name} {event.action}{reason}", flush=True)
+                story.add(event)
+    story.print_repeats()
     return EXIT_OK
+
+
+def _event_fields(event: ClusterEvent) -> dict[str, object]:
+    return {
+        "Type": enum_word(ObjectKind, event.kind),
+        "Action": event.action,
+        "Actor": {"ID": event.object_id, "Attributes": {**event.attributes, "name": event.object_name}},
+        "Reason": event.reason,
+        "Level": enum_word(EventLevel, event.level),
+        "Author": event.author,
+        "Output": event.output,
+        "Time": event.timestamp_unix_ms // 1000,
+        "TimeNano": event.timestamp_unix_ms * 10**6,
+    }
+
+
+class _Story:
+    """Prints events as sentences. Before `fold_until_unix_ms`, it counts the repeats of a service's failure."""
+
+    def __init__(self, fold_until_unix_ms: int) -> None:
+        self._fold_until_unix_ms = fold_until_unix_ms
+        #: For each failure since the last event of another kind: how often it was repeated, and its last event.
+        self._repeats: dict[tuple[str, str, str], tuple[int, ClusterEvent]] = {}
+
+    def add(self, event: ClusterEvent) -> None:
+        key = (event.attributes.get("service", ""), event.action, event.reason)
+        if event.kind != OBJECT_KIND_TASK or event.timestamp_unix_ms >= self._fold_until_unix_ms:
+            self.print_repeats()
+        elif key in self._repeats:
+            self._repeats[key] = self._repeats[key][0] + 1, event
+            return
+        else:
+            self._repeats[key] = 0, event
+        print(
+            _sentence(event), *(f"    {escape_line(line)}" for line in event.output.splitlines()), sep="\n", flush=True
+        )
+
+    def print_repeats(self) -> None:
+        for count, event in sorted(self._repeats.values(), key=lambda pair: pair[1].position):
+            if count:
+                print(_sentence(event) + (f" (the last of {count} repeats)" if count > 1 else ""), flush=True)
+        self._repeats.clear()
+
+
+def _sentence(event: ClusterEvent) -> str:
+    kind = "event" if event.HasField("gap") else enum_word(ObjectKind, event.kind)
+    return escape_line(f"{format_time(event.timestamp_unix_ms)} {kind} {event.object_name} {describe_event(event)}")
 
 
 async def _show_audit_log(arguments: argparse.Namespace, since_unix_ms: int, until_unix_ms: int) -> int:

@@ -122,16 +122,13 @@ async def repeating(connection: Connection, attempt: Callable[[], Awaitable[T]])
     return await attempt()
 
 
-async def resuming(
-    connection: Connection, open_stream: Callable[[], Any], action: str, *, gap_warning: str = ""
-) -> AsyncGenerator[Any]:
+async def resuming(connection: Connection, open_stream: Callable[[], Any], action: str) -> AsyncGenerator[Any]:
     """Yields the messages of a stream, and opens it again after each outage.
 
     Args:
         connection: is told about an outage.
         open_stream: makes the call.
         action: for messages, as in "cannot read the logs".
-        gap_warning: a notice to send after an outage, if the stream cannot catch up.
 
     Raises:
         Unavailable: no manager answered for `RECONNECT_S` seconds.
@@ -146,7 +143,5 @@ async def resuming(
         except Unavailable as error:
             await retrying(connection, lambda: connection.control.List(probe_request()), action, error)
             await asyncio.sleep(opened_s + _LAST_PAUSE_S - time.monotonic())
-            if gap_warning:
-                connection.on_notice(Notice(gap_warning))
         else:
             return

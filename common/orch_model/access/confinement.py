@@ -282,7 +282,9 @@ _REQUESTS: Final[_Table] = {
     "ListRequest": _allowed("kind filters stale paged page_token brief changed_since"),
     "Filter": _allowed("key values"),
     "WatchRequest": _allowed("brief kinds filters down_nodes"),
-    "EventsRequest": _allowed("since_unix_ms since_index filters"),
+    "EventsRequest": _allowed(
+        "since_unix_ms until_unix_ms after_position until_position last min_level follow filters"
+    ),
     "ObjectEventsRequest": _allowed("since_unix_ns follow"),
     "ReportRefusalRequest": _allowed("object reason action"),
     "LogsRequest": _allowed("targets stack options"),

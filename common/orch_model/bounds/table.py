@@ -248,7 +248,12 @@ _CONTROL: Final[_Table] = {
     "ScaleServicesRequest": {"scales": Many(1000)},
     "ServiceScale": {"service": REFERENCE, "replicas": REPLICAS},
     "WatchRequest": {"kinds": Many(16), "filters": Many(64)},
-    "EventsRequest": {"since_unix_ms": TIME, "since_index": SERIAL, "filters": Many(64)},
+    "EventsRequest": {
+        **_fields(TIME, "since_unix_ms until_unix_ms"),
+        **_fields(Number(0, MAX_INT64), "after_position until_position"),
+        "last": UINT32,
+        "filters": Many(64),
+    },
     "ObjectEventsRequest": {"since_unix_ns": MEASURED},
     "AuditLogRequest": {"since_unix_ms": TIME, "cursors": Many(1000, SERIAL, WORD)},
     "ReportRefusalRequest": _fields(STATUS_TEXT, "object reason action"),
@@ -441,7 +446,7 @@ _NODES: Final[_Table] = {
     "Replacement": {**_fields(WORD, "task_id replaces"), "not_before_unix_ms": TIME, "restart_count": UINT32},
     "TaskStatus": {
         "timestamp_unix_ms": TIME,
-        **_fields(STATUS_TEXT, "message error notice"),
+        **_fields(STATUS_TEXT, "message error notice output"),
         "ports": Many(defaults.SERVICE_PORTS),
         "applied_by": WORD,
         "term": SERIAL,

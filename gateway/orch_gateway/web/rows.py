@@ -6,10 +6,9 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any, Final
 
-from orch_model.events import describe_event
-
 from orch_docker.documents import Json
 from orch_model.enums import enum_word
+from orch_model.events import describe_event
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services.job_completions import SlotState, count_slots

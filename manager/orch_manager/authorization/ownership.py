@@ -40,17 +40,18 @@ def owns(reader: StoreReader, prefix: str, item: StoreObject) -> bool:
     stack = item if isinstance(item, Stack) else reader.get(Stack, item.stack_id)
     if stack is not None:
         return prefix_covers(prefix, stack.annotations.name)
-    return _covers(reader, prefix, type(item), name_of(item))
+    return covers_name(reader, prefix, type(item), name_of(item))
 
 
 def owns_name(reader: StoreReader, prefix: str, kind: Kind, name: str) -> bool:
     """Returns whether the object with exactly this name is within a prefix, or would be if it were created."""
     if found := reader.find(kind, name=name):
         return all(owns(reader, prefix, item) for item in found)
-    return _covers(reader, prefix, kind, name)
+    return covers_name(reader, prefix, kind, name)
 
 
-def _covers(reader: StoreReader, prefix: str, kind: Kind, name: str) -> bool:
+def covers_name(reader: StoreReader, prefix: str, kind: Kind, name: str) -> bool:
+    """Returns whether an object that is not part of a stack is within a prefix."""
     if kind is Secret and is_cluster_login(name):
         return False
     if kind is Network and name == INGRESS_NAME:

@@ -14,7 +14,6 @@ from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import hide_other_stacks
 from orch_manager.authorization.protection import Protection
 from orch_manager.control.cluster import ClusterApi
-from orch_manager.control.events import cluster_events
 from orch_manager.control.listing import list_objects
 from orch_manager.control.objects import ObjectApi
 from orch_manager.control.sharing import share_network
@@ -29,11 +28,11 @@ from orch_manager.control.volume_transfers.service import VolumeTransferApi
 from orch_manager.control.watching import watch
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import LeaderRequired, translate_errors
+from orch_manager.events.reader import EventReader
 from orch_manager.migration.migrator import Migrator
 from orch_manager.state.queries import kind_of, redacted
 from orch_manager.state.registry_credentials import add_credentials
 from orch_manager.store.store import Store
-from orch_model.event_history import EventHistory
 from orch_model.nodes import READ_ONLY_CALLS, REPEATABLE_CALLS
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer
@@ -62,6 +61,7 @@ class ControlService(ControlServicer):
         transfers: exports, imports and moves volumes.
         cluster: handles cluster-level requests.
         audit: reads the audit log.
+        events: reads the events.
         migration: moves the state to another engine.
     """
 
@@ -77,6 +77,7 @@ class ControlService(ControlServicer):
         transfers: VolumeTransferApi,
         cluster: ClusterApi,
         audit: AuditReader,
+        events: EventReader,
         migration: Migrator,
     ) -> None:
         self._store = store
@@ -89,7 +90,7 @@ class ControlService(ControlServicer):
         self._cluster = cluster
         self._audit = audit
         self._migration = migration
-        self.event_history = EventHistory()
+        self._events = events
 
     async def _barrier(self, *, stale: bool) -> None:
         """Makes subsequent reads linearizable, unless the client accepts stale data."""
@@ -177,8 +178,10 @@ class ControlService(ControlServicer):
 
     async def Events(self, request: control.EventsRequest, context: _Context) -> AsyncIterator[control.ClusterEvent]:
         """Streams human-readable events."""
-        await self._barrier(stale=is_stale(context))
-        async for event in cluster_events(self._store, request):
+        await self._barrier(stale=is_stale(context) or bool(request.until_position))
+        async for event in self._events.events(request):
+            if not request.until_position:
+                event.ClearField("swarm_events")
             yield event
 
     async def ObjectEvents(
@@ -186,7 +189,7 @@ class ControlService(ControlServicer):
     ) -> AsyncIterator[control.ObjectEvent]:
         """Streams recent and new events in Docker's format."""
         del context
-        async for event in self.event_history.read(request, current_call().caller.stack_prefix):
+        async for event in self._events.object_events(request):
             yield event
 
     # ---- cluster -------------------------------------------------------------------------------------

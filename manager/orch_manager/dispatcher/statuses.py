@@ -89,8 +89,13 @@ def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUp
         if update.task_id not in edited:
             edited[update.task_id] = current = transaction.edit(Task, update.task_id)
         started_ms = current.status.container.started_at_unix_ms
+        has_ended = current.status.state <= task_states.RUNNING < update.status.state
         current.status.CopyFrom(update.status)
         _shorten_status(current)
+        if current.status.output and has_ended:
+            output = current.status.output.encode()[-defaults.EVENT_OUTPUT_BYTES :]
+            transaction.changes.task_outputs[current.id] = output.decode(errors="ignore")
+        current.status.ClearField("output")
         if current.status.reason not in FailureReason.values():
             current.status.ClearField("reason")
         # The node's clock may have stepped since these events, so clamp future times and keep any known start time. The

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import AsyncGenerator, Callable
 
 import grpc.aio
 
@@ -10,15 +11,17 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import (
     AuditLogRequest,
     AuditLogResponse,
+    ClusterEvent,
     ClusterInfoRequest,
     ClusterInfoResponse,
+    EventsRequest,
     ListRequest,
 )
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.authorization import current_call
-from orch_rpc.errors import rpc_errors
+from orch_rpc.errors import Unavailable, rpc_errors
 
 
 class Peers:
@@ -50,6 +53,19 @@ class Peers:
             return await ControlStub(self._channel_to(parse_address(address))).AuditLog(
                 request, timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000, metadata=current_call().caller.to_metadata()
             )
+
+    async def events(self, address: str, request: EventsRequest) -> AsyncGenerator[ClusterEvent]:
+        """Yields a manager's events, in this manager's own name. Raises `OrchError` if it stops answering."""
+        call = ControlStub(self._channel_to(parse_address(address))).Events(request)
+        timeout_s = defaults.NODE_CALL_TIMEOUT_MS / 1000
+        try:
+            with rpc_errors("copy events"):
+                while isinstance(event := await asyncio.wait_for(call.read(), timeout_s), ClusterEvent):
+                    yield event
+        except TimeoutError as error:
+            raise Unavailable("cannot copy events", f"{address} does not answer") from error
+        finally:
+            call.cancel()
 
     async def is_reachable(self, address: str) -> bool:
         """Returns whether a manager responds to a stale read. A permission error counts as a response."""

@@ -20,7 +20,7 @@ from orch_proto.raft_pb2 import StagedMigration
 from orch_support.state_files import remove_file, sync_directory, write_file
 
 _PLAN: Final = "plan"
-_NOT_THE_ENGINES: Final = ("audit", "next", "obsolete")
+_NOT_THE_ENGINES: Final = ("audit", "events", "next", "obsolete")
 _Message = TypeVar("_Message", DatastoreAccess, StagedMigration)
 
 

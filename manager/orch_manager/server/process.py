@@ -30,6 +30,7 @@ from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.nodes import NodeRules
 from orch_manager.control.objects import ObjectApi
 from orch_manager.control.service import ControlService
+from orch_manager.control.stacks.membership import requesting_user
 from orch_manager.control.stacks.service import StackApi
 from orch_manager.control.streams import StreamApi
 from orch_manager.control.threads import in_thread
@@ -39,6 +40,8 @@ from orch_manager.control.volume_transfers.service import VolumeTransferApi
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.dispatcher.service import DispatcherService
+from orch_manager.events.reader import EventReader
+from orch_manager.events.recorder import EventRecorder
 from orch_manager.forwarding.forwarder import Forwarder
 from orch_manager.forwarding.interceptor import ForwardingInterceptor
 from orch_manager.forwarding.leader import LeaderTracker
@@ -55,7 +58,6 @@ from orch_manager.migration.migrator import Migrator
 from orch_manager.migration.participant import Participant
 from orch_manager.observability.health import Health
 from orch_manager.observability.metrics import ManagerMetrics, RaftObserver, StateCollector
-from orch_manager.observability.object_events import record_object_events
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.delivery import ImageDelivery
 from orch_manager.relay.permits import NodePermits
@@ -143,7 +145,9 @@ class Manager:
         self.metrics = ManagerMetrics()
         observer = RaftObserver(self.metrics)
         self.store = Store(
-            lambda machine: ReplaceableEngine(make_engine(machine, observer)), clock_unix_ms=self._clock.unix_ms
+            lambda machine: ReplaceableEngine(make_engine(machine, observer)),
+            clock_unix_ms=self._clock.unix_ms,
+            author=requesting_user,
         )
 
         def open_engine(unlock_key: bytes | None) -> ConsensusEngine:
@@ -184,6 +188,7 @@ class Manager:
         peers = Peers(self._channels.get) if self._channels is not None else None
         audit_files = AuditFiles(options.audit_dir)
         self._audit = AuditLog(audit_files, options.node_id, self._clock.unix_ms)
+        self.events = EventRecorder(self.store, options.state_dir / "events", self._clock, peers)
         permits = NodePermits()
         delivery = ImageDelivery(self.store, broker, calls, permits)
         self._relays = RelayService(self.store, broker, delivery, permits)
@@ -208,6 +213,7 @@ class Manager:
                 peers=peers,
             ),
             audit=AuditReader(self.store, audit_files, options.node_id, peers),
+            events=EventReader(self.store, self.events, self._clock, options.node_id),
             migration=Migrator(self.store, self._migration),
         )
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids)
@@ -238,6 +244,7 @@ class Manager:
                 await self._serve(stop)
         finally:
             await self.store.stop()
+            await self.events.close()
 
     # ---- serving -------------------------------------------------------------------------------------
 
@@ -304,7 +311,7 @@ class Manager:
             asyncio.create_task(self._health.follow(), name="health"),
             asyncio.create_task(self._audit.run(), name="audit"),
             asyncio.create_task(listening.close_revoked(self._certificates.is_revoked_user), name="revoked"),
-            asyncio.create_task(record_object_events(self.store, self.control.event_history), name="events"),
+            asyncio.create_task(self.events.run(), name="events"),
             asyncio.create_task(self._migration.run(), name="migration"),
             asyncio.create_task(self._migration.keep_erasing(), name="old-states"),
         ]

@@ -82,6 +82,7 @@ def redacted(item: StoreObject) -> Object:
         copied.ClearField("unlock_keys")
         copied.ClearField("network_keys")
         copied.ClearField("users")
+        copied.ClearField("event_key")
         prefix = current_call().caller.stack_prefix
         copied.spec.ClearField("quotas")
         copied.spec.quotas.extend(quota for quota in item.spec.quotas if prefixes_overlap(prefix, quota.prefix))
@@ -119,7 +120,8 @@ Predicate = Callable[[StoreObject], bool]
 _FLAGS: Final = {"removing": "pending_delete", "faulted": "fault"}
 
 
-def _label_matches(labels: Mapping[str, str], desired: str) -> bool:
+def label_matches(labels: Mapping[str, str], desired: str) -> bool:
+    """Returns whether labels have a key, or a "key=value"."""
     key, equals, value = desired.partition("=")
     return key in labels and (not equals or labels[key] == value)
 
@@ -200,7 +202,7 @@ def _matches(reader: StoreReader, key: str, values: set[str], item: StoreObject)
         name = name_of(item)
         return any(value in name for value in values)
     if key in _SEARCHES:
-        return any(_label_matches(labels_of(item), value) for value in values)
+        return any(label_matches(labels_of(item), value) for value in values)
     return not values.isdisjoint(_selectors(reader, key, item))
 
 

@@ -21,6 +21,7 @@ class Update:
     reason: str
     done: asyncio.Future[Any]
     in_thread: bool
+    author: str
     result: Any = None
     wrote: bool = False
     timer: asyncio.TimerHandle | None = None
@@ -35,7 +36,7 @@ class Update:
         changes = transaction.changes
         if not changes.changes:
             return result, b""
-        changes.reason = self.reason
+        changes.reason, changes.author = self.reason, self.author
         changes.proposed_at_unix_ms = transaction.now_unix_ms
         data = changes.SerializeToString()
         if FRAME_BYTES + len(data) > TRANSACTION_BYTES:

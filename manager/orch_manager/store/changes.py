@@ -50,6 +50,10 @@ class Event:
     index: int
 
 
+#: A transaction that was applied, and its events.
+Committed = tuple[StoreChanges, Sequence[Event]]
+
+
 def encode_entry(transactions: Sequence[bytes]) -> bytes:
     """Joins serialised StoreChanges messages into a log entry."""
     return b"".join(_LENGTH.pack(len(transaction)) + transaction for transaction in transactions)

@@ -11,7 +11,7 @@ import struct
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from functools import partial
 from typing import BinaryIO, TypeVar
@@ -27,7 +27,7 @@ from orch_consensus.errors import (
 )
 from orch_manager.store import fragments
 from orch_manager.store.batches import Batch, Update
-from orch_manager.store.changes import FRAME_BYTES, Event, apply_transaction, decode_entry, encode_entry
+from orch_manager.store.changes import FRAME_BYTES, Committed, Event, apply_transaction, decode_entry, encode_entry
 from orch_manager.store.errors import StoreBusy, StorePaused, TransactionError
 from orch_manager.store.schema import Kind, T
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
@@ -75,6 +75,7 @@ class Store:
     Args:
         make_engine: creates the consensus engine, with this store as its state machine.
         clock_unix_ms: returns the timestamp for writes.
+        author: returns the user for whom the current asyncio task writes, if any.
         verify: check on every write that the object was not modified in place. Meant for tests.
     """
 
@@ -83,9 +84,11 @@ class Store:
         make_engine: Callable[[StateMachine], ConsensusEngine],
         *,
         clock_unix_ms: Callable[[], int] = now_unix_ms,
+        author: Callable[[], str] = str,
         verify: bool = False,
     ) -> None:
         self._clock_unix_ms = clock_unix_ms
+        self._author = author
         self._verify = verify
         self._state = State(verify=verify)
         self._index = 0
@@ -105,6 +108,8 @@ class Store:
         self._frozen: set[FrozenState] = set()
         #: Guards the state, its index and `_frozen` against other threads.
         self._lock = threading.Lock()
+        #: Receives every entry's index and transactions, or None for a snapshot. It must be fast and must not raise.
+        self.on_applied: Callable[[int, Sequence[Committed] | None], None] = lambda _index, _transactions: None
         self.engine = make_engine(self)
 
     # ---- lifecycle -----------------------------------------------------------------------------------
@@ -287,7 +292,7 @@ class Store:
         if len(self._waiting) >= MAX_WAITING_UPDATES:
             raise StoreBusy(f"{len(self._waiting)} writes are already queued")
         loop = asyncio.get_running_loop()
-        update = Update(function, reason, loop.create_future(), in_thread)
+        update = Update(function, reason, loop.create_future(), in_thread, self._author())
         self._waiting.append(update)
         self._work.set()
         update.timer = loop.call_later(timeout_s, self._expire, update, timeout_s)
@@ -474,6 +479,7 @@ class Store:
             data = b""
         outcomes: list[TransactionError | None] = []
         events: list[Event] = []
+        committed: list[Committed] = []
         transactions = decode_entry(self._reassembler.add(data, self._index))
         with self._lock:
             for changes in transactions:
@@ -483,9 +489,11 @@ class Store:
                 else:
                     outcomes.append(None)
                     events += outcome
+                    committed.append((changes, outcome))
             self._index = index
             for frozen in self._frozen:
                 frozen.hide(events)
+        self.on_applied(index, committed)
         self._feed.publish(events)
         return tuple(outcomes)
 
@@ -507,6 +515,7 @@ class Store:
                 self._frozen.clear()  # they keep the old state, which no longer changes
             self._reassembler = fragments.Reassembler(header.fragments)
             self.is_retired = header.retired
+            self.on_applied(index, None)
             self._feed.resync(index)
 
         return install

@@ -14,9 +14,9 @@ import pytest
 
 from orch_agent.containers import processes
 from orch_agent.errors import TaskFailure
-from orch_agent.observability import log_reader
 from orch_agent.session.client import SessionClient
 from orch_agent.session.relay import RelayServer
+from orch_agent.task import log_reader
 from orch_agent.task.setup.templates import FileRenderer
 from orch_agent.volumes.store import VolumeStore
 from orch_images.layers.merged import MergedTree, Node

@@ -6,8 +6,8 @@ import asyncio
 import json
 from pathlib import Path
 
-from orch_agent.observability import log_reader
-from orch_agent.observability.log_reader import LogEntry, LogReader, log_files, parse_record, stream_records
+from orch_agent.task import log_reader
+from orch_agent.task.log_reader import LogEntry, LogReader, log_files, parse_record, stream_records
 from orch_proto import node_pb2 as calls
 
 

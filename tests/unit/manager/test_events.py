@@ -2,7 +2,8 @@
 
 import pytest
 
-from orch_manager.control.events import _container_action
+from orch_manager.events.derivation import _task_facts
+from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TaskStatus
 
 
@@ -19,4 +20,4 @@ from orch_proto.types_pb2 import TaskStatus
 )
 def test_actions_come_from_fields(old: TaskStatus, new: TaskStatus, action: str) -> None:
     """The text of an agent's message never determines the action."""
-    assert _container_action(old, new)[0] == action
+    assert "".join(fact[1] for fact in _task_facts(Task(id="t", status=old), Task(id="t", status=new))) == action

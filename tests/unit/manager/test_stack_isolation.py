@@ -51,7 +51,7 @@ def test_a_limited_user_cannot_read_or_enter_another_stack(tmp_path: Path) -> No
         async with attached(manager) as agent:
             stub = agent.control
             watch = stub.Watch(control.WatchRequest(), metadata=OUTSIDER)
-            events = stub.Events(control.EventsRequest(), metadata=OUTSIDER)
+            events = stub.Events(control.EventsRequest(follow=True), metadata=OUTSIDER)
             while (await watch.read()).action != control.WATCH_ACTION_SNAPSHOT_END:
                 pass
             spec = web_stack(1)

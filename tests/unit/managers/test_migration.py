@@ -67,7 +67,11 @@ async def wait_until_on(cluster: ManagerCluster, etcd: EtcdServer, used: Datasto
     async def is_tidy() -> bool:
         for node in cluster.nodes:
             state = node.directory / "state"
-            names = {path.name for path in [*state.iterdir(), *state.glob("obsolete/*")]} - {"audit", "obsolete"}
+            names = {path.name for path in [*state.iterdir(), *state.glob("obsolete/*")]} - {
+                "audit",
+                "events",
+                "obsolete",
+            }
             own = {"datastore.json", "member.json"} if used.endpoints else {"log", "snapshots", "member"}
             if names != {"lock", "data.key", *own} or (await node.info()).datastore.prefix != used.prefix:
                 return False

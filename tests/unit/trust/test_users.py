@@ -59,7 +59,7 @@ def test_removal_ends_all_certificates_of_a_name_for_good(tmp_path: Path) -> Non
         assert listed.out == "ci read 2 local\nrita read 1 local\n"
         async with manager_channel(manager.address, first) as channel:
             api = ControlStub(channel)
-            events = asyncio.create_task(read_to_end(api.Events(control.EventsRequest())))
+            events = asyncio.create_task(read_to_end(api.Events(control.EventsRequest(follow=True))))
             shown = await api.Get(control.GetRequest(kind=OBJECT_KIND_CLUSTER))
             assert not shown.object.cluster.users, "only admins see the users"
             removed = await user_command(manager, "rm", "nobody", "ci")
@@ -105,7 +105,7 @@ def test_an_expired_user_is_forgotten(tmp_path: Path) -> None:
         await manager.add_user("rita", "read")
         async with manager.as_identity(await manager.add_user("brief", "read", lifetime_ms=4_000)) as (_, api):
             with pytest.raises(Unauthenticated, match="expired"):
-                await read_to_end(api.Events(control.EventsRequest()))
+                await read_to_end(api.Events(control.EventsRequest(follow=True)))
         while (await user_command(manager, "ls", "-q")).out != "rita\n":
             pass
 

@@ -34,6 +34,12 @@ def current_author() -> str:
     return caller.id or f"{caller.kind}:{caller.login}".removesuffix(":")
 
 
+def requesting_user() -> str:
+    """Returns `current_author` during a user's request, and an empty string for the work of nodes and control loops."""
+    call = current_call()
+    return current_author() if call.method.startswith("Control/") and not call.caller.is_node else ""
+
+
 class StackMembership:
     """Keeps stacks in sync with their objects, within the transaction that writes each object."""
 

@@ -24,6 +24,8 @@ CHUNK_LINES = 500
 READ_BYTES = 1 << 20
 #: The approximate overhead of a record on disk. It counts towards the tail limit, so empty lines are limited too.
 _RECORD_OVERHEAD_BYTES = 64
+#: Holds the longest record, and more than `last_output` returns.
+_END_BYTES = 128 * 1024
 _TIME = re.compile(r"^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(?:Z|\+00:00)$")
 
 
@@ -65,6 +67,18 @@ def log_files(path: Path) -> list[Path]:
         rotated.append(older)
         number += 1
     return [*reversed(rotated), path]
+
+
+def last_output(path: Path) -> str:
+    """Returns the last lines of a log for a failed task's event. It reads only the end of the files."""
+    data = b""
+    for file in log_files(path)[-2:]:
+        with suppress(OSError), file.open("rb") as handle:
+            handle.seek(max(0, handle.seek(0, os.SEEK_END) - _END_BYTES))
+            data = (data + handle.read(_END_BYTES))[-_END_BYTES:]
+    records = filter(None, map(parse_record, data.split(b"\n")[-2 * defaults.EVENT_OUTPUT_LINES :]))
+    lines = b"".join(record.line for record in records).splitlines()[-defaults.EVENT_OUTPUT_LINES :]
+    return b"\n".join(lines)[-defaults.EVENT_OUTPUT_BYTES :].decode(errors="ignore")
 
 
 class LogReader:

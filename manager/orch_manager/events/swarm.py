@@ -1,55 +1,40 @@
-"""Records changes to services, nodes, networks, secrets and configs as Swarm's events."""
+"""Describes a committed change as the events that ``docker events`` shows for it."""
 
 from __future__ import annotations
 
-import asyncio
-from contextlib import closing
-from typing import Final
-
-from orch_manager.errors import translate_errors
-from orch_manager.state.queries import labels_of, name_of
+from orch_manager.state import task_states
+from orch_manager.state.queries import name_of
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import SCHEMA, StoreObject
-from orch_manager.store.store import Store
-from orch_manager.store.watch import Resync
 from orch_model.enums import enum_word
-from orch_model.event_history import EventHistory
-from orch_model.labels import NAMESPACE_LABEL, is_listed
+from orch_model.events import container_event
+from orch_model.labels import is_listed
 from orch_model.nodes import node_availability, node_role, node_state
 from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import ObjectEvent
-from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service
-from orch_proto.types_pb2 import UpdateState
-from orch_rpc.errors import OrchError
-from orch_support import loggers
-
-_log = loggers.get("manager")
-_RETRY_S: Final = 0.1
+from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Task
+from orch_proto.types_pb2 import TaskStatus, UpdateState
 
 
-async def record_object_events(store: Store, history: EventHistory) -> None:
-    """Records events until cancelled."""
-    with closing(history):
-        await _catch_up(store)
-        with store.watch(Service, Node, Network, Secret, Config) as watch:
-            async for change in watch:
-                try:
-                    if not isinstance(change, Resync) and (event := _event_of(change)):
-                        history.add(event)
-                except Exception as error:  # every manager would fail on the same object
-                    _log.exception("event.dropped", error)
+def swarm_events(change: Event, time_unix_ms: int) -> list[ObjectEvent]:
+    """Returns the events of a change. For a task, they are the start and the end of its container."""
+    if isinstance(change.new, Task):
+        return _container_events(change.old.status if isinstance(change.old, Task) else TaskStatus(), change.new)
+    event = _event_of(change) if change.kind in (Service, Node, Network, Secret, Config) else None
+    if event is None:
+        return []
+    event.time_unix_ns = time_unix_ms * 10**6
+    return [event]
 
 
-async def _catch_up(store: Store) -> None:
-    """Waits until the store has replayed the Raft log, whose changes would otherwise appear to happen now."""
-    while True:
-        try:
-            with translate_errors("cannot record events"):
-                await store.read_barrier()
-        except OrchError:
-            await asyncio.sleep(_RETRY_S)
-        else:
-            return
+def _container_events(old: TaskStatus, task: Task) -> list[ObjectEvent]:
+    container, events = task.status.container, []
+    if container.started_at_unix_ms and not old.container.started_at_unix_ms:
+        events.append(container_event(task, task.status, "start", container.started_at_unix_ms))
+    if container.started_at_unix_ms and old.state <= task_states.RUNNING < task.status.state:
+        ended_ms = container.finished_at_unix_ms or task.status.timestamp_unix_ms
+        events.append(container_event(task, task.status, "die", ended_ms))
+    return events
 
 
 def _event_of(change: Event) -> ObjectEvent | None:
@@ -57,8 +42,7 @@ def _event_of(change: Event) -> ObjectEvent | None:
     item = new or old
     if item is None:
         return None
-    stack = labels_of(item).get(NAMESPACE_LABEL, "") if getattr(item, "stack_id", "") else ""
-    event = ObjectEvent(kind=SCHEMA[change.kind].number, id=item.id, name=name_of(item), stack=stack)
+    event = ObjectEvent(kind=SCHEMA[change.kind].number, id=item.id, name=name_of(item))
     if old is None or new is None:
         event.action = "create" if old is None else "remove"
         return event

@@ -1,0 +1,66 @@
+"""Puts events into words, and into the form that Docker's clients expect."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.services.modes import is_standalone
+from orch_proto import types_pb2 as types
+from orch_proto.control_pb2 import ClusterEvent, ObjectEvent
+from orch_proto.objects_pb2 import Task
+
+#: The actions that do not continue a sentence as they are.
+_PHRASES: Final = {
+    "gap": "is incomplete",
+    "leader": "became the leader",
+    "joined": "joined the cluster",
+    "promoted": "promoted to manager",
+    "demoted": "demoted to worker",
+    "reachable": "is reachable as a manager again",
+    "unreachable": "is unreachable as a manager",
+    "complete": "completed",
+    "shutdown": "stopped",
+    "rejected": "was rejected",
+    "out of memory": "ran out of memory",
+    "desired running": "is due to start",
+    "desired shutdown": "is due to stop",
+    "desired remove": "is due to be removed",
+    **{
+        state: f"is {state}"
+        for state in "new pending preparing ready starting running orphaned waiting down disconnected unhealthy".split()  # noqa: SIM905
+    },
+}
+
+
+def describe_event(event: ClusterEvent) -> str:
+    """Returns the rest of a sentence that starts with `event.object_name`, such as "version 4 deployed by eve"."""
+    text, version = _PHRASES.get(event.action, event.action), event.attributes.get("version")
+    if event.kind == types.OBJECT_KIND_STACK and event.action not in ("removed", "faulted", "fault cleared"):
+        text = f"version {version} {text}"
+    if event.kind == types.OBJECT_KIND_TASK and (node := event.attributes.get("node_name")):
+        text += f" {'to' if event.action == 'assigned' else 'on'} {node}"
+    if event.author:
+        text += f" by {event.author}"
+    reason = " ".join(event.reason.split())
+    if reason.startswith("task: non-zero exit ("):
+        reason = reason.replace("task: non-zero exit (", "exit code ").replace(")", "", 1)
+    return f"{text}: {reason}" if reason and reason not in text else text
+
+
+def container_event(task: Task, status: types.TaskStatus, action: str, time_unix_ms: int = 0) -> ObjectEvent:
+    """Returns an event of a task's container. It outlives the task, so it has only what names and labels that."""
+    event = ObjectEvent(kind=types.OBJECT_KIND_TASK, action=action, id=task.id, name=task.service_name)
+    event.time_unix_ns = time_unix_ms * 10**6
+    event.stack = task.service_labels.get(NAMESPACE_LABEL, "") if task.stack_id else ""
+    brief = event.task
+    brief.id, brief.slot, brief.node_id, brief.status.state = task.id, task.slot, task.node_id, status.state
+    brief.service_id, brief.service_name = task.service_id, task.service_name
+    brief.service_labels.MergeFrom(task.service_labels)
+    brief.spec.container.image = task.spec.container.image
+    brief.spec.container.labels.MergeFrom(task.spec.container.labels)
+    if is_standalone(task):
+        brief.spec.standalone.SetInParent()
+    if action == "die":
+        event.attributes["exitCode"] = str(status.container.exit_code)
+    return event

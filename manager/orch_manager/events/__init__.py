@@ -1,0 +1,1 @@
+"""The events of the cluster: derived from the log by every manager, stored, and read."""

@@ -1,0 +1,245 @@
+"""Turns committed transactions into events. It depends only on the log, so all managers derive the same events."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from orch_manager.events.swarm import swarm_events
+from orch_manager.state import task_states
+from orch_manager.state.queries import labels_of, name_of
+from orch_manager.store.changes import Committed, Event
+from orch_manager.store.schema import SCHEMA, StoreObject
+from orch_model.nodes import node_availability, node_problems, node_role, node_status
+from orch_model.services.modes import is_standalone
+from orch_proto import control_pb2 as control
+from orch_proto import objects_pb2 as objects
+from orch_proto import types_pb2 as types
+from orch_proto.control_pb2 import ClusterEvent, EventLevel
+from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, StoreChanges, Task, Volume, VolumeCopy
+from orch_support import loggers
+
+_log = loggers.get("events")
+DETAIL: Final = control.EVENT_LEVEL_DETAIL
+CHANGE: Final = control.EVENT_LEVEL_CHANGE
+SUCCESS: Final = control.EVENT_LEVEL_SUCCESS
+WARNING: Final = control.EVENT_LEVEL_WARNING
+FAILURE: Final = control.EVENT_LEVEL_FAILURE
+#: An event's position is the index of its log entry, followed by its number within the entry in this many bits.
+_NUMBER_BITS: Final = 20
+#: A level, an action and a reason.
+_Fact = tuple[EventLevel.ValueType, str, str]
+
+_UPDATES: Final = {
+    types.UPDATE_STATE_UPDATING: (CHANGE, "update resumed"),
+    types.UPDATE_STATE_PAUSED: (FAILURE, "update paused"),
+    types.UPDATE_STATE_COMPLETED: (SUCCESS, "update completed"),
+    types.UPDATE_STATE_ROLLBACK_STARTED: (FAILURE, "rollback started"),
+    types.UPDATE_STATE_ROLLBACK_PAUSED: (FAILURE, "rollback paused"),
+    types.UPDATE_STATE_ROLLBACK_COMPLETED: (SUCCESS, "rollback completed"),
+}
+_OUTCOMES: Final = {
+    objects.RELEASE_OUTCOME_SUCCEEDED: (SUCCESS, "succeeded"),
+    objects.RELEASE_OUTCOME_FAILED: (FAILURE, "failed"),
+    objects.RELEASE_OUTCOME_PAUSED: (WARNING, "paused"),
+    objects.RELEASE_OUTCOME_ROLLED_BACK: (FAILURE, "rolled back"),
+}
+_AVAILABILITIES: Final = {"active": "activated", "pause": "paused", "drain": "drained"}
+_REACHABILITIES: Final = {objects.REACHABILITY_REACHABLE, objects.REACHABILITY_UNREACHABLE}
+
+
+def last_position(index: int) -> int:
+    """Returns the position that follows all events of the log entries up to an index."""
+    return ((index + 1) << _NUMBER_BITS) - 1
+
+
+class EventDeriver:
+    """Derives the events of consecutive log entries, given the nodes, stacks and services before the first."""
+
+    def __init__(self, known: Iterable[StoreObject] = ()) -> None:
+        self._known = {item.id: item for item in known}
+
+    def advance(self, transactions: Iterable[Committed]) -> None:
+        """Passes over transactions whose events are not needed."""
+        for _, changes in transactions:
+            for change in changes:
+                if change.new is None:
+                    self._known.pop(change.object_id, None)
+                elif change.kind in (Node, Stack, Service):
+                    self._known[change.object_id] = change.new
+
+    def derive(self, index: int, transactions: Iterable[Committed]) -> list[ClusterEvent]:
+        """Returns the events of one log entry."""
+        events: list[ClusterEvent] = []
+        repeated: set[tuple[str, str, str]] = set()
+        for transaction, changes in transactions:
+            # Objects that the transaction deletes still have a name in its events.
+            self.advance([(transaction, [change for change in changes if change.new is not None])])
+            for change in sorted(changes, key=lambda change: change.kind is not Stack):
+                try:
+                    events += self._events_of(transaction, change)
+                except Exception as error:  # every manager would fail on the same object
+                    _log.exception("event.dropped", error)
+            self.advance([(transaction, [change for change in changes if change.new is None])])
+        for position, event in enumerate(events, last_position(index - 1) + 1):
+            event.index, event.position = index, position
+            if event.level and event.kind == types.OBJECT_KIND_TASK:  # one replica speaks for those that fare alike
+                key = (event.attributes["service"], event.action, event.reason)
+                event.level = DETAIL if key in repeated else event.level
+                repeated.add(key)
+        return events
+
+    def _events_of(self, transaction: StoreChanges, change: Event) -> list[ClusterEvent]:
+        item = change.new or change.old
+        if item is None or isinstance(item, VolumeCopy):
+            return []
+        facts = list(self._facts(change.old, change.new, by_user=bool(transaction.author)))
+        swarm = swarm_events(change, transaction.proposed_at_unix_ms)
+        if not facts and not swarm:
+            return []
+        events = [
+            ClusterEvent(
+                timestamp_unix_ms=transaction.proposed_at_unix_ms,
+                kind=SCHEMA[change.kind].number,
+                object_id=item.id,
+                object_name=name_of(item) or item.id,
+                level=level,
+                action=action,
+                reason=reason,
+                author=transaction.author,
+                attributes=self._attributes(item),
+                labels=None if isinstance(item, Task) else labels_of(item),
+            )
+            for level, action, reason in facts or [(DETAIL, "updated", "")]
+        ]
+        events[0].swarm_events.extend(swarm)
+        if isinstance(item, Task) and not item.slot and (node := events[0].attributes.get("node_name")):
+            events[0].object_name = events[0].object_name.replace(item.node_id, node)
+        if isinstance(item, Task) and events[0].action in ("failed", "rejected"):
+            events[0].failure, events[0].output = item.status.reason, transaction.task_outputs.get(item.id, "")
+        return events
+
+    def _attributes(self, item: StoreObject) -> dict[str, str]:
+        attributes = {}
+        stack = item if isinstance(item, Stack) else self._known.get(getattr(item, "stack_id", ""))
+        if isinstance(stack, Stack):
+            attributes = {"stack": stack.annotations.name, "version": str(stack.current.number)}
+        if isinstance(item, Service | Task):
+            attributes["service"] = item.service_name if isinstance(item, Task) else name_of(item)
+        if node_id := item.id if isinstance(item, Node) else item.node_id if isinstance(item, Task) else "":
+            node = self._known.get(node_id)
+            attributes |= {"node": node_id, "node_name": (node and name_of(node)) or node_id}
+        return attributes
+
+    def _facts(self, old: StoreObject | None, new: StoreObject | None, *, by_user: bool) -> Iterator[_Fact]:
+        if isinstance(new, Task):
+            yield from _task_facts(old if isinstance(old, Task) else Task(), new)
+            return
+        if new is not None and (fault := getattr(new, "fault", "")) != getattr(old, "fault", ""):
+            yield (FAILURE, "faulted", fault) if fault else (SUCCESS, "fault cleared", "")
+        was_there, is_there = (item is not None and not getattr(item, "pending_delete", False) for item in (old, new))
+        if isinstance(new, Stack) and is_there:
+            yield from self._stack_facts(old if isinstance(old, Stack) else Stack(), new)
+        elif was_there != is_there and (item := new or old) is not None:
+            is_notable = _is_notable(item, by_user=by_user) and not (isinstance(item, Node) and is_there)
+            yield CHANGE if is_notable else DETAIL, "created" if is_there else "removed", ""
+        elif isinstance(old, Node) and isinstance(new, Node):
+            yield from _node_facts(old, new)
+        elif isinstance(old, Service) and isinstance(new, Service) and is_there and not is_standalone(new):
+            yield from _service_facts(old, new, by_user=by_user)
+        elif new is not None and getattr(old, "spec", None) != getattr(new, "spec", None):
+            yield CHANGE if _is_notable(new, by_user=by_user) else DETAIL, "updated", ""
+
+    def _stack_facts(self, old: Stack, new: Stack) -> Iterator[_Fact]:
+        version = new.current
+        is_new = version.number != old.current.number
+        if is_new:
+            restored = f"rollback to version {version.restored_version}" if version.restored_version else ""
+            yield CHANGE, "deployed", restored or version.message
+        if version.outcome in _OUTCOMES and (is_new or version.outcome != old.current.outcome):
+            level, action = _OUTCOMES[version.outcome]
+            services = (item for item in self._known.values() if isinstance(item, Service) and item.stack_id == new.id)
+            causes = (f"{name_of(item)}: {cause}" for item in services if (cause := _failure_of(item)))
+            yield level, action, "" if level == SUCCESS else min(causes, default="")
+
+
+def _is_notable(item: StoreObject, *, by_user: bool) -> bool:
+    """Returns whether changes to an object are more than details of a deploy or of a container's run."""
+    if isinstance(item, Service):
+        return not is_standalone(item)
+    if isinstance(item, Cluster | Node | Stack):
+        return True
+    return by_user and not isinstance(item, Task) and (isinstance(item, Volume) or not getattr(item, "stack_id", ""))
+
+
+def _failure_of(service: Service) -> str:
+    if service.update_status.state not in (0, types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_COMPLETED):
+        return service.update_status.message
+    return "its tasks failed or did not start in time" if service.outcome == objects.RELEASE_OUTCOME_FAILED else ""
+
+
+def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fact]:
+    before, after, state = old.spec, new.spec, new.update_status.state
+    has_new_state = state != old.update_status.state and state in _UPDATES
+    is_rollback = has_new_state and state == types.UPDATE_STATE_ROLLBACK_STARTED
+    if has_new_state and (is_rollback or before == after):
+        level, action = _UPDATES[state]
+        yield CHANGE if by_user else level, action, "" if by_user or level == SUCCESS else new.update_status.message
+    elif before != after:
+        replicas = before.mode.replicated.replicas, after.mode.replicated.replicas
+        images = before.task.container.image, after.task.container.image
+        if replicas[0] != replicas[1]:
+            yield CHANGE, "scaled", f"from {replicas[0]} to {replicas[1]}"
+        if before.task.force_update != after.task.force_update and task_states.is_same_program(before, after):
+            yield CHANGE, "restarted", ""
+        elif replicas[0] == replicas[1] or not task_states.is_same_program(before, after):
+            yield CHANGE, "updated", f"image {images[1]}, was {images[0]}" if images[0] != images[1] else ""
+    elif new.outcome != old.outcome and new.outcome == objects.RELEASE_OUTCOME_FAILED:
+        yield DETAIL if new.stack_id else FAILURE, "failed", _failure_of(new)
+    elif new.outcome != old.outcome and new.outcome == objects.RELEASE_OUTCOME_SUCCEEDED:
+        yield DETAIL if new.stack_id else SUCCESS, "converged", ""
+    if new.waits_for and new.waits_for != old.waits_for:
+        yield DETAIL, "waiting", new.waits_for
+
+
+def _node_facts(old: Node, new: Node) -> Iterator[_Fact]:
+    if (status := node_status(new)) != node_status(old):
+        if status == "ready":
+            yield SUCCESS, "ready" if old.status.since_unix_ms else "joined", ""
+        elif status in ("down", "unhealthy"):
+            yield WARNING if new.description.stop_reason else FAILURE, status, node_problems(new) or new.status.message
+        else:
+            yield DETAIL, status, new.status.message
+    if node_availability(new) != node_availability(old):
+        yield CHANGE, _AVAILABILITIES[node_availability(new)], ""
+    if node_role(new) != node_role(old):
+        yield CHANGE, "promoted" if node_role(new) == "manager" else "demoted", ""
+    if new.spec.annotations != old.spec.annotations:
+        yield CHANGE, "updated", "its name or labels changed"
+    if new.manager.leader and not old.manager.leader:
+        yield CHANGE, "leader", ""
+    if {old.manager.reachability, new.manager.reachability} == _REACHABILITIES:
+        is_back = new.manager.reachability == objects.REACHABILITY_REACHABLE
+        yield (SUCCESS, "reachable", "") if is_back else (WARNING, "unreachable", "")
+
+
+def _task_facts(old: Task, new: Task) -> Iterator[_Fact]:
+    before, after = old.status, new.status
+    if after.unschedulable and not before.unschedulable:
+        yield WARNING, "pending", after.message
+    elif before.state != after.state or not old.id:
+        action = task_states.state_name(after.state)
+        has_failed = task_states.has_failed(new) and after.reason != types.FAILURE_REASON_NODE_DOWN
+        yield FAILURE if has_failed else DETAIL, action, after.error or after.message
+    elif old.desired_state != new.desired_state:
+        yield DETAIL, f"desired {task_states.state_name(new.desired_state)}", after.message
+    elif before.health.state != after.health.state:
+        yield DETAIL, "health changed", after.health.last_output
+    elif before.paused != after.paused:
+        yield DETAIL, "paused" if after.paused else "resumed", after.notice
+    elif after.oom_kills not in (0, before.oom_kills):
+        yield WARNING, "out of memory", after.notice
+    elif before.limits != after.limits and not after.limits.error:
+        yield DETAIL, "limits changed", after.notice
+    elif before.message != after.message:
+        yield DETAIL, "status changed", after.message

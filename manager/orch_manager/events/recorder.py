@@ -1,0 +1,219 @@
+"""Records the events of the log entries that this manager applies, and copies missed ones from the other managers.
+
+Applying an entry only queues it. Its events are derived in a thread, a second later or when somebody reads them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+from orch_manager.clock import Clock
+from orch_manager.events.database import EventDatabase, gap_event
+from orch_manager.events.derivation import EventDeriver, last_position
+from orch_manager.members.peers import Peers
+from orch_manager.members.view import members_of
+from orch_manager.store.changes import Committed
+from orch_manager.store.store import Store
+from orch_proto import defaults
+from orch_proto.control_pb2 import ClusterEvent, EventsRequest
+from orch_proto.objects_pb2 import Cluster, Node, Service, Stack
+from orch_rpc.errors import OrchError, Unavailable
+
+_T = TypeVar("_T")
+_SAVE_DELAY_S: Final = 1.0
+_EXPIRY_PERIOD_S: Final = 600.0
+_COPY_PERIOD_S: Final = 5.0
+#: The changes that may wait for the thread. Beyond this, their events become a gap.
+_QUEUED_CHANGES: Final = 100_000
+PAGE_EVENTS: Final = 500
+
+
+@dataclass(frozen=True, slots=True)
+class _Entry:
+    index: int
+    time_unix_ms: int
+    transactions: Sequence[Committed] = ()
+    #: Set if the entries up to `index` were skipped.
+    deriver: EventDeriver | None = None
+
+
+class EventRecorder:
+    """The event store of one manager. Create it before the store starts, so that it sees the replayed log.
+
+    Args:
+        store: the cluster state.
+        directory: where the events are kept.
+        clock: the time source.
+        peers: a client for the other managers, or None for a standalone manager.
+    """
+
+    def __init__(self, store: Store, directory: Path, clock: Clock, peers: Peers | None) -> None:
+        self._store = store
+        self._directory = directory
+        self._clock = clock
+        self._peers = peers
+        self._thread = ThreadPoolExecutor(1, "events")
+        self._database: EventDatabase | None = None
+        self._deriver = EventDeriver()
+        self._queue: list[_Entry] = []
+        self._queued_changes = 0
+        self._has_new_gap = asyncio.Event()
+        self._copied = asyncio.Event()
+        self._copied.set()
+        self._missing: list[ClusterEvent] = []
+        store.on_applied = self._queue_entry
+
+    def _queue_entry(self, index: int, transactions: Sequence[Committed] | None) -> None:
+        self._queued_changes += sum(len(changes) for _, changes in transactions or ()) + 1
+        if self._queued_changes > _QUEUED_CHANGES:
+            self._queue, self._queued_changes, transactions = [], 0, None
+        if transactions is None:
+            known = EventDeriver([*self._store.all(Node), *self._store.all(Stack), *self._store.all(Service)])
+            self._queue.append(_Entry(index, self._clock.unix_ms(), deriver=known))
+        else:
+            time_ms = transactions[-1][0].proposed_at_unix_ms if transactions else 0
+            self._queue.append(_Entry(index, time_ms, transactions))
+
+    async def use(self, function: Callable[[EventDatabase], _T]) -> _T:
+        """Runs a function in the database's thread. Raises `Unavailable` if the database fails."""
+
+        def run() -> _T:
+            database = self._database = self._database or EventDatabase(self._directory)
+            try:
+                return function(database)
+            except sqlite3.Error as error:
+                if type(error) is sqlite3.DatabaseError:
+                    position, index = last_position(database.coverage.index), database.coverage.index
+                    database.close()
+                    database.recover(error)
+                    database.coverage.index = index
+                    database.add_gap(gap_event(0, position, 0, self._clock.unix_ms()))
+                raise Unavailable("cannot read the events", str(error), "try again") from error
+
+        # The work must be done even if its caller is cancelled, because it may hold queued entries.
+        return await asyncio.shield(asyncio.get_running_loop().run_in_executor(self._thread, run))
+
+    async def flush(self) -> int:
+        """Records the queued entries. Returns the position up to which events can be read."""
+        entries, self._queue, self._queued_changes = self._queue, [], 0
+        key = next((cluster.event_key for cluster in self._store.all(Cluster)), None)
+        index = self._store.index
+        missing = await self.use(partial(self._record, entries, key))
+        if any(gap not in self._missing for gap in missing):
+            self._has_new_gap.set()
+            self._copied.clear()
+        self._missing = missing
+        return last_position(index)
+
+    def _record(self, entries: Sequence[_Entry], key: bytes | None, database: EventDatabase) -> list[ClusterEvent]:
+        if key is not None:
+            database.use_key(key)
+        coverage, events = database.coverage, []
+        for entry in entries:
+            if entry.deriver is not None:
+                self._deriver = entry.deriver
+                if entry.index <= coverage.index:
+                    continue
+                positions = last_position(coverage.index) if coverage.index else 0, last_position(entry.index)
+                database.add_gap(gap_event(*positions, coverage.time_unix_ms, entry.time_unix_ms))
+            elif entry.index <= coverage.index and entry.time_unix_ms <= coverage.time_unix_ms:
+                self._deriver.advance(entry.transactions)  # replayed after a restart
+                continue
+            else:
+                if entry.index <= coverage.index:  # the state was set back, and this index is used again
+                    database.forget_after(last_position(entry.index - 1))
+                events += self._deriver.derive(entry.index, entry.transactions)
+            coverage.index, coverage.time_unix_ms = entry.index, max(coverage.time_unix_ms, entry.time_unix_ms)
+        database.add(events if key is not None else ())
+        return _missing(database)
+
+    async def run(self) -> None:
+        """Saves the events and fills gaps until cancelled."""
+        signal, copying = self._store.signal(), asyncio.create_task(self._keep_copying())
+        try:
+            while True:
+                await self._save()
+                await signal.wait(_EXPIRY_PERIOD_S)
+                await asyncio.sleep(_SAVE_DELAY_S)
+        finally:
+            signal.close()
+            copying.cancel()
+            await asyncio.wait([copying])
+
+    async def close(self) -> None:
+        """Saves the remaining events and closes the file."""
+        await self._save()
+        await self.use(EventDatabase.close)
+        self._thread.shutdown(wait=False)
+
+    async def _save(self) -> None:
+        with suppress(Unavailable):
+            await self.flush()
+            await self.use(lambda database: database.save(self._clock.unix_ms()))
+
+    # ---- gaps ----------------------------------------------------------------------------------------
+
+    async def wait_for_copies(self, after_position: int) -> None:
+        """Waits until the other managers have been asked for what is missing after a position."""
+        if self._peers is not None and any(gap.position > after_position for gap in self._missing):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._copied.wait(), defaults.EVENT_COPY_WAIT_MS / 1000)
+
+    async def _keep_copying(self) -> None:
+        while self._peers is not None:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._has_new_gap.wait(), _COPY_PERIOD_S if self._missing else None)
+            self._has_new_gap.clear()
+            own_id = self._store.engine.status().member_id
+            for other in sorted(members_of(self._store.engine), key=lambda view: not view.reachable):
+                with suppress(OrchError):
+                    for gap in reversed(self._missing if other.member.raft_id != own_id else ()):
+                        await self._copy(self._peers, other.member.address, gap)
+            if not self._has_new_gap.is_set():
+                self._copied.set()
+
+    async def _copy(self, peers: Peers, address: str, gap: ClusterEvent) -> None:
+        """Replaces a gap with the events that another manager has for it, and with that manager's gaps."""
+        events: list[ClusterEvent] = []
+        gaps: list[ClusterEvent] = []
+
+        def write(database: EventDatabase, *, is_complete: bool = False) -> list[ClusterEvent]:
+            database.add(events)
+            if is_complete and gap in database.coverage.gaps:
+                database.coverage.gaps.remove(gap)
+                for remaining in gaps:
+                    database.add_gap(remaining)
+            if events:
+                database.save(self._clock.unix_ms())
+            if database.is_failing:
+                raise Unavailable("cannot copy events", "they cannot be written")
+            return _missing(database)
+
+        request = EventsRequest(after_position=gap.gap.after_position, until_position=gap.position)
+        async with aclosing(peers.events(address, request)) as stream:
+            async for event in stream:
+                if event.HasField("gap"):
+                    if not event.gap.HasField("budget"):
+                        event.gap.after_position = max(event.gap.after_position, gap.gap.after_position)
+                        event.gap.since_unix_ms = max(event.gap.since_unix_ms, gap.gap.since_unix_ms)
+                    event.timestamp_unix_ms = min(event.timestamp_unix_ms, gap.timestamp_unix_ms)
+                    gaps.append(event)
+                elif event.action:
+                    events.append(event)
+                else:
+                    self._missing = await self.use(partial(write, is_complete=event.position == gap.position))
+                if len(events) == PAGE_EVENTS:
+                    await self.use(write)
+                    events.clear()
+
+
+def _missing(database: EventDatabase) -> list[ClusterEvent]:
+    return [gap for gap in database.gaps() if not gap.gap.HasField("budget")]
