@@ -328,7 +328,7 @@ class ClusterHandle:
         since_unix_ms: int = 0,
         until_unix_ms: int = 0,
         last: int = 0,
-        min_level: int = control.EVENT_LEVEL_DETAIL,
+        min_level: control.EventLevel.ValueType = control.EVENT_LEVEL_DETAIL,
         follow: bool = True,
         **where: str | Iterable[str],
     ) -> AsyncGenerator[control.ClusterEvent]:
@@ -353,7 +353,7 @@ class ClusterHandle:
             since_unix_ms=since_unix_ms,
             until_unix_ms=until_unix_ms,
             last=last,
-            min_level=control.EventLevel.ValueType(min_level),
+            min_level=min_level,
             follow=follow and not 0 < until_unix_ms <= now_unix_ms(),
             filters=[*filters, *as_filters(**where)],
         )

@@ -97,7 +97,7 @@ def test_commands_survive_the_loss_of_the_leader(
             (healthy_cluster.power_off if fault == "kill" else healthy_cluster.freeze)(leader)
 
         shows("local", "lost contact")
-        shows("events", "are not shown")
+        shows("events", "became the leader")
         for name in ("logs", "forwarded"):
             shows(name, f"\n{numbers(name)[-1] + 10}\n")
             seen = numbers(name)

@@ -10,7 +10,7 @@ from orch_cli.connection import connect
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters, parse_time
-from orch_cli.output.escaping import escape_line
+from orch_cli.output.escaping import escape_line, strip_sequences
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import to_json
 from orch_cli.output.units import format_time
@@ -100,9 +100,8 @@ class _Story:
             return
         else:
             self._repeats[key] = 0, event
-        print(
-            _sentence(event), *(f"    {escape_line(line)}" for line in event.output.splitlines()), sep="\n", flush=True
-        )
+        output = (f"    {line}" for line in strip_sequences(event.output).splitlines())
+        print(_sentence(event), *output, sep="\n", flush=True)
 
     def print_repeats(self) -> None:
         for count, event in sorted(self._repeats.values(), key=lambda pair: pair[1].position):

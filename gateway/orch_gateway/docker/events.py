@@ -26,6 +26,8 @@ from orch_proto.types_pb2 import OBJECT_KIND_TASK, ObjectKind
 
 #: Filters that select an object by the start of its name or ID.
 _OBJECT_FILTERS: Final = ("config", "container", "daemon", "network", "node", "plugin", "secret", "service", "volume")
+#: A cluster's event has the time of its proposal, so it can appear this much later.
+_LATE_NS: Final = 5 * 10**9
 _RECONNECT_S: Final = 1.0
 _REPORT_WAIT_S: Final = 1.0
 _REPORT_POLL_S: Final = 0.02
@@ -59,12 +61,17 @@ async def _merged(backend: Backend, since_ns: int, until_ns: int) -> AsyncGenera
     """Yields the past events of both sources in order, and then new ones until `until_ns`, unless that is 0."""
     now_ns = time.time_ns()
     sources: tuple[_Source, ...] = (backend.local_daemon.container_events, partial(_cluster_events, backend))
-    past = [event for source in sources async for event in source(since_unix_ns=since_ns, follow=False)]
+    local, stored = [[event async for event in source(since_unix_ns=since_ns, follow=False)] for source in sources]
+    # The manager has the starts and ends of this node's containers too, from before the daemon's memory begins.
+    remembered = {(event.id, event.action) for event in local}
+    past = local + [event for event in stored if (event.id, event.action) not in remembered]
     for event in sorted(past, key=lambda event: event.time_unix_ns):
-        if event.time_unix_ns < now_ns:
+        if since_ns <= event.time_unix_ns < now_ns:
             yield event
+    shown = {_identity(event) for event in past if now_ns - _LATE_NS <= event.time_unix_ns < now_ns}
     queue: asyncio.Queue[ObjectEvent | OrchError] = asyncio.Queue(1)
-    followers = [asyncio.create_task(_follow(source, backend, max(since_ns, now_ns), queue)) for source in sources]
+    start_ns = max(since_ns, now_ns - _LATE_NS)
+    followers = [asyncio.create_task(_follow(source, backend, start_ns, queue)) for source in sources]
     try:
         with suppress(TimeoutError):
             while True:
@@ -72,12 +79,16 @@ async def _merged(backend: Backend, since_ns: int, until_ns: int) -> AsyncGenera
                     item = await queue.get()
                 if isinstance(item, OrchError):
                     raise item
-                if since_ns <= max(now_ns, item.time_unix_ns):
+                if since_ns <= max(now_ns, item.time_unix_ns) and _identity(item) not in shown:
                     yield item
     finally:
         for follower in followers:
             follower.cancel()
         await asyncio.wait(followers)
+
+
+def _identity(event: ObjectEvent) -> tuple[int, str, str]:
+    return event.time_unix_ns, event.id, event.action
 
 
 async def _follow(

@@ -174,7 +174,7 @@ def _is_notable(item: StoreObject, *, by_user: bool) -> bool:
 
 def _failure_of(service: Service) -> str:
     if service.update_status.state not in (0, types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_COMPLETED):
-        return service.update_status.message
+        return service.update_status.message.split(": ", 1)[-1]  # it starts by repeating the state
     return "its tasks failed or did not start in time" if service.outcome == objects.RELEASE_OUTCOME_FAILED else ""
 
 
@@ -184,7 +184,7 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
     is_rollback = has_new_state and state == types.UPDATE_STATE_ROLLBACK_STARTED
     if has_new_state and (is_rollback or before == after):
         level, action = _UPDATES[state]
-        yield CHANGE if by_user else level, action, "" if by_user or level == SUCCESS else new.update_status.message
+        yield CHANGE if by_user else level, action, "" if by_user or level == SUCCESS else _failure_of(new)
     elif before != after:
         replicas = before.mode.replicated.replicas, after.mode.replicated.replicas
         images = before.task.container.image, after.task.container.image

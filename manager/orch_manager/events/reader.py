@@ -180,7 +180,7 @@ class EventReader:
 
     async def object_events(self, request: ObjectEventsRequest) -> AsyncGenerator[ObjectEvent]:
         """Yields Swarm's events. Past ones include the starts and ends of this node's containers."""
-        stored = EventsRequest(since_unix_ms=max(1, request.since_unix_ns // 10**6), follow=request.follow)
+        stored = EventsRequest(since_unix_ms=max(1, -(-request.since_unix_ns // 10**6)), follow=request.follow)
         async with aclosing(self.events(stored)) as events:
             async for event in events:
                 if event.HasField("gap"):
