@@ -17,7 +17,7 @@ from orch._usage import Usage, read_usage
 from orch._volume_transfers import results
 from orch_proto import defaults
 from orch_proto import specs_pb2 as specs
-from orch_proto.control_pb2 import Filter, Spec, UpdateRequest, VolumeTransfer
+from orch_proto.control_pb2 import Filter, PlanStackResponse, Spec, UpdateRequest, VolumeTransfer
 from orch_proto.node_pb2 import TransferredVolume, UsageCall
 from orch_proto.objects_pb2 import Node, Task
 from orch_rpc.errors import FailedPrecondition
@@ -93,6 +93,11 @@ class Nodes(Objects[Node]):
         """
         request = UpdateRequest(id=node.id, version_index=node.meta.version_index, spec=Spec(node=spec), force=force)
         return await self._update(request, node.description.hostname or node.id)
+
+    async def plan(self, node: Node, spec: specs.NodeSpec, *, force: bool = False) -> PlanStackResponse:
+        """Returns the warnings of `update`, which tasks would leave the node, and where new ones would run."""
+        request = UpdateRequest(id=node.id, spec=Spec(node=spec), force=force)
+        return await self._plan(request, node.description.hostname or node.id)
 
     async def edit(
         self, reference: str, edit: Callable[[specs.NodeSpec], None], *, force: bool = False

@@ -16,6 +16,7 @@ from orch_proto.control_pb2 import (
     GetRequest,
     ListRequest,
     ListResponse,
+    PlanStackResponse,
     RemoveRequest,
     RemoveResponse,
     UpdateRequest,
@@ -126,6 +127,11 @@ class Objects(Generic[T]):
         with rpc_errors(f"update the {self._noun} {name}"):
             response = await self._connection.control.Update(request, timeout=timeout_s)
         return WriteResult(self._unwrap(response.object), tuple(response.warnings))
+
+    async def _plan(self, request: UpdateRequest, name: str, timeout_s: float = CALL_TIMEOUT_S) -> PlanStackResponse:
+        request.kind = self._kind
+        with rpc_errors(f"plan the update of the {self._noun} {name}"):
+            return await self._connection.control.PlanUpdate(request, timeout=timeout_s)
 
     async def _remove(self, reference: str, **options: bool) -> RemoveResponse:
         request = RemoveRequest(kind=self._kind, reference=reference, **options)

@@ -6,7 +6,7 @@ import builtins
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import replace
-from typing import Final
+from typing import Final, Literal
 
 from orch._convergence.evaluation import ServiceConvergence
 from orch._convergence.goals import Goal
@@ -14,7 +14,14 @@ from orch._convergence.removal import RELEASE_TIMEOUT_S, require_removed, wait_f
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
 from orch._objects import Objects, WriteResult, as_filters, repeat_if_out_of_date
 from orch._registries import credentials_for
-from orch_proto.control_pb2 import CreateRequest, ScaleServicesRequest, ServiceScale, Spec, UpdateRequest
+from orch_proto.control_pb2 import (
+    CreateRequest,
+    PlanStackResponse,
+    ScaleServicesRequest,
+    ServiceScale,
+    Spec,
+    UpdateRequest,
+)
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import SecretSpec, ServiceSpec
@@ -100,23 +107,35 @@ class Services(Objects[Service]):
 
         return await repeat_if_out_of_date(attempt)
 
-    async def scale(self, reference: str, replicas: int) -> WriteResult[Service]:
-        """Sets the number of replicas of a service, or of completions of a job.
+    async def scale(self, service: str | Service, replicas: int) -> WriteResult[Service]:
+        """Sets the number of replicas of a service, or of completions of a job. `service` is as in `rollback`.
 
         Raises:
             NotFound: there is no such service.
             InvalidArgument: the service is global, or the number is negative or too large.
         """
-        return WriteResult((await self.scale_many({reference: replicas}))[0])
+        if isinstance(service, str):
+            return WriteResult((await self.scale_many({service: replicas}))[0])
+        return WriteResult((await self._scale({_name(service): replicas}, service.meta.version_index))[0])
 
     async def scale_many(self, replicas: Mapping[str, int]) -> builtins.list[Service]:
         """Scales several services, given by name or ID, in one transaction. The errors are those of `scale`."""
-        action = f"scale {', '.join(replicas)}"
-        if any(count < 0 for count in replicas.values()):
-            raise InvalidArgument(f"cannot {action}", "the number of replicas is negative")
-        scales = [ServiceScale(service=name, replicas=count) for name, count in replicas.items()]
-        with rpc_errors(action):
-            return [*(await self._connection.control.ScaleServices(ScaleServicesRequest(scales=scales))).services]
+        return await self._scale(replicas)
+
+    async def _scale(self, replicas: Mapping[str, int], version_index: int = 0) -> builtins.list[Service]:
+        with rpc_errors(f"scale {', '.join(replicas)}"):
+            return [*(await self._connection.control.ScaleServices(_scales(replicas, version_index))).services]
+
+    async def plan_scale(self, reference: str, replicas: int) -> PlanStackResponse:
+        """Returns which tasks `scale` would stop and where new ones would run. It has the same errors."""
+        with rpc_errors(f"plan to scale {reference}"):
+            return await self._connection.control.PlanScale(_scales({reference: replicas}), timeout=APPLY_TIMEOUT_S)
+
+    async def plan(self, reference: str, action: Literal["restart", "rollback", "resume"]) -> PlanStackResponse:
+        """Returns what one of these methods would change and where new tasks would run. It has the same errors."""
+        request = UpdateRequest(id=reference)
+        setattr(request, action, True)
+        return await self._plan(request, reference, APPLY_TIMEOUT_S)
 
     async def rollback(
         self, service: str | Service, *, force: bool = False, registry_auth: bool | RegistryLogin = False
@@ -143,21 +162,28 @@ class Services(Objects[Service]):
         await self._wait_for_ports(stored, stored.previous_spec, RELEASE_TIMEOUT_S)
         return await self._update(request, stored.spec.annotations.name, APPLY_TIMEOUT_S)
 
-    async def pause(self, reference: str) -> WriteResult[Service]:
-        """Stops a service's update or rollback from replacing further tasks.
+    async def pause(self, service: str | Service) -> WriteResult[Service]:
+        """Stops a service's update or rollback from replacing further tasks. `service` is as in `rollback`.
 
         Raises:
             FailedPrecondition: none is in progress or paused.
         """
-        return await self._update(UpdateRequest(id=reference, pause=True), reference)
+        return await self._act(service, UpdateRequest(pause=True))
 
-    async def resume(self, reference: str) -> WriteResult[Service]:
+    async def resume(self, service: str | Service) -> WriteResult[Service]:
         """Continues an update or rollback that `pause` or a failure has paused. The errors are those of `pause`."""
-        return await self._update(UpdateRequest(id=reference, resume=True), reference)
+        return await self._act(service, UpdateRequest(resume=True))
 
-    async def restart(self, reference: str) -> WriteResult[Service]:
-        """Replaces all tasks of a service in a rolling update. Raises `NotFound` if there is no such service."""
-        return await self._update(UpdateRequest(id=reference, restart=True), reference)
+    async def restart(self, service: str | Service) -> WriteResult[Service]:
+        """Replaces all tasks of a service in a rolling update. `service` is as in `rollback`."""
+        return await self._act(service, UpdateRequest(restart=True))
+
+    async def _act(self, service: str | Service, request: UpdateRequest) -> WriteResult[Service]:
+        if isinstance(service, str):
+            request.id = service
+            return await self._update(request, service)
+        request.id, request.version_index = service.id, service.meta.version_index
+        return await self._update(request, _name(service))
 
     async def remove(self, service: str | Service, *, wait: bool = True) -> Service:
         """Removes a service, and returns it as it was.
@@ -242,6 +268,13 @@ class Services(Objects[Service]):
 
 def _name(service: Service) -> str:
     return service.spec.annotations.name
+
+
+def _scales(replicas: Mapping[str, int], version_index: int = 0) -> ScaleServicesRequest:
+    if any(count < 0 for count in replicas.values()):
+        raise InvalidArgument(f"cannot scale {', '.join(replicas)}", "the number of replicas is negative")
+    scales = (ServiceScale(service=name, replicas=n, version_index=version_index) for name, n in replicas.items())
+    return ScaleServicesRequest(scales=scales)
 
 
 def _is_paused(progress: Progress) -> bool:

@@ -141,6 +141,7 @@ class Stacks(Objects[Stack]):
         timeout_s: float = RELEASE_TIMEOUT_S,
         on_build: Callable[[BuildStatus | BuildEvent | TransferProgress], object] | None = None,
         confirm: Callable[[Sequence[Grant]], bool] | None = None,
+        if_version: int | None = None,
     ) -> Deployment:
         """Builds a stack's missing images, then creates or updates the stack in one transaction.
 
@@ -158,6 +159,7 @@ class Stacks(Objects[Stack]):
             on_build: receives the progress of builds, as in `Images.build_and_deliver`.
             confirm: decides whether new privileges that amount to root on a node are granted. It is called only if
                 there are any. Without it, an administrator's deploy grants them.
+            if_version: raise `OutOfDate` unless the stack is at this version. With 0, it must not exist.
 
         Raises:
             StackFileError: the file is not valid.
@@ -172,6 +174,7 @@ class Stacks(Objects[Stack]):
         with suppress(Unavailable):  # applying retries and reports this
             await wait_for_release(self._connection, spec.services, deadline_s - time.monotonic(), spec.name)
         request.confirm_grants = confirm is not None
+        request.if_version, request.if_absent = if_version or 0, if_version == 0
         response = await self._apply(request, deadline_s)
         if confirm is not None and (risky := [grant for grant in response.grants if grant.needs_confirmation]):
             left_s = deadline_s - time.monotonic()
@@ -181,7 +184,9 @@ class Stacks(Objects[Stack]):
             response = await self._apply(request, time.monotonic() + left_s)
         return _deployment(spec.name, response, started_at_unix_ms)
 
-    async def rollback(self, stack: str | Deployment, *, to: int = 0, force: bool = False) -> Deployment:
+    async def rollback(
+        self, stack: str | Deployment, *, to: int = 0, force: bool = False, if_version: int = 0
+    ) -> Deployment:
         """Deploys an earlier version again, with its images, secrets and configs. Wait for it as for a deploy.
 
         Services that the version lacks are removed. Those that were scaled since keep their replica count.
@@ -190,6 +195,7 @@ class Stacks(Objects[Stack]):
             stack: a name, or a deploy to undo. That fails if the stack has been deployed again since.
             to: a version from `history`. By default, the last one that ran before the current one.
             force: also restore a version that never ran.
+            if_version: the version that the stack must be at.
 
         Raises:
             NotFound: there is no such stack or version.
@@ -201,6 +207,7 @@ class Stacks(Objects[Stack]):
             spec=StackSpec(name=name),
             rollback=StackRollback(to_version=to, force=force),
             request_id=os.urandom(16).hex(),
+            if_version=if_version,
         )
         if isinstance(stack, Deployment):
             request.if_version, request.rollback.to_version = stack.version, to or stack.last_good_version
@@ -210,6 +217,12 @@ class Stacks(Objects[Stack]):
             await wait_for_release(self._connection, specs, RELEASE_TIMEOUT_S)
         response = await self._apply(request, time.monotonic() + APPLY_TIMEOUT_S)
         return _deployment(name, response, started_at_unix_ms)
+
+    async def plan_rollback(self, name: str, *, to: int = 0, force: bool = False) -> PlanStackResponse:
+        """Returns what `rollback` would change and where new tasks would run. It has the same errors."""
+        request = ApplyStackRequest(spec=StackSpec(name=name), rollback=StackRollback(to_version=to, force=force))
+        with rpc_errors(f"plan the rollback of the stack {name}"):
+            return await self._connection.control.PlanStack(request, timeout=APPLY_TIMEOUT_S)
 
     async def history(self, name: str) -> builtins.list[StackVersion]:
         """Returns the stored versions of a stack, newest first. Raises `NotFound` if there is no such stack."""

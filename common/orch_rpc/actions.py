@@ -322,6 +322,10 @@ def _join_tokens(request: ca.JoinTokensRequest, _find: Finder) -> AuditAction:
     return AuditAction(f"rotate the {rotated} join token" if rotated else "show the join tokens")
 
 
+def _planned(action: AuditAction) -> AuditAction:
+    return AuditAction(f"plan to {action.text}", action.subject, action.object_id)
+
+
 def _migrate(request: control.MigrateRequest, _find: Finder) -> AuditAction:
     endpoints = ",".join(each.rpartition("@")[2] for each in request.datastore.endpoints)  # without passwords
     return AuditAction(f"migrate the state to {endpoints or 'the embedded engine'}")
@@ -339,6 +343,8 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Control/Update": _update,
     "Control/Remove": _remove,
     "Control/ScaleServices": _scale,
+    "Control/PlanScale": lambda request, find: _planned(_scale(request, find)),
+    "Control/PlanUpdate": lambda request, find: _planned(_update(request, find)),
     "Control/ShareNetwork": _share,
     "Control/Watch": "watch for changes",
     "Control/Events": "read the events",

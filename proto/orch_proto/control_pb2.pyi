@@ -171,6 +171,7 @@ class ApplyStackRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     CONFIRM_GRANTS_FIELD_NUMBER: _builtins.int
     ROLLBACK_FIELD_NUMBER: _builtins.int
+    IF_ABSENT_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     author: _builtins.str
     """The manager sets this to the caller's name."""
@@ -184,6 +185,8 @@ class ApplyStackRequest(_message.Message):
     """Optional and random. A retry has the same ID, so that it does not run the stack's jobs again."""
     confirm_grants: _builtins.bool
     """If a grant needs confirmation, change nothing and return only the grants."""
+    if_absent: _builtins.bool
+    """Apply only if the stack does not exist."""
     @_builtins.property
     def spec(self) -> _specs_pb2.StackSpec: ...
     @_builtins.property
@@ -207,10 +210,11 @@ class ApplyStackRequest(_message.Message):
         request_id: _builtins.str = ...,
         confirm_grants: _builtins.bool = ...,
         rollback: Global___StackRollback | None = ...,
+        if_absent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["rollback", b"rollback", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "confirm_grants", b"confirm_grants", "if_version", b"if_version", "images_to_build", b"images_to_build", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "confirm_grants", b"confirm_grants", "if_absent", b"if_absent", "if_version", b"if_version", "images_to_build", b"images_to_build", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -423,6 +427,7 @@ class PlacementPlan(_message.Message):
     REPLACED_FIELD_NUMBER: _builtins.int
     STOPPED_FIELD_NUMBER: _builtins.int
     STOP_FIRST_REASON_FIELD_NUMBER: _builtins.int
+    LEAVING_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     placed: _builtins.int
     unplaced: _builtins.int
@@ -436,6 +441,10 @@ class PlacementPlan(_message.Message):
     """Why some old tasks stop before their replacements start, although the service asks for start-first."""
     @_builtins.property
     def by_node(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
+    @_builtins.property
+    def leaving(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeavingTask]:
+        """The first 100 tasks that leave a drained node or stop without a replacement."""
+
     def __init__(
         self,
         *,
@@ -447,14 +456,45 @@ class PlacementPlan(_message.Message):
         replaced: _builtins.int = ...,
         stopped: _builtins.int = ...,
         stop_first_reason: _builtins.str = ...,
+        leaving: _abc.Iterable[Global___LeavingTask] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_node", b"by_node", "explanation", b"explanation", "placed", b"placed", "replaced", b"replaced", "service_name", b"service_name", "stop_first_reason", b"stop_first_reason", "stopped", b"stopped", "unplaced", b"unplaced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_node", b"by_node", "explanation", b"explanation", "leaving", b"leaving", "placed", b"placed", "replaced", b"replaced", "service_name", b"service_name", "stop_first_reason", b"stop_first_reason", "stopped", b"stopped", "unplaced", b"unplaced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PlacementPlan: _TypeAlias = PlacementPlan  # noqa: Y015
+
+@_typing.final
+class LeavingTask(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SLOT_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    NEW_NODE_FIELD_NUMBER: _builtins.int
+    IS_REPLACED_FIELD_NUMBER: _builtins.int
+    slot: _builtins.int
+    """0 for a global service."""
+    node: _builtins.str
+    """The names of its node, if it has one, and of the node that its replacement finds, if any."""
+    new_node: _builtins.str
+    is_replaced: _builtins.bool
+    def __init__(
+        self,
+        *,
+        slot: _builtins.int = ...,
+        node: _builtins.str = ...,
+        new_node: _builtins.str = ...,
+        is_replaced: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_replaced", b"is_replaced", "new_node", b"new_node", "node", b"node", "slot", b"slot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeavingTask: _TypeAlias = LeavingTask  # noqa: Y015
 
 @_typing.final
 class ApplyStackResponse(_message.Message):
@@ -511,7 +551,10 @@ class PlanStackResponse(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     BASE_VERSION_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
+    RESTORED_VERSION_FIELD_NUMBER: _builtins.int
     base_version: _builtins.int
+    restored_version: _builtins.int
+    """Rollbacks only: the version that would be restored."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ObjectChange]: ...
     @_builtins.property
@@ -528,10 +571,11 @@ class PlanStackResponse(_message.Message):
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         base_version: _builtins.int = ...,
         grants: _abc.Iterable[Global___Grant] | None = ...,
+        restored_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_version", b"base_version", "changes", b"changes", "grants", b"grants", "placements", b"placements", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_version", b"base_version", "changes", b"changes", "grants", b"grants", "placements", b"placements", "restored_version", b"restored_version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1014,17 +1058,21 @@ class ServiceScale(_message.Message):
 
     SERVICE_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
+    VERSION_INDEX_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     replicas: _builtins.int
+    version_index: _builtins.int
+    """As in UpdateRequest. 0 skips the check."""
     def __init__(
         self,
         *,
         service: _builtins.str = ...,
         replicas: _builtins.int = ...,
+        version_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["replicas", b"replicas", "service", b"service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["replicas", b"replicas", "service", b"service", "version_index", b"version_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -85,6 +85,16 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.ScaleServicesRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.ScaleServicesResponse.FromString,
                 _registered_method=True)
+        self.PlanScale = channel.unary_unary(
+                '/orch.v1.Control/PlanScale',
+                request_serializer=orch__proto_dot_control__pb2.ScaleServicesRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.PlanStackResponse.FromString,
+                _registered_method=True)
+        self.PlanUpdate = channel.unary_unary(
+                '/orch.v1.Control/PlanUpdate',
+                request_serializer=orch__proto_dot_control__pb2.UpdateRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.PlanStackResponse.FromString,
+                _registered_method=True)
         self.ShareNetwork = channel.unary_unary(
                 '/orch.v1.Control/ShareNetwork',
                 request_serializer=orch__proto_dot_control__pb2.ShareNetworkRequest.SerializeToString,
@@ -224,6 +234,20 @@ class ControlServicer:
 
     def ScaleServices(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PlanScale(self, request, context):
+        """Performs a dry run of ScaleServices.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PlanUpdate(self, request, context):
+        """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -383,6 +407,16 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ScaleServices,
                     request_deserializer=orch__proto_dot_control__pb2.ScaleServicesRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.ScaleServicesResponse.SerializeToString,
+            ),
+            'PlanScale': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlanScale,
+                    request_deserializer=orch__proto_dot_control__pb2.ScaleServicesRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.PlanStackResponse.SerializeToString,
+            ),
+            'PlanUpdate': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlanUpdate,
+                    request_deserializer=orch__proto_dot_control__pb2.UpdateRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.PlanStackResponse.SerializeToString,
             ),
             'ShareNetwork': grpc.unary_unary_rpc_method_handler(
                     servicer.ShareNetwork,
@@ -730,6 +764,60 @@ class Control:
             '/orch.v1.Control/ScaleServices',
             orch__proto_dot_control__pb2.ScaleServicesRequest.SerializeToString,
             orch__proto_dot_control__pb2.ScaleServicesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PlanScale(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/PlanScale',
+            orch__proto_dot_control__pb2.ScaleServicesRequest.SerializeToString,
+            orch__proto_dot_control__pb2.PlanStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PlanUpdate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/PlanUpdate',
+            orch__proto_dot_control__pb2.UpdateRequest.SerializeToString,
+            orch__proto_dot_control__pb2.PlanStackResponse.FromString,
             options,
             channel_credentials,
             insecure,

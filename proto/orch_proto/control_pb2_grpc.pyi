@@ -49,6 +49,10 @@ class ControlStub:
     Update: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateRequest, _control_pb2.UpdateResponse]
     Remove: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveRequest, _control_pb2.RemoveResponse]
     ScaleServices: _grpc.UnaryUnaryMultiCallable[_control_pb2.ScaleServicesRequest, _control_pb2.ScaleServicesResponse]
+    PlanScale: _grpc.UnaryUnaryMultiCallable[_control_pb2.ScaleServicesRequest, _control_pb2.PlanStackResponse]
+    """Performs a dry run of ScaleServices."""
+    PlanUpdate: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateRequest, _control_pb2.PlanStackResponse]
+    """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service."""
     ShareNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.ShareNetworkRequest, _control_pb2.UpdateResponse]
     """Lets the users of a stack prefix attach services to a network that is not theirs, or ends that."""
     Watch: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]
@@ -94,6 +98,10 @@ class ControlAsyncStub(ControlStub):
     Update: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateRequest, _control_pb2.UpdateResponse]  # type: ignore[assignment]
     Remove: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
     ScaleServices: _aio.UnaryUnaryMultiCallable[_control_pb2.ScaleServicesRequest, _control_pb2.ScaleServicesResponse]  # type: ignore[assignment]
+    PlanScale: _aio.UnaryUnaryMultiCallable[_control_pb2.ScaleServicesRequest, _control_pb2.PlanStackResponse]  # type: ignore[assignment]
+    """Performs a dry run of ScaleServices."""
+    PlanUpdate: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateRequest, _control_pb2.PlanStackResponse]  # type: ignore[assignment]
+    """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service."""
     ShareNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.ShareNetworkRequest, _control_pb2.UpdateResponse]  # type: ignore[assignment]
     """Lets the users of a stack prefix attach services to a network that is not theirs, or ends that."""
     Watch: _aio.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]  # type: ignore[assignment]
@@ -196,6 +204,22 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ScaleServicesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ScaleServicesResponse, _abc.Awaitable[_control_pb2.ScaleServicesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def PlanScale(
+        self,
+        request: _control_pb2.ScaleServicesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.PlanStackResponse, _abc.Awaitable[_control_pb2.PlanStackResponse]]:
+        """Performs a dry run of ScaleServices."""
+
+    @_abc_1.abstractmethod
+    def PlanUpdate(
+        self,
+        request: _control_pb2.UpdateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.PlanStackResponse, _abc.Awaitable[_control_pb2.PlanStackResponse]]:
+        """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service."""
 
     @_abc_1.abstractmethod
     def ShareNetwork(

@@ -1182,6 +1182,8 @@ class StackSpec(_message.Message):
     EXTERNAL_NETWORKS_FIELD_NUMBER: _builtins.int
     EXTERNAL_SECRETS_FIELD_NUMBER: _builtins.int
     EXTERNAL_CONFIGS_FIELD_NUMBER: _builtins.int
+    KEPT_SECRETS_FIELD_NUMBER: _builtins.int
+    KEPT_CONFIGS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceSpec]: ...
@@ -1201,6 +1203,12 @@ class StackSpec(_message.Message):
     def external_secrets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def external_configs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def kept_secrets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of those `secrets` and `configs` that have no data, and keep the content that the stack has stored."""
+
+    @_builtins.property
+    def kept_configs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1213,10 +1221,12 @@ class StackSpec(_message.Message):
         external_networks: _abc.Iterable[_builtins.str] | None = ...,
         external_secrets: _abc.Iterable[_builtins.str] | None = ...,
         external_configs: _abc.Iterable[_builtins.str] | None = ...,
+        kept_secrets: _abc.Iterable[_builtins.str] | None = ...,
+        kept_configs: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "external_configs", b"external_configs", "external_networks", b"external_networks", "external_secrets", b"external_secrets", "name", b"name", "networks", b"networks", "secrets", b"secrets", "services", b"services", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "external_configs", b"external_configs", "external_networks", b"external_networks", "external_secrets", b"external_secrets", "kept_configs", b"kept_configs", "kept_secrets", b"kept_secrets", "name", b"name", "networks", b"networks", "secrets", b"secrets", "services", b"services", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

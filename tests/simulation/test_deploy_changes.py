@@ -126,6 +126,8 @@ def test_a_plan_predicts_the_deploy(before: str, after: str, expected: str) -> N
             notes = {task.stop_first_reason for task in cluster.store.all(Task)} - {""}
             assert plan.stop_first_reason in (notes or {""})
             rest.stop_first_reason = plan.stop_first_reason
+            rest.leaving.extend(plan.leaving)
+            assert len(plan.leaving) >= plan.stopped
             assert plan == text_format.Merge(expected, rest)
 
     run(scenario())

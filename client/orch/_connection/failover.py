@@ -27,7 +27,18 @@ from orch_rpc.tls_failures import explain_connection, never_connected
 PROBE_INTERVAL_S: Final = defaults.CLIENT_PROBE_INTERVAL_MS / 1000
 PROBE_TIMEOUT_S: Final = defaults.CLIENT_PROBE_TIMEOUT_MS / 1000
 _READS: Final = frozenset(
-    {"Get", "List", "ClusterInfo", "PlanStack", "DiffStack", "RootStatus", "AuditLog", "NodeInfo"}
+    {
+        "Get",
+        "List",
+        "ClusterInfo",
+        "PlanStack",
+        "PlanScale",
+        "PlanUpdate",
+        "DiffStack",
+        "RootStatus",
+        "AuditLog",
+        "NodeInfo",
+    }
 )
 #: After this many missed probes, calls that can fail over are cancelled. Other calls send a notice.
 _MISSES_SUSPECT: Final = 2

@@ -79,13 +79,16 @@ class Process:
         return self.exit_code
 
     async def wait_until_started(self) -> bytes:
-        """Discards the output until a spawned command is running or has exited. Call it before any other read.
+        """Waits until a spawned command is running or has exited. Call it before any other read.
 
         Returns:
             The last chunk of standard error. If the command could not be run, it gives the reason.
         """
         reason = b""
         while (message := await self._receive()).HasField("exec_output"):
+            if message.exec_output.stdout:  # this can overtake the report of the start
+                self._unread = message
+                break
             reason = message.exec_output.stderr
         return reason
 

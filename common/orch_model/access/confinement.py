@@ -259,10 +259,10 @@ _OTHER_SPECS: Final[_Table] = {
 _REQUESTS: Final[_Table] = {
     "ApplyStackRequest": {
         **_allowed("spec source author prune if_version resolve_image images_to_build request_id"),
-        **_allowed("confirm_grants rollback"),
+        **_allowed("confirm_grants rollback if_absent"),
     },
     "StackSpec": {
-        **_allowed("name external_networks external_secrets external_configs"),
+        **_allowed("name external_networks external_secrets external_configs kept_secrets kept_configs"),
         **dict.fromkeys(("services", "networks", "secrets", "configs", "volumes"), Allowed.AS_SPEC),
     },
     "Spec": {
@@ -276,7 +276,7 @@ _REQUESTS: Final[_Table] = {
     "UpdateRequest": _allowed("kind id version_index spec rollback restart pause resume credentials force"),
     "RemoveRequest": _allowed("kind reference force container_only"),
     "ScaleServicesRequest": _allowed("scales"),
-    "ServiceScale": _allowed("service replicas"),
+    "ServiceScale": _allowed("service replicas version_index"),
     "ClusterInfoRequest": _allowed("all_managers"),  # ignored unless the caller may see the datastore
     "GetRequest": _allowed("kind reference stale"),
     "ListRequest": _allowed("kind filters stale paged page_token brief changed_since"),

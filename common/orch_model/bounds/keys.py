@@ -92,6 +92,13 @@ _KEYS: Final = {
     "SecretSpec": {"data": "content", "templated": "template_driver"},
     "ConfigSpec": {"data": "content", "templated": "template_driver"},
 }
+#: Fields that orch derives from other settings. They never get a line of their own.
+INTERNAL_FIELDS: Final = frozenset(
+    (
+        "args_set", "entrypoint_set", "image_digest", "digest", "image_architecture", "platforms_from_image",
+        "secret_id", "config_id", "grants", "force_update", "delay_remainder_ns", "create_on_only_node", "node_id",
+    )
+)  # fmt: skip
 #: The keys that are the same in every message.
 _COMMON: Final = {"annotations": "", "file": "", "driver_options": "driver_opts"}
 _UNIT: Final = re.compile(r"(_unix)?_(ms|ns|bytes|pem)$")

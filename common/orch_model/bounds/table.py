@@ -189,6 +189,7 @@ _OTHER_SPECS: Final[_Table] = {
         "name": NAME,
         **_fields(Many(defaults.STACK_OBJECTS), "services networks secrets configs volumes"),
         **_fields(Many(defaults.STACK_OBJECTS, NAME), "external_networks external_secrets external_configs"),
+        **_fields(Many(defaults.STACK_OBJECTS, NAME), "kept_secrets kept_configs"),
     },
     "NetworkSpec": {
         "driver": NAME,
@@ -246,7 +247,7 @@ _CONTROL: Final[_Table] = {
     "RemoveRequest": {"reference": REFERENCE},
     "ShareNetworkRequest": {"network": REFERENCE, "stack_prefix": WORD},
     "ScaleServicesRequest": {"scales": Many(1000)},
-    "ServiceScale": {"service": REFERENCE, "replicas": REPLICAS},
+    "ServiceScale": {"service": REFERENCE, "replicas": REPLICAS, "version_index": UINT64},
     "WatchRequest": {"kinds": Many(16), "filters": Many(64)},
     "EventsRequest": {
         **_fields(TIME, "since_unix_ms until_unix_ms"),

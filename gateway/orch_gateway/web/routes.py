@@ -9,7 +9,7 @@ from typing import Final
 from aiohttp import web
 
 from orch_docker.documents import Json
-from orch_gateway.web import usage
+from orch_gateway.web import actions, shell, usage
 from orch_gateway.web.calls import Call, CallServer, Route, Viewer
 from orch_gateway.web.feed import Feeds
 
@@ -28,6 +28,8 @@ ROUTES: Final = {
     for route in (
         Route("state", _state),
         # One line for each module, in alphabetical order.
+        *actions.ROUTES,
+        *shell.ROUTES,
         *usage.ROUTES,
     )
 }

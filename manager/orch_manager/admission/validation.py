@@ -82,12 +82,14 @@ def stack(spec: StackSpec) -> Problems:
         ("config", spec.configs, config),
         ("volume", spec.volumes, volume),
     )
+    kept = {*(("secret", name) for name in spec.kept_secrets), *(("config", name) for name in spec.kept_configs)}
     for label, items, check in parts:
         names = [item.annotations.name for item in items]
         yield from (f"{label} {name} is defined twice" for name in _duplicates(names))
         for item in items:
             problems = [*spec_size_problems(item)] or check(item)
-            yield from (f"{label} {item.annotations.name}: {problem}" for problem in problems)
+            allowed = NO_CONTENT if (label, item.annotations.name) in kept else ""
+            yield from (f"{label} {item.annotations.name}: {problem}" for problem in problems if problem != allowed)
     if any(item.task.HasField("standalone") for item in spec.services):
         yield "a stack cannot contain standalone containers"
     if len(spec.services) > 1:

@@ -122,6 +122,8 @@ class StackScope:
             "Control/Update": self._update,
             "Control/Remove": self._remove,
             "Control/ScaleServices": self._scale,
+            "Control/PlanScale": self._scale,
+            "Control/PlanUpdate": self._update,
             "Control/CallNodes": self._call_nodes,
             "Control/TransferVolume": self._transfer_volume,
             "Control/Logs": self._logs,

@@ -20,6 +20,7 @@ from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.node_data import apply_availability, check_node_removal
 from orch_manager.control.nodes import NodeRules, removal_problem
+from orch_manager.control.plans import plan_write
 from orch_manager.control.references import check_not_removed, removal_obstacle, users_of
 from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.images import apply_pins, check_restorable, pins_of, resolve_images
@@ -52,7 +53,14 @@ from orch_model.images.registries import login_name
 from orch_model.limits import spec_size_problems
 from orch_model.services.modes import is_global, is_job
 from orch_model.services.releases import ROLLBACK_STATES
-from orch_proto.control_pb2 import CreateRequest, RemoveRequest, ScaleServicesRequest, Spec, UpdateRequest
+from orch_proto.control_pb2 import (
+    CreateRequest,
+    PlanStackResponse,
+    RemoveRequest,
+    ScaleServicesRequest,
+    Spec,
+    UpdateRequest,
+)
 from orch_proto.objects_pb2 import (
     Cluster,
     Config,
@@ -251,7 +259,7 @@ class ObjectApi:
         current = resolve(self._store, kind, request.id)
         if request.pause or request.resume:
             return await self._pause_or_resume(request, current), []
-        what = f"cannot {'roll back' if request.rollback else 'update'} {label_of(kind)} {name_of(current)}"
+        what = _cannot_update(request, current)
         owner = request.spec.service if request.spec.HasField("service") else getattr(current, "spec", None)
         await in_thread(self._store, partial(_check_credentials, request, owner, what))
         spec: Any = None
@@ -297,6 +305,7 @@ class ObjectApi:
 
         def write(transaction: Transaction) -> Service:
             service = transaction.edit(Service, current.id)
+            _check_version(service, request.version_index, what)
             if request.pause:
                 edited = with_update_paused(service, author, what)
             else:
@@ -337,8 +346,7 @@ class ObjectApi:
     def _write_update(
         self, transaction: Transaction, request: UpdateRequest, item: Any, *, spec: Any, what: str
     ) -> StoreObject:
-        if request.version_index and item.meta.version_index != request.version_index:
-            raise OutOfDate(what, "it has changed since it was read", "read it again and retry")
+        _check_version(item, request.version_index, what)
         if isinstance(item, Service):
             if request.rollback or request.restart:
                 spec = self._restart_or_rollback_spec(item, request, what)
@@ -405,35 +413,78 @@ class ObjectApi:
             NotFound: a service does not exist.
             InvalidArgument: a count is too large, or a service is global.
         """
-        names = ", ".join(scale.service for scale in request.scales)
-        what = f"cannot scale {names or 'nothing'}"
-
-        def write(transaction: Transaction) -> list[str]:
-            scaled: dict[str, Service] = {}
-            for scale in request.scales:
-                found: Service = resolve(transaction, Service, scale.service)
-                if is_global(found):
-                    raise InvalidArgument(
-                        what,
-                        f"service {scale.service} is global: it runs one task on every eligible node",
-                        "use placement constraints to select the nodes",
-                    )
-                edited = with_replicas(found, scale.replicas, self._clock.unix_ms())
-                _check("service", edited.spec, what)
-                if edited.spec.mode != found.spec.mode or found.pending_delete:
-                    admit_services(transaction, [ServiceWrite(edited.spec, found)], what)
-                scaled[found.id] = edited
-            check_quotas(transaction, scaled.values(), what)
-            for edited in scaled.values():
-                if edited != transaction.get(Service, edited.id):
-                    transaction.update(edited)
-            return list(scaled)
-
+        what = _cannot_scale(request)
+        write = partial(self._write_scales, request, what)
         with translate_errors(what):
             ids = await self._store.update(rechecked(request, write), reason="scale", in_thread=True)
         for scale in request.scales:
             _log.info("service.scaled", service=scale.service, replicas=scale.replicas)
         return [service for item in ids if (service := self._store.get(Service, item)) is not None]
+
+    def _write_scales(self, request: ScaleServicesRequest, what: str, transaction: Transaction) -> list[str]:
+        scaled: dict[str, Service] = {}
+        for scale in request.scales:
+            found: Service = resolve(transaction, Service, scale.service)
+            _check_version(found, scale.version_index, what)
+            if is_global(found):
+                raise InvalidArgument(
+                    what,
+                    f"service {scale.service} is global: it runs one task on every eligible node",
+                    "use placement constraints to select the nodes",
+                )
+            edited = with_replicas(found, scale.replicas, self._clock.unix_ms())
+            _check("service", edited.spec, what)
+            if edited.spec.mode != found.spec.mode or found.pending_delete:
+                admit_services(transaction, [ServiceWrite(edited.spec, found)], what)
+            scaled[found.id] = edited
+        check_quotas(transaction, scaled.values(), what)
+        for edited in scaled.values():
+            if edited != transaction.get(Service, edited.id):
+                transaction.update(edited)
+        return list(scaled)
+
+    # ---- plan ----------------------------------------------------------------------------------------
+
+    async def plan_scale(self, request: ScaleServicesRequest) -> PlanStackResponse:
+        """Returns what `scale` would change and where the new tasks would run. It raises the same errors."""
+        what = _cannot_scale(request)
+
+        def write(transaction: Transaction) -> list[str]:
+            self._write_scales(request, what, transaction)
+            return []
+
+        with translate_errors(what):
+            return await plan_write(self._store, rechecked(request, write), self._clock.unix_ms())
+
+    async def plan_update(self, request: UpdateRequest) -> PlanStackResponse:
+        """Returns what `update` would change and where the new tasks would run. It raises the same errors."""
+        kind = kind_of(request.kind)
+        current = resolve(self._store, kind, request.id)
+        what = _cannot_update(request, current)
+        spec: Any = None
+        if request.rollback or request.restart:
+            restored = self._restart_or_rollback_spec(current, request, what)
+            await check_restorable(self._calls, [restored.task], [current.spec.task], what)
+        elif kind is Node:
+            spec = self._new_spec(request.spec, kind, what)
+            await in_thread(self._store, partial(_check, "node", spec, what))
+        elif kind is not Service or not request.resume:
+            raise InvalidArgument(what, "only restarting, rolling back, resuming and changing a node can be planned")
+
+        def write(transaction: Transaction) -> list[str]:
+            item: Any = transaction.edit(kind, current.id)
+            if kind is Node:
+                warnings = apply_availability(transaction, item, spec, force=request.force)
+                self._write_update(transaction, request, item, spec=spec, what=what)
+                return warnings + self._nodes.warnings(transaction, current, item)
+            if request.resume:
+                transaction.update(with_update_running(item, self._clock.unix_ms(), what))
+            else:
+                self._write_update(transaction, request, item, spec=None, what=what)
+            return []
+
+        with translate_errors(what):
+            return await plan_write(self._store, rechecked(request, write), self._clock.unix_ms())
 
     # ---- remove --------------------------------------------------------------------------------------
 
@@ -483,6 +534,19 @@ class ObjectApi:
             )
         _log.info("object.removed", kind=label_of(kind), name=name, id=object_id)
         return object_id, name, warnings + self._nodes.warnings(self._store, node, None)
+
+
+def _cannot_update(request: UpdateRequest, current: StoreObject) -> str:
+    return f"cannot {'roll back' if request.rollback else 'update'} {label_of(type(current))} {name_of(current)}"
+
+
+def _cannot_scale(request: ScaleServicesRequest) -> str:
+    return f"cannot scale {', '.join(scale.service for scale in request.scales) or 'nothing'}"
+
+
+def _check_version(item: StoreObject, version_index: int, what: str) -> None:
+    if version_index and item.meta.version_index != version_index:
+        raise OutOfDate(what, "it has changed since it was read", "read it again and retry")
 
 
 def _check_credentials(request: CreateRequest | UpdateRequest, spec: object, what: str) -> None:

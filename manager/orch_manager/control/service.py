@@ -164,6 +164,16 @@ class ControlService(ControlServicer):
             services=[redacted(item).service for item in await self._objects.scale(request)]
         )
 
+    async def PlanScale(self, request: control.ScaleServicesRequest, context: _Context) -> control.PlanStackResponse:
+        """Returns what scaling would change."""
+        await self._barrier(stale=is_stale(context))
+        return await self._objects.plan_scale(request)
+
+    async def PlanUpdate(self, request: control.UpdateRequest, context: _Context) -> control.PlanStackResponse:
+        """Returns what an update would change."""
+        await self._barrier(stale=is_stale(context))
+        return await self._objects.plan_update(request)
+
     async def ShareNetwork(self, request: control.ShareNetworkRequest, context: _Context) -> control.UpdateResponse:
         """Shares or unshares a network."""
         del context

@@ -74,6 +74,8 @@ _HERE: Final = (
 #: Read-only methods that the leader serves.
 _LEADER_READS: Final = (
     "Control/PlanStack",
+    "Control/PlanScale",
+    "Control/PlanUpdate",
     "Control/DiffStack",
     "Control/Logs",
     "CA/NodeCertificateStatus",

@@ -69,6 +69,17 @@ def restore_passwords(container: ContainerSpec, stored: ContainerSpec) -> None:
             )
 
 
+def with_passwords(spec: VolumeSpec, stored: VolumeSpec) -> VolumeSpec:
+    """Returns a volume's spec with the stored options, if it has those that `hide_passwords` makes of them."""
+    result = copy.deepcopy(stored)
+    hide_passwords(result)
+    if (result.driver, result.driver_options) != (spec.driver, spec.driver_options):
+        return spec
+    result.CopyFrom(spec)
+    result.driver_options.update(stored.driver_options)
+    return result
+
+
 def _driver_options(item: Message) -> Iterator[MutableMapping[str, str]]:
     parts: list[Message] = []
     match item:

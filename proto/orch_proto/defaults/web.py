@@ -11,3 +11,9 @@ PAGE_CONFIRM_MS: Final = _group.add(
 PAGE_EVENTS: Final = _group.add("recent events that a page keeps", 500, "count", "limit", "it asks for older ones")
 PAGE_CALLS: Final = _group.add("concurrent requests of a page", 32, "count", "limit", "a view needs about five")
 PAGE_CALL_INPUTS: Final = _group.add("unread messages of a request", 64, "count", "limit", "such as a shell's input")
+PAGE_FILE_TIMEOUT_MS: Final = _group.add(
+    "loading a stack file", 20_000, "ms", "limit", "real files take under a second"
+)
+PAGE_FILE_MEMORY_BYTES: Final = _group.add("memory for a stack file", 512 << 20, "bytes", "limit", "as address space")
+PAGE_FILE_JOBS: Final = _group.add("stack files loaded at once", 2, "count", "limit", "each in a process; one per user")
+PAGE_SHELL_WINDOW: Final = _group.add("unconfirmed messages of a shell", 16, "count", "limit", "in each direction")

@@ -7,8 +7,8 @@ import re
 import pytest
 
 from orch_compose import attributes
-from orch_manager.control.stacks.changes import INTERNAL_FIELDS, field_changes
-from orch_model.bounds.keys import with_key
+from orch_manager.control.stacks.changes import field_changes
+from orch_model.bounds.keys import INTERNAL_FIELDS, with_key
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, ServiceSpec, VolumeSpec
 from request_fields import field_paths, is_map
 from unit.compose.loading import load

@@ -1,3 +1,159 @@
-// Buttons that change the cluster.
-export const ActionButton = () => null;
-export const ActionDialog = () => null;
+// The buttons that change the cluster, and the dialog that previews each change before it is confirmed.
+import { plural } from "./format.js";
+import { Command, Dialog, Failure, Loading } from "./parts.js";
+import { Plan, Warning } from "./plan.js";
+import { ShellDialog } from "./shell.js";
+import { CallError, call, useCall } from "./socket.js";
+import { hasRole, isLive, named, services } from "./state.js";
+import { html, signal, useRef, useState } from "./vendor/preact.js";
+
+const NO_TASKS = "No task is started or stopped.";
+/** For each action: its question before the name, its button, what it always means, and the role that it needs. */
+const ACTIONS = {
+  scale: { ask: "Scale", verb: "Scale", ifEmpty: "Nothing changes." },
+  restart: { ask: "Restart", verb: "Restart", note: "Its tasks are replaced as in an update." },
+  "rollback-service": { ask: "Roll back", verb: "Roll back" },
+  pause: { ask: "Pause the update of", verb: "Pause" },
+  resume: { ask: "Resume the update of", verb: "Resume" },
+  "rollback-stack": { ask: "Roll back", verb: "Roll back", ifEmpty: "Nothing changes." },
+  "remove-stack": {
+    ask: "Remove", verb: "Remove", note: "Its networks, secrets, configs and history go too. Its volumes are kept.",
+  },
+  deploy: { ask: "Deploy", verb: "Deploy", ifEmpty: "Nothing changes." },
+  drain: { ask: "Drain", verb: "Drain", note: "It gets no new tasks until it is activated.", role: "admin" },
+  "pause-node": { ask: "Pause", verb: "Pause", note: "It keeps its tasks, but gets no new ones.", role: "admin" },
+  activate: { ask: "Activate", verb: "Activate", note: "It accepts tasks again. Running tasks stay.", role: "admin" },
+  promote: { ask: "Promote", verb: "Promote", note: "As a manager, it holds all keys and secrets.", role: "admin" },
+  demote: { ask: "Demote", verb: "Demote", note: "It becomes a worker.", role: "admin" },
+  shell: {},
+};
+const UNKNOWN_OUTCOME = new CallError({
+  kind: "OutcomeUnknown",
+  what: "the connection was lost, so the outcome is unknown",
+  advice: "the change may have been made: check the state before you repeat it",
+});
+
+const current = signal(null);
+
+/** Opens the dialog of `{action, name, ...arguments}`. Its `onDone` is called once the change has been made. */
+export const openAction = (request) => (current.value = request);
+
+/** A button that opens an action's dialog. It is absent if the user may not do that, and off while the page is stale. */
+export function ActionButton({ action, name, version, task, label, primary }) {
+  if (!ACTIONS[action] || !hasRole(ACTIONS[action].role ?? "deploy")) return null;
+  const open = () => openAction({ action, name, version, task });
+  return html`<button class=${primary ? "main" : null} disabled=${!isLive.value} onclick=${open}>${label}</button>`;
+}
+
+/** The dialog of the current action, if any. */
+export function ActionDialog() {
+  if (!current.value) return null;
+  const Content = current.value.action === "shell" ? ShellDialog : Question;
+  return html`<${Content} ...${current.value} onClose=${() => (current.value = null)} />`;
+}
+
+function Stepper({ value, onChange }) {
+  const type = (event) => onChange(event.target.validity.valid ? Number(event.target.value) : "");
+  return html`<p class="stepper">
+    <button type="button" aria-label="One fewer" onclick=${() => onChange(Math.max(0, value - 1))}>−</button>
+    <input type="number" min="0" required autofocus aria-label="Replicas" value=${value} oninput=${type} />
+    <button type="button" aria-label="One more" onclick=${() => onChange(Number(value) + 1)}>+</button>
+  </p>`;
+}
+
+function Preview({ action, plan }) {
+  const { note, ifEmpty = NO_TASKS } = ACTIONS[action];
+  if (action === "pause") {
+    const held = plural(Number(plan.placements[0]?.replaced ?? 0), "task");
+    return html`<p>Replacements that have begun go on. ${held} will keep the old version until you resume.</p>`;
+  }
+  return html`<${Plan} plan=${plan} ifEmpty=${ifEmpty} />${note && html`<p class="dim">${note}</p>`}`;
+}
+
+function Risks({ risks, isAccepted, onChange }) {
+  if (!risks.length) return null;
+  return html`${risks.map((text) => html`<${Warning} text=${text} />`)}
+    <label class="check">
+      <input type="checkbox" checked=${isAccepted} onchange=${(event) => onChange(event.target.checked)} />
+      I accept this
+    </label>`;
+}
+
+/** Runs an action at most once at a time. `outcome` has `busy`, `error` or `warnings`. */
+function useAct(onSuccess) {
+  const [outcome, setOutcome] = useState({});
+  const isBusy = useRef(false); // unlike state, this is already set when a second click arrives
+  async function act(args) {
+    if (isBusy.current) return;
+    isBusy.current = true;
+    setOutcome({ busy: true });
+    try {
+      const { warnings } = await call("act", args);
+      setOutcome({ warnings });
+      onSuccess(warnings);
+    } catch (error) {
+      setOutcome({ error: error.kind === "Disconnected" ? UNKNOWN_OUTCOME : error });
+    }
+  }
+  function reset() {
+    isBusy.current = false;
+    setOutcome({});
+  }
+  return { outcome, act, reset };
+}
+
+function Question({ onClose, onDone, ...request }) {
+  const { action, name } = request;
+  const [replicas, setReplicas] = useState(() => named(services, name)?.desired ?? 1);
+  const [round, setRound] = useState(0);
+  const [accepted, setAccepted] = useState("[]");
+  const [typed, setTyped] = useState("");
+  const { outcome, act, reset } = useAct((warnings) => {
+    onDone?.();
+    if (!warnings.length && current.value?.name === name) onClose();
+  });
+  const args = { ...request, replicas, round };
+  const { data: plan, error } = useCall("preview", replicas === "" ? null : args);
+  const risks = JSON.stringify(plan?.risks ?? []);
+  const isAccepted = risks === "[]" || accepted === risks;
+  const isRemoval = action === "remove-stack";
+  const isSent = Object.keys(outcome).length > 0;
+  const isReady = plan && !error && isLive.value && isAccepted && !isSent && (!isRemoval || typed === name);
+  function submit(event) {
+    event.preventDefault();
+    if (isReady) act({ ...args, version: plan.version, seen: plan.seen, accepted: plan.risks });
+  }
+  function lookAgain() {
+    reset();
+    setRound(round + 1);
+  }
+  const version = plan?.version ?? request.version;
+  const title = `${ACTIONS[action].ask} ${name}${version ? ` to version ${version}` : ""}?`;
+  return html`<${Dialog} title=${title} class="action" onClose=${onClose}><form onsubmit=${submit}>
+    <fieldset disabled=${isSent}>
+      ${action === "scale" && html`<${Stepper} value=${replicas} onChange=${setReplicas} />`}
+      <div class="preview" aria-live="polite">
+        ${error ? html`<${Failure} error=${error} />`
+          : plan ? html`<${Preview} action=${action} plan=${plan} />`
+          : replicas !== "" && html`<${Loading} what="the preview" />`}
+      </div>
+      ${plan && html`<${Risks} risks=${plan.risks} isAccepted=${isAccepted}
+        onChange=${(isChecked) => setAccepted(isChecked ? risks : "[]")} />`}
+      ${isRemoval && html`<label class="check">
+        Type its name <input autocomplete="off" value=${typed} oninput=${(event) => setTyped(event.target.value)} />
+      </label>`}
+    </fieldset>
+    ${plan && html`<${Command} command=${plan.command} />`}
+    ${outcome.error && html`<${Failure} error=${outcome.error} />`}
+    <div role="status">
+      ${outcome.busy ? "Working…" : outcome.warnings && "Done, with warnings:"}
+      ${outcome.warnings?.map((text) => html`<${Warning} text=${text} />`)}
+    </div>
+    <footer>
+      <button type="button" onclick=${onClose}>${isSent ? "Close" : "Cancel"}</button>
+      ${outcome.error || error
+        ? html`<button key="again" type="button" disabled=${!isLive.value} onclick=${lookAgain}>Look again</button>`
+        : html`<button class=${isRemoval ? "danger" : "main"} disabled=${!isReady}>${ACTIONS[action].verb}</button>`}
+    </footer>
+  </form><//>`;
+}

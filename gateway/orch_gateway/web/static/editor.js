@@ -1,3 +1,94 @@
-// A stack's file.
-export const StackFile = () => null;
-export const StackChanges = () => null;
+// A stack's file, to read or to edit and deploy, and what a version of it changed.
+import { openAction } from "./actions.js";
+import { link } from "./format.js";
+import { Empty, Failure, Loading } from "./parts.js";
+import { Changes } from "./plan.js";
+import { useCall } from "./socket.js";
+import { hasRole, isLive, named, servicesOf, stacks, user } from "./state.js";
+import { html, signal, useState } from "./vendor/preact.js";
+
+const EXAMPLE = 'services:\n  web:\n    image: nginx:alpine\n    ports: ["8080:80"]\n';
+
+/** The edits that have not been deployed, as `{text, opened}` by stack name. They outlast a visit to another view. */
+const drafts = signal(new Map());
+addEventListener("beforeunload", (event) => drafts.value.size && event.preventDefault());
+
+function setDraft(name, draft) {
+  const all = new Map(drafts.value).set(name, draft);
+  if (!draft) all.delete(name);
+  drafts.value = all;
+}
+
+/** A text area with line numbers, which the messages about a file refer to. */
+function Text({ text, label, onInput }) {
+  const numbers = text.split("\n").map((_, index) => index + 1);
+  return html`<div class="editor">
+    <div aria-hidden="true">${numbers.join("\n")}</div>
+    <textarea aria-label=${label} rows=${numbers.length + 1} wrap="off" spellcheck=${false} autocapitalize="off"
+      readonly=${!onInput} value=${text} oninput=${(event) => onInput(event.target.value)}></textarea>
+  </div>`;
+}
+
+function Editor({ name, file }) {
+  const [newName, setNewName] = useState(user.value.prefix ?? "");
+  const [prune, setPrune] = useState(false);
+  const draft = drafts.value.get(name);
+  const { text, opened } = draft ?? file;
+  const edit = (edited) => setDraft(name, edited === file.text ? null : { text: edited, opened });
+  function onDone() {
+    setDraft(name, null);
+    location.hash = link("stacks", name || newName);
+  }
+  function plan(event) {
+    event.preventDefault();
+    openAction({ action: "deploy", name: name || newName, text, opened, prune, onDone });
+  }
+  return html`<form onsubmit=${plan}>
+    ${!name && html`<label class="check">
+      Name <input required autocapitalize="off" value=${newName} oninput=${(event) => setNewName(event.target.value)} />
+    </label>`}
+    <${Text} text=${text} label="Stack file" onInput=${edit} />
+    ${name && html`<label class="check">
+      <input type="checkbox" checked=${prune} onchange=${(event) => setPrune(event.target.checked)} />
+      <span>Remove what is no longer in the file (<code>--prune</code>)</span>
+    </label>`}
+    <p class="buttons">
+      <button class="main" disabled=${!isLive.value}>Show the plan</button>
+      ${draft && html`<button type="button" onclick=${() => setDraft(name, null)}>Discard changes</button>`}
+      <span class="dim">Nothing changes until you have confirmed the plan.</span>
+    </p>
+  </form>`;
+}
+
+/** The file of a stack, or of a new one if `name` is empty. Readers cannot edit it. */
+export function StackFile({ name }) {
+  const counts = servicesOf(name).map((service) => [service.desired, service.update]).join();
+  const version = named(stacks, name)?.versions[0]?.number;
+  const { data, error } = useCall("stack-file", name ? { name } : null, [version, counts]);
+  const file = name ? data : { text: EXAMPLE, source: EXAMPLE, opened: "" };
+  if (!file) return error ? html`<${Failure} error=${error} />` : html`<${Loading} what="the file" />`;
+  const isExported = file.text !== file.source;
+  return html`<div class="file">
+    ${error && html`<${Failure} error=${error} />`}
+    ${isExported && html`<p class="dim">
+      orch wrote this file from what runs now${file.source && ", which the deployed file alone does not describe"}.
+    </p>`}
+    ${hasRole("deploy") ? html`<${Editor} key=${name} name=${name} file=${file} />`
+      : html`<${Text} text=${file.text} label="Stack file" />`}
+    ${isExported && file.source && html`<details>
+      <summary>The file as it was deployed</summary><${Text} text=${file.source} label="The deployed file" />
+    </details>`}
+  </div>`;
+}
+
+/** What a version of a stack changed, compared with the one before it. */
+export function StackChanges({ name, version }) {
+  const { data, error } = useCall("stack-changes", { name, version }, [named(stacks, name)?.versions[0]?.at]);
+  const none = data?.from ? "No setting changed." : version > 1 ? "No earlier version is kept." : "It is the first.";
+  return html`<section>
+    <h2>What version ${version} changed</h2>
+    ${error ? html`<${Failure} error=${error} />`
+      : !data ? html`<${Loading} />`
+      : data.changes.length ? html`<${Changes} changes=${data.changes} />` : html`<${Empty}>${none}<//>`}
+  </section>`;
+}

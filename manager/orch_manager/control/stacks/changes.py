@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from orch_model.bounds.keys import with_key
+from orch_model.bounds.keys import INTERNAL_FIELDS, with_key
 from orch_model.enums import enum_word
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_proto import types_pb2
@@ -24,13 +24,6 @@ from orch_support.units import format_duration_ms, format_size_bytes
 #: change in place.
 _TASK_FIELDS: Final = ("task.", "endpoint.ports", "endpoint.mode")
 _NO_RESTART: Final = ("task.placement", "task.resources.limits", "task.disconnect_grace_ms")
-#: Fields that orch derives from other settings. They never get a line of their own.
-INTERNAL_FIELDS: Final = frozenset(
-    (
-        "args_set", "entrypoint_set", "image_digest", "digest", "image_architecture", "platforms_from_image",
-        "secret_id", "config_id", "grants", "force_update", "delay_remainder_ns", "create_on_only_node", "node_id",
-    )
-)  # fmt: skip
 #: How the entries of a list are told apart: the suffix of the list's key, and the fields that the suffix already shows.
 _ENTRIES: Final[Mapping[str, tuple[Callable[[Any], str], tuple[str, ...]]]] = {
     "Mount": (lambda item: f"[{item.target}]", ("target",)),

@@ -38,6 +38,7 @@ from orch_manager.state.objects import copy_spec
 from orch_manager.state.registry_credentials import check_mountable
 from orch_manager.state.stack_versions import has_same_programs, last_that_ran
 from orch_manager.state.volume_copies import current_copies
+from orch_manager.state.volume_options import with_passwords
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
@@ -186,6 +187,8 @@ class DeploymentPlanner:
         if stack is not None and stack.pending_delete:
             raise FailedPrecondition(self._what, "it is being removed", "wait until it is gone: orch stack ls")
         version = stack.current.number if stack is not None else 0
+        if self._request.if_absent and stack is not None:
+            raise OutOfDate(self._what, "it exists already", "review the current version and try again")
         if self._request.if_version and version != self._request.if_version:
             reason = f"it is at version {version}, not {self._request.if_version}"
             raise OutOfDate(self._what, reason, "review the current version and try again")
@@ -295,7 +298,11 @@ class DeploymentPlanner:
         if self._restored is not None:
             known[name] = self._restore_content(kind, spec, current, content_ids(self._restored, kind)[name])
             return
-        same = current is not None and hmac.compare_digest(current.spec.data, spec.data)
+        is_kept = name in (self._spec.kept_secrets if kind is Secret else self._spec.kept_configs)
+        if is_kept and (current is None or current.spec.templated != spec.templated):
+            why = "has no stored content to keep" if current is None else "needs its content for a new template_driver"
+            raise FailedPrecondition(self._what, f"{SCHEMA[kind].label} {name} {why}", "deploy it with orch deploy")
+        same = is_kept or (current is not None and hmac.compare_digest(current.spec.data, spec.data))
         if same and current.spec.templated == spec.templated:
             known[name] = current.id
             if current.spec.annotations != spec.annotations:
@@ -344,6 +351,7 @@ class DeploymentPlanner:
         found = next(iter(self._reader.find(Volume, name=spec.annotations.name)), None)
         if found is not None and found.stack_id not in ("", self._result.stack_id):
             self._own(Volume, spec.annotations.name)
+        spec = with_passwords(spec, (found or Volume()).spec)
         if found is None:
             new = Volume(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id)
             self._result.creates.append(new)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
+from typing import Final
 
 from orch_manager.control_loops.orchestrator import jobs, rolling_update, slots
 from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext, SetDesired
@@ -21,8 +22,10 @@ from orch_manager.store.tables import StoreReader
 from orch_model.network import features
 from orch_model.services.job_completions import current_run
 from orch_model.services.modes import Slot, is_job, slot_of
-from orch_proto.control_pb2 import PlacementPlan
+from orch_proto.control_pb2 import LeavingTask, PlacementPlan
 from orch_proto.objects_pb2 import Network, Node, Service, Task, VolumeCopy
+
+_MOST_LEAVING: Final = 100
 
 
 def service_context(reader: StoreReader, service: Service, nodes: Mapping[str, Node], now_ms: int) -> ServiceContext:
@@ -48,16 +51,25 @@ class _Rollout:
             for action in actions
             if isinstance(action, SetDesired) and action.desired_state > task_states.RUNNING
         }
+        stopped.update(self._slots.deferred)  # these leave their node a little later
         for task_id in stopped:
             nodes.drop_task(task_id)
         #: Tasks that need a node, by slot.
         self._pending = {action.slot: self._new_task(action.slot) for action in actions if isinstance(action, Create)}
+        moved = (slot for slot, live in self._slots.live.items() if all(t.id in self._slots.deferred for t in live))
+        self._pending.update({slot: self._new_task(slot) for slot in moved})
+        self._leaving: dict[Slot, LeavingTask] = {}
         #: Tasks that the update replaces, by slot.
         self._old: dict[Slot, list[Task]] = {}
         outdated = []
         for slot, live in self._slots.live.items():
             left = [task for task in live if task.id not in stopped]
             self._plan.stopped += not left and slot not in self._pending
+            if not left and len(self._leaving) < _MOST_LEAVING:
+                node = context.nodes.get(live[0].node_id, Node()).description.hostname
+                self._leaving[slot] = self._plan.leaving.add(
+                    slot=live[0].slot, node=node, is_replaced=slot in self._pending
+                )
             self._old[slot] = [task for task in left if rolling_update.needs_replacement(self._slots, task)]
             current = [task for task in left if task not in self._old[slot]]
             if current and current[0].status.state < task_states.ASSIGNED:
@@ -65,6 +77,8 @@ class _Rollout:
                 self._make_way(slot)
             elif left and not current and slot not in self._pending and self._slots.accepts_new_task(slot):
                 outdated.append(slot)
+        if context.service.update_status.state in rolling_update.PAUSED:
+            outdated = []
         self._queue = deque(rolling_update.in_update_order(self._slots, outdated))
         self._plan.replaced = len(outdated)
 
@@ -112,6 +126,8 @@ class _Rollout:
         node = self._nodes.infos[placement.node_id].node
         self._plan.by_node[node.description.hostname or node.id] += 1
         self._plan.placed += 1
+        if leaving := self._leaving.get(slot_of(placement.task)):
+            leaving.new_node = node.description.hostname or node.id
         del self._pending[slot_of(placement.task)]
         self._stop_old(slot_of(placement.task))
         return True

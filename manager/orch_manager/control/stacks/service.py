@@ -145,6 +145,7 @@ class StackApi:
             warnings=[*facts.warnings, *deployment.warnings],
             base_version=stack.current.number if stack is not None else 0,
             grants=deployment.grants,
+            restored_version=restored.number if restored else 0,
         )
 
     async def remove(self, request: RemoveStackRequest) -> RemoveStackResponse:

@@ -1,0 +1,202 @@
+"""Writes a stack file for stored specs: the reverse of `loader`. The file needs no variables and no env files."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+import yaml
+
+from orch_compose.service.resources import BY_DEVICE
+from orch_model.bounds.keys import INTERNAL_FIELDS, with_key
+from orch_model.enums import enum_word
+from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
+from orch_proto import types_pb2 as types
+from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
+from orch_support.units import format_duration_ms, format_size_bytes
+
+_Table = dict[str, Any]
+#: The fields that `_Writer` handles, and those that a file implies.
+_SKIPPED: Final = INTERNAL_FIELDS | {
+    *("mounts", "networks", "secrets", "configs", "depends_on", "privileges", "platforms", "blkio_devices"),
+    *("Annotations.name", "NetworkAttachmentConfig.target", "Dependency.service", "VolumeOptions.driver"),
+}
+_DEFAULTS: Final = {("mode", "ingress"), ("protocol", "tcp"), ("deploy.endpoint_mode", "vip"), ("driver", "overlay")}
+#: The fields whose values a file spells in its own way.
+_SPELLINGS: Final[Mapping[str, Callable[[Any], object]]] = {
+    "env": lambda items: dict(item.partition("=")[::2] for item in items),
+    "hosts": lambda items: [f"{item.hostname}={item.address}" for item in items],
+    "ulimits": lambda items: {item.name: {"soft": item.soft, "hard": item.hard} for item in items},
+    "generic": lambda items: [{"discrete_resource_spec": {"kind": i.kind, "value": i.discrete}} for i in items],
+    "ignore_volume_location": lambda _: "any",
+    "non_recursive": lambda _: "disabled",
+    "disable_ipv4": lambda _: False,
+    "templated": lambda _: "golang",
+    "nano_cpus": lambda value: f"{value / 1e9:.9f}".rstrip("0").rstrip("."),
+    "proxy_protocol": lambda value: f"v{value}",
+}
+
+
+class _Dumper(yaml.SafeDumper):
+    """Also quotes the strings that only YAML 1.2 reads as numbers, such as ``1e3``."""
+
+
+_Dumper.add_implicit_resolver("tag:yaml.org,2002:float", re.compile(r"[-+.\d][\da-fA-Fox.+-]*$"), list("-+.0123456789"))
+
+
+def export_stack(stack: StackSpec) -> str:
+    """Returns the file of a stack whose services refer to networks by name. It names files for secrets and configs."""
+    return yaml.dump(_escaped(_Writer(stack).file()), Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=2**30)
+
+
+def seccomp_file(service: ServiceSpec) -> str:
+    """Returns the name that an exported file has for the seccomp profile of a service."""
+    return f"{service.annotations.name}.seccomp.json"
+
+
+class _Writer:
+    def __init__(self, stack: StackSpec) -> None:
+        self._stack = stack
+        self._sections: dict[str, _Table] = {"networks": {}, "volumes": {}, "secrets": {}, "configs": {}}
+
+    def file(self) -> _Table:
+        for section in ("secrets", "configs"):
+            for item in getattr(self._stack, section):
+                self._declare(section, item.annotations.name)
+        services = {self._key(item.annotations.name): self._service(item) for item in self._stack.services}
+        if self._sections["networks"].get("default", True) is None:
+            del self._sections["networks"]["default"]
+        return {"services": services, **{name: table for name, table in self._sections.items() if table}}
+
+    def _key(self, name: str) -> str:
+        return name.removeprefix(f"{self._stack.name}_")
+
+    def _declare(self, section: str, name: str, implied: VolumeSpec | None = None) -> str:
+        """Adds a top-level entry, and returns its key. What the stack neither owns nor implies is external."""
+        spec = next((item for item in getattr(self._stack, section) if item.annotations.name == name), implied)
+        key = re.sub(r"[^\w.-]+", "-", self._key(name))
+        entry: _Table = _table(spec) if spec else {"external": True}
+        if spec and section in ("secrets", "configs"):
+            entry["file"] = f"./{key}"
+        while True:
+            named = entry if name == (f"{self._stack.name}_{key}" if spec else key) else {"name": name, **entry}
+            if self._sections[section].setdefault(key, named or None) == (named or None):
+                return key
+            key += "-2"
+
+    def _service(self, spec: ServiceSpec) -> _Table:
+        task, container = spec.task, spec.task.container
+        table = {"image": container.image, **_table(spec)}
+        mode = spec.mode.WhichOneof("mode") or "replicated"
+        if mode != "replicated":
+            _put(table, "deploy.mode", mode.replace("_", "-"))
+        if mode.startswith("replicated") and "replicas" not in table.get("deploy", ()):
+            _put(table, "deploy.replicas", 0)
+        for key, is_set in (("entrypoint", container.entrypoint_set), ("command", container.args_set)):
+            table |= {key: []} if is_set and key not in table else {}
+        for item in () if task.placement.platforms_from_image else task.placement.platforms[:1]:
+            table["platform"] = "/".join(filter(None, (item.os, item.architecture, item.variant)))
+        for device in task.resources.limits.blkio_devices:
+            for key, (value_key, field) in BY_DEVICE.items():
+                if value := getattr(device, field):
+                    entries = table.setdefault("blkio_config", {}).setdefault(key, [])
+                    entries.append({"path": device.path, value_key: value})
+        networks = {self._declare("networks", item.target): _table(item) for item in task.networks}
+        for entry in networks.values():
+            if aliases := [name for name in entry.pop("aliases", ()) if name != self._key(spec.annotations.name)]:
+                entry["aliases"] = aliases
+        rest = {
+            "ports": [_port(port) for port in table.pop("ports", ())],
+            "privileged": container.privileges.privileged,
+            "security_opt": list(_security_options(spec)),
+            "networks": {} if networks == {"default": {}} else networks,
+            "volumes": [self._mount(mount) for mount in container.mounts if not mount.tmpfs.options],
+            "tmpfs": [_tmpfs(mount) for mount in container.mounts if mount.tmpfs.options],
+            "secrets": [self._reference("secrets", item.secret_name, item.file) for item in container.secrets],
+            "configs": [self._reference("configs", item.config_name, item.file) for item in container.configs],
+            "depends_on": {self._key(item.service): {"required": False, **_table(item)} for item in spec.depends_on},
+        }
+        return table | {key: value for key, value in rest.items() if value}
+
+    def _reference(self, section: str, name: str, file: types.FileTarget) -> object:
+        key, entry = self._declare(section, name), _table(file)
+        return key if entry == {"target": key} else {"source": key, **entry}
+
+    def _mount(self, mount: types.Mount) -> object:
+        entry, options = _table(mount), mount.volume
+        if mount.type == types.MOUNT_TYPE_VOLUME and mount.source:
+            implied = VolumeSpec(driver=options.driver.name, driver_options=options.driver.options)
+            entry["source"] = self._declare(
+                "volumes", mount.source, implied if NAMESPACE_LABEL in options.labels else None
+            )
+        is_short = mount.bind.create_on_only_node or (entry.get("type") == "volume" and "volume" not in entry)
+        if not is_short or not mount.source or ":" in mount.source + mount.target:
+            return entry
+        flags = ",".join(filter(None, ("ro" * mount.read_only, mount.bind.propagation)))
+        return ":".join(filter(None, (entry["source"], mount.target, flags)))
+
+
+def _table(message: Any, path: str = "", table: _Table | None = None) -> _Table:
+    """Returns the fields that are set, under their keys in a file."""
+    table = {} if table is None else table
+    for field, value in message.ListFields():
+        if field.name in _SKIPPED or f"{message.DESCRIPTOR.name}.{field.name}" in _SKIPPED:
+            continue
+        key = with_key(path, message.DESCRIPTOR.name, field.name)
+        if field.message_type and not field.is_repeated:
+            _table(value, key, table)
+        elif (plain := _plain(field, value)) != {} and not (isinstance(plain, str) and (key, plain) in _DEFAULTS):
+            _put(table, key, plain)
+    return table
+
+
+def _plain(field: Any, value: Any) -> object:
+    if field.name in _SPELLINGS:
+        return _SPELLINGS[field.name](value)
+    if isinstance(value, Mapping):
+        return {name: value[name] for name in sorted(value) if name not in (IMAGE_LABEL, NAMESPACE_LABEL)}
+    if field.is_repeated:
+        return [_table(item) if field.message_type else item for item in value]
+    if field.enum_type:
+        word = enum_word(getattr(types, field.enum_type.name), value)
+        return f"service_{word}" if field.enum_type.name == "DependencyCondition" else word.replace("_", "-")
+    if field.name.endswith(("_ms", "_bytes")):
+        return format_duration_ms(value) if field.name.endswith("_ms") else format_size_bytes(value)
+    return f"0{value:o}" if field.name == "mode" else value
+
+
+def _put(table: _Table, key: str, value: object) -> None:
+    *parents, last = key.split(".")
+    for parent in parents:
+        table = table.setdefault(parent, {})
+    table[last] = value
+
+
+def _port(entry: _Table) -> object:
+    return f"{entry['published']}:{entry['target']}" if entry.keys() == {"published", "target"} else entry
+
+
+def _tmpfs(mount: types.Mount) -> str:
+    size, mode = mount.tmpfs.size_bytes, mount.tmpfs.mode
+    words = ("ro" * mount.read_only, f"size={size}" * bool(size), f"mode={mode:o}" * bool(mode), *mount.tmpfs.options)
+    return f"{mount.target}:{','.join(filter(None, words))}"
+
+
+def _security_options(spec: ServiceSpec) -> Iterator[str]:
+    privileges = spec.task.container.privileges
+    if privileges.HasField("allow_new_privileges") and not privileges.allow_new_privileges:
+        yield "no-new-privileges"
+    if privileges.apparmor:
+        yield f"apparmor={privileges.apparmor}"
+    if privileges.seccomp:
+        yield f"seccomp={'unconfined' if privileges.seccomp == 'unconfined' else seccomp_file(spec)}"
+
+
+def _escaped(value: object) -> object:
+    """Doubles the dollar signs in all values."""
+    if isinstance(value, dict):
+        return {key: _escaped(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_escaped(item) for item in value]
+    return value.replace("$", "$$") if isinstance(value, str) else value

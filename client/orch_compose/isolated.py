@@ -1,0 +1,130 @@
+"""Loads a file that comes without its directory and environment, such as one that was edited in a browser.
+
+Nothing here reads a file or a variable. What the file cannot provide is taken from the stack as it is stored.
+"""
+
+from __future__ import annotations
+
+import errno
+from contextlib import suppress
+from typing import Final
+
+from orch_compose.export import export_stack, seccomp_file
+from orch_compose.loader import LoadedStack, LoadOptions, SourceFile, build_stack, load_model
+from orch_compose.sources import DOTENV
+from orch_compose.syntax.nodes import MapNode, ScalarNode
+from orch_compose.syntax.report import ComposeError, Problem, Report
+from orch_compose.syntax.view import MappingView
+from orch_proto.specs_pb2 import StackSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_BIND
+
+_NO_FILES: Final = "the page cannot read other files"
+_USE_THE_COMMAND: Final = "or deploy the file with orch deploy"
+#: Stands for stored content, as a path and as data. No real path has this character.
+_KEPT: Final = "\0kept"
+
+
+def editable_text(stored: StackSpec, source: str) -> str:
+    """Returns a file that describes a stored stack: `source` if that does so on its own, and otherwise an export."""
+    exported = export_stack(stored)
+    with suppress(ComposeError):
+        if source and _load(source, stored).spec == _load(exported, stored).spec:
+            return source
+    return exported
+
+
+def load_isolated(text: str, stored: StackSpec) -> LoadedStack:
+    """Loads a new file for a stored stack. For a new stack, `stored` has only the name.
+
+    Raises:
+        ComposeError: the file is invalid, or needs other files or variables.
+    """
+    loaded, unedited = _load(text, stored), StackSpec()
+    with suppress(ComposeError):
+        unedited = _load(export_stack(stored), stored).spec
+    # What was not edited stays exactly as it is, even if another client has given it a spelling that no file has.
+    current = {service.annotations.name: service for service in stored.services}
+    for service in loaded.spec.services:
+        if service in unedited.services:
+            service.CopyFrom(current.get(service.annotations.name, service))
+    owned = {volume.annotations.name for volume in stored.volumes}
+    for volume in unedited.volumes:
+        if volume.annotations.name not in owned and volume in loaded.spec.volumes:
+            loaded.spec.volumes.remove(volume)
+    return loaded
+
+
+def _load(text: str, stored: StackSpec) -> LoadedStack:
+    files = {seccomp_file(item): item.task.container.privileges.seccomp for item in stored.services} | {_KEPT: _KEPT}
+
+    def read_file(path: str, _limit: int) -> bytes:
+        if files.get(path):
+            return files[path].encode()
+        raise PermissionError(errno.EACCES, _NO_FILES)
+
+    # Without a directory, relative paths stay relative. An empty env file takes the place of .env.
+    options = LoadOptions("", {}, stored.name, env_files=(SourceFile(DOTENV, ""),))
+    file, report = SourceFile(f"{stored.name}.yml", text), Report()
+    try:
+        model = load_model([file], options, read_file)
+        root = MappingView(model.root, "", report)
+        _keep_contents(root, stored)
+        loaded = build_stack(model, text, read_file)
+        _check_services(root, loaded.spec)
+        for warning in loaded.warnings:
+            if warning.what.startswith("the variable "):  # an empty string could replace a password
+                advice = f"write the value, or $$ for a dollar sign, {_USE_THE_COMMAND}"
+                report.error(warning.mark, warning.path, warning.what, "the page has no variables", advice)
+    except ComposeError as error:
+        own = (problem for problem in error.problems if not problem.mark or problem.mark.file == file.name)
+        report.problems += [_with_advice(problem) for problem in own if problem not in report.problems]
+        if not report.problems:
+            raise
+    report.raise_if_problems()
+    for items, kept in (
+        (loaded.spec.secrets, loaded.spec.kept_secrets),
+        (loaded.spec.configs, loaded.spec.kept_configs),
+    ):
+        for item in items:
+            if item.data == _KEPT.encode():
+                item.ClearField("data")
+                kept.append(item.annotations.name)
+    return loaded._replace(builds=(), warnings=(*loaded.warnings, *report.warnings))
+
+
+def _with_advice(problem: Problem) -> Problem:
+    advice = f"put its settings into this file, {_USE_THE_COMMAND}"
+    return problem._replace(hint=advice) if problem.why == _NO_FILES else problem
+
+
+def _keep_contents(root: MappingView, stored: StackSpec) -> None:
+    """Makes the secrets and configs that come from a file or a variable refer to their stored content."""
+    for section, noun in (("secrets", "secret"), ("configs", "config")):
+        names = {item.annotations.name for item in getattr(stored, section)}
+        for key, view in root.named(section):
+            source = next(filter(view.has, ("file", "environment")), "")
+            if not source or isinstance(view.get("external"), MapNode) or view.boolean("external"):
+                continue
+            name = view.text("name") or f"{stored.name}_{key}"
+            if name not in names:
+                inline = "write it as content:, or " if noun == "config" else ""
+                advice = f"{inline}run `orch {noun} create {name} FILE` and declare it external, {_USE_THE_COMMAND}"
+                view.error(source, f"the stack has no stored {noun} {name}", _NO_FILES + " or variables", advice)
+            entries = {other: node for other, node in view.node.entries.items() if other != source}
+            entries["file"] = ScalarNode(_KEPT, _KEPT, view.mark(source))
+            root.view(section).node.entries[key] = MapNode(entries, view.node.mark, view.node.key_marks)
+
+
+def _check_services(root: MappingView, spec: StackSpec) -> None:
+    """Reports what would mean something else on the machine of the file's author."""
+    for (_, view), service in zip(sorted(root.named("services"), key=lambda pair: pair[0]), spec.services, strict=True):
+        container = service.task.container
+        if view.has("build"):
+            why = f"the service uses the existing image {container.image}"
+            view.warn("build", "the page does not build images", why, "to build it, use orch deploy --build")
+        for name in (name for name, value in view.pairs("environment").items() if value is None):
+            view.warn("environment", f"{name} is left out", "the page has no variables", "write its value")
+        for mount in container.mounts:
+            if mount.type == MOUNT_TYPE_BIND and not mount.source.startswith("/"):
+                what, why = f"the path {mount.source} is relative", "a file on the page is in no directory"
+                view.error("volumes", what, why, "write the absolute path on the node")

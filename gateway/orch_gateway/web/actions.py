@@ -1,0 +1,256 @@
+"""The actions of the page. Each one is previewed with the manager's dry run, and runs only as it was previewed."""
+
+from __future__ import annotations
+
+import hashlib
+import shlex
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, Literal
+
+from google.protobuf.json_format import MessageToDict
+
+from orch import FailedPrecondition, InvalidArgument, NotFound, UserRole, repeat_if_out_of_date
+from orch_docker.documents import Json
+from orch_gateway.web import stack_files
+from orch_gateway.web.calls import Call, Route
+from orch_model.enums import enum_word
+from orch_model.services.releases import version_has_run
+from orch_proto import specs_pb2 as specs
+from orch_proto.control_pb2 import CHANGE_KIND_NONE, CHANGE_KIND_REMOVE, ChangeKind, ObjectChange, PlanStackResponse
+from orch_proto.objects_pb2 import Node, Service, Stack
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, ObjectKind
+
+
+class Changed(FailedPrecondition):
+    """Raised when an object has changed since the preview."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Target:
+    """The object of an action, as it is now."""
+
+    name: str
+    item: Any
+    #: What the user sees of it. The manager's own writes, such as a status, do not change this.
+    spec: Any
+    version: int = 0
+
+    @property
+    def state(self) -> str:
+        digest = hashlib.sha256(self.item.id.encode() + self.spec.SerializeToString(deterministic=True))
+        return f"{self.version}:{digest.hexdigest()[:16]}"
+
+
+@dataclass(frozen=True, slots=True)
+class _Proposal:
+    #: The arguments of the equivalent `orch` command.
+    command: list[str]
+    plan: PlanStackResponse
+    #: Makes the change, unless the object has been written to since it was read. Returns warnings, or what has them.
+    run: Callable[[], Awaitable[Any]]
+    #: What the user must accept explicitly.
+    risks: Sequence[str] = ()
+    details: Json = field(default_factory=dict)
+
+
+async def _service(call: Call) -> _Target:
+    service = await call.client.services.get(call.text("name"))
+    return _Target(service.spec.annotations.name, service, service.spec)
+
+
+async def _node(call: Call) -> _Target:
+    node = await call.client.nodes.get(call.text("name"))
+    return _Target(node.description.hostname or node.id, node, node.spec)
+
+
+async def _stack(call: Call) -> _Target:
+    stack = await call.client.stacks.get(call.text("name"))
+    spec = await stack_files.running_spec(call.client, stack)
+    return _Target(stack.annotations.name, stack, spec, stack.current.number)
+
+
+async def _stack_or_new(call: Call) -> _Target:
+    if not (name := call.text("name")):
+        raise InvalidArgument("cannot deploy the stack", "it has no name", "enter one")
+    with suppress(NotFound):
+        if (target := await _stack(call)).name == name:  # and not the start of an ID
+            return target
+    return _Target(name, Stack(), specs.StackSpec(name=name))
+
+
+async def _scale(call: Call, target: _Target) -> _Proposal:
+    services, replicas = call.client.services, call.integer("replicas")
+    plan = await services.plan_scale(target.name, replicas)
+    command = ["service", "scale", f"{target.name}={replicas}"]
+    return _Proposal(command, plan, partial(services.scale, target.item, replicas))
+
+
+async def _update(verb: Literal["restart", "rollback", "pause", "resume"], call: Call, target: _Target) -> _Proposal:
+    # A pause holds back exactly what resuming would go on with.
+    plan = await call.client.services.plan(target.name, "resume" if verb == "pause" else verb)
+    return _Proposal(["service", verb, target.name], plan, partial(getattr(call.client.services, verb), target.item))
+
+
+async def _change_node(words: str, change: specs.NodeSpec, call: Call, target: _Target) -> _Proposal:
+    nodes, spec = call.client.nodes, specs.NodeSpec()
+    spec.CopyFrom(target.spec)
+    spec.MergeFrom(change)
+    is_drain = change.availability == specs.NODE_AVAILABILITY_DRAIN
+    plan = await nodes.plan(target.item, spec, force=is_drain)
+    risks = list(plan.warnings) if is_drain else []  # the data that stays behind
+    del plan.warnings[: len(risks)]
+    command = ["node", *words.split(), *["--force"] * bool(risks), target.name]
+    return _Proposal(command, plan, partial(nodes.update, target.item, spec, force=bool(risks)), risks)
+
+
+async def _roll_back_stack(call: Call, target: _Target) -> _Proposal:
+    stacks, number = call.client.stacks, call.integer("version")
+    versions = (target.item.current, *target.item.history)
+    force = any(version.number == number and not version_has_run(version) for version in versions)
+    plan = await stacks.plan_rollback(target.name, to=number, force=force)
+    number = plan.restored_version
+    command = ["stack", "rollback", target.name, "--to", str(number), *["--force"] * force]
+    run = partial(stacks.rollback, target.name, to=number, force=force, if_version=target.version)
+    return _Proposal(command, plan, run, [f"version {number} never ran"] * force + _risky(plan), {"version": number})
+
+
+async def _deploy(call: Call, target: _Target) -> _Proposal:
+    stacks, prune = call.client.stacks, call.flag("prune")
+    loaded = await stack_files.load(call.principal.name, target.spec, call.text("text"))
+    plan = await stacks.plan(loaded, prune=prune, resolve_image="changed")
+    plan.warnings.extend(map(str, loaded.warnings))
+    risks = _risky(plan)
+    command = ["deploy", f"{target.name}.yml", "--stack", target.name, "--resolve-image", "changed"]
+    command += ["--prune"] * prune + ["--grant"] * bool(risks)
+    if target.item.id and target.state != (opened := call.text("opened")):
+        what = "since you opened the file" if opened else "of a stack with this name"
+        risks.append(f"{await _last_change(call, target, opened)} {what}; your file replaces that")
+    run = partial(
+        stacks.deploy,
+        loaded,
+        prune=prune,
+        resolve_image="changed",
+        if_version=target.version,
+        confirm=lambda grants: all(grant in plan.grants for grant in grants),
+    )
+    return _Proposal(command, plan, run, risks, {"kept": [*loaded.spec.kept_secrets, *loaded.spec.kept_configs]})
+
+
+async def _remove_stack(call: Call, target: _Target) -> _Proposal:
+    plan = PlanStackResponse()
+    for service in target.spec.services:
+        plan.changes.add(change=CHANGE_KIND_REMOVE, kind=OBJECT_KIND_SERVICE, name=service.annotations.name)
+    return _Proposal(["stack", "rm", target.name], plan, partial(call.client.stacks.remove, target.name, wait=False))
+
+
+def _risky(plan: PlanStackResponse) -> list[str]:
+    grants = (grant for grant in plan.grants if grant.needs_confirmation)
+    return [f"{grant.service} gets {grant.privilege}, with which it can take over a node" for grant in grants]
+
+
+def _on_node(words: str, **change: Any) -> tuple[Any, Any]:
+    return _node, partial(_change_node, words, specs.NodeSpec(**change))
+
+
+#: For each action, how its object is read and how it is proposed.
+_ACTIONS: Final[Mapping[str, tuple[Callable[[Call], Awaitable[_Target]], Callable[..., Awaitable[_Proposal]]]]] = {
+    "scale": (_service, _scale),
+    "restart": (_service, partial(_update, "restart")),
+    "rollback-service": (_service, partial(_update, "rollback")),
+    "pause": (_service, partial(_update, "pause")),
+    "resume": (_service, partial(_update, "resume")),
+    "rollback-stack": (_stack, _roll_back_stack),
+    "remove-stack": (_stack, _remove_stack),
+    "deploy": (_stack_or_new, _deploy),
+    "drain": _on_node("drain", availability=specs.NODE_AVAILABILITY_DRAIN),
+    "pause-node": _on_node("update --availability pause", availability=specs.NODE_AVAILABILITY_PAUSE),
+    "activate": _on_node("activate", availability=specs.NODE_AVAILABILITY_ACTIVE),
+    "promote": _on_node("promote", desired_role=specs.NODE_ROLE_MANAGER),
+    "demote": _on_node("demote", desired_role=specs.NODE_ROLE_WORKER),
+}
+
+
+async def _last_change(call: Call, target: _Target, seen: str) -> str:
+    """Says who changed an object last."""
+    item = target.item
+    if isinstance(item, Stack) and target.version and not seen.startswith(f"{target.version}:"):
+        return f"{item.current.author} deployed version {target.version}"
+    scope = {Stack: "stack", Service: "service", Node: "id"}[type(item)]
+    events = call.client.cluster.events(last=100, follow=False, **{scope: item.id or target.name})
+    authors = [event.author async for event in events if event.author]
+    return f"{authors[-1] if authors else 'somebody'} changed {target.name}"
+
+
+async def _propose(call: Call, *, seen: str | None = None) -> tuple[_Target, _Proposal]:
+    if (action := _ACTIONS.get(call.text("action"))) is None:
+        raise InvalidArgument("invalid request", "the action is not known", "reload the page")
+    read, propose = action
+    target = await read(call)  # first, so that a change during the plan is noticed too
+    if seen is not None and seen != target.state:
+        why = f"{await _last_change(call, target, seen)} after this preview"
+        raise Changed("nothing was changed", why, "look at the new preview")
+    return target, await propose(call, target)
+
+
+def _changes(changes: Iterable[ObjectChange]) -> list[Json]:
+    return [
+        {
+            "change": enum_word(ChangeKind, change.change),
+            "kind": enum_word(ObjectKind, change.kind),
+            "name": change.name,
+            "fields": [[item.path, item.old_value, item.new_value] for item in change.fields],
+        }
+        for change in changes
+        if change.change != CHANGE_KIND_NONE
+    ]
+
+
+async def _preview(call: Call) -> AsyncGenerator[Json]:
+    target, proposal = await _propose(call)
+    plan = proposal.plan
+    yield {
+        "seen": target.state,
+        "command": shlex.join(["orch", *proposal.command]),
+        "changes": _changes(plan.changes),
+        "placements": [MessageToDict(placement) for placement in plan.placements],
+        "grants": [f"{grant.service} gets {grant.privilege}" for grant in plan.grants if grant.is_new],
+        "warnings": list(plan.warnings),
+        "risks": proposal.risks,
+        **proposal.details,
+    }
+
+
+async def _act(call: Call) -> AsyncGenerator[Json]:
+    async def attempt() -> list[str]:
+        _, proposal = await _propose(call, seen=call.text("seen"))
+        if new := [risk for risk in proposal.risks if risk not in call.texts("accepted")]:
+            raise Changed("nothing was changed", f"you have not accepted that {new[0]}", "look at the new preview")
+        warnings = getattr(await proposal.run(), "warnings", ())
+        return [text for text in warnings if text not in proposal.plan.warnings and text not in proposal.risks]
+
+    yield {"warnings": await repeat_if_out_of_date(attempt)}
+
+
+async def _stack_file(call: Call) -> AsyncGenerator[Json]:
+    target = await _stack(call)
+    source = target.item.current.source
+    text = await stack_files.editable_text(call.principal.name, target.spec, source)
+    yield {"text": text, "source": source, "opened": target.state}
+
+
+async def _stack_changes(call: Call) -> AsyncGenerator[Json]:
+    name, number = call.text("name"), call.integer("version")
+    earlier = [version.number for version in await call.client.stacks.history(name) if version.number < number]
+    changes = (await call.client.stacks.diff(name, earlier[0], number)).changes if earlier else ()
+    yield {"from": earlier[0] if earlier else 0, "changes": _changes(changes)}
+
+
+ROUTES: Final = (
+    Route("preview", _preview, UserRole.DEPLOY),
+    Route("act", _act, UserRole.DEPLOY),
+    Route("stack-file", _stack_file),
+    Route("stack-changes", _stack_changes),
+)

@@ -1,0 +1,86 @@
+"""Reads and writes the stack files of the page, in a child process with limited time and memory."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import os
+import sys
+from contextlib import suppress
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+from orch import Client, LoadedStack, NameSource, Problem, ResourceExhausted, StackFileError
+from orch_compose.syntax.nodes import Mark
+from orch_model.services.modes import is_standalone
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Stack
+from orch_proto.specs_pb2 import StackSpec
+
+_COMMAND: Final = (sys.executable, "-P", "-m", "orch_gateway.web.file_worker")
+#: One lock for each user who is waiting, and under the key None the slots that all users share.
+_turns: Final[WeakValueDictionary[str | None, asyncio.Semaphore]] = WeakValueDictionary()
+
+
+async def running_spec(client: Client, stack: Stack) -> StackSpec:
+    """Returns a stack's current version with its services as they are now, which scaling and rollbacks change."""
+    spec = StackSpec()
+    spec.CopyFrom(stack.current.spec)
+    del spec.services[:]
+    names = {network.id: network.spec.annotations.name for network in await client.networks.list()}
+    for service in sorted(await client.services.list(stack=stack.id), key=lambda item: item.spec.annotations.name):
+        if service.stack_id == stack.id and not service.pending_delete and not is_standalone(service):
+            for attachment in service.spec.task.networks:
+                attachment.target = names.get(attachment.target, attachment.target)
+            spec.services.append(service.spec)
+    return spec
+
+
+async def editable_text(user: str, stored: StackSpec, source: str) -> str:
+    """Returns the text that the editor starts from. Deploying it changes nothing."""
+    return str((await _in_child(user, "export", stored, source))["text"])
+
+
+async def load(user: str, stored: StackSpec, text: str) -> LoadedStack:
+    """Loads a file from the page.
+
+    Raises:
+        StackFileError: the file is not valid, or needs other files or variables.
+        ResourceExhausted: it needs too much time or memory.
+    """
+    result = await _in_child(user, "load", stored, text)
+    if "problems" in result:
+        raise StackFileError(_problems(result["problems"]))
+    spec = StackSpec.FromString(base64.b64decode(result["spec"]))
+    return LoadedStack(spec, (), _problems(result["warnings"]), text, NameSource.COMMAND_LINE)
+
+
+def _problems(rows: list[Any]) -> tuple[Problem, ...]:
+    return tuple(Problem(mark and Mark(*mark), *rest) for mark, *rest in rows)
+
+
+async def _in_child(user: str, job: str, stored: StackSpec, text: str) -> Any:
+    """Runs a job. A user has one at a time, so that nobody can take all the slots."""
+    own = _turns.setdefault(user, asyncio.Semaphore())
+    shared = _turns.setdefault(None, asyncio.Semaphore(defaults.PAGE_FILE_JOBS))
+    async with own, shared:
+        request = json.dumps(
+            {"job": job, "stored": base64.b64encode(stored.SerializeToString()).decode(), "text": text}
+        )
+        pipe, environment = asyncio.subprocess.PIPE, {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
+        child = await asyncio.create_subprocess_exec(
+            *_COMMAND, stdin=pipe, stdout=pipe, stderr=asyncio.subprocess.DEVNULL, env=environment, cwd="/"
+        )
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(defaults.PAGE_FILE_TIMEOUT_MS / 1000):
+                    output, _ = await child.communicate(request.encode())
+                if not child.returncode:
+                    return json.loads(output)
+        finally:
+            with suppress(ProcessLookupError):
+                child.kill()
+            await child.communicate()
+    why = "it needs more time or memory than the page allows"
+    raise ResourceExhausted("cannot load the stack file", why, "split the stack, or deploy it with orch deploy")

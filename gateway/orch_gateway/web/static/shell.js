@@ -1,0 +1,51 @@
+// The dialog of a shell in a task. The terminal is loaded only when a shell opens.
+import { Command, Dialog, Empty, Failure } from "./parts.js";
+import { CallError } from "./socket.js";
+import { currentTasks, isLive, named, nodeName, services, taskName } from "./state.js";
+import { html, useEffect, useRef, useState } from "./vendor/preact.js";
+
+const NOT_LOADED = new CallError({ kind: "Unavailable", what: "cannot load the terminal", advice: "reload the page" });
+
+function Session({ task, onLeave }) {
+  const screen = useRef();
+  const [state, setState] = useState({});
+  useEffect(() => {
+    const closed = new AbortController();
+    const report = (change) => setState((before) => ({ ...before, ...change }));
+    import("./terminal.js")
+      .then(({ runShell }) => runShell(screen.current, task, closed.signal, { report, onLeave }))
+      .catch((error) => report({ error: error instanceof CallError ? error : NOT_LOADED }));
+    return () => closed.abort();
+  }, []);
+  const status = "exit" in state ? `The shell has ended with exit code ${state.exit}.`
+    : state.command ? html`<kbd>Ctrl</kbd> <kbd>M</kbd> leaves the terminal. Closing the dialog ends the shell.`
+    : "Connecting…";
+  return html`<div class="screen" hidden=${state.error && !state.command}><div ref=${screen}></div></div>
+    ${state.error ? html`<${Failure} error=${state.error} />` : html`<p class="dim" role="status">${status}</p>`}
+    ${state.command && html`<${Command} command=${state.command} />`}`;
+}
+
+/** Asks for one of the running tasks of the service `name`, and opens a shell in it. */
+export function ShellDialog({ name, task, onClose }) {
+  const service = named(services, name);
+  const running = service ? currentTasks(service).filter((each) => each.state === "running") : [];
+  const [choice, setChoice] = useState(task);
+  const [opened, setOpened] = useState(null);
+  const close = useRef();
+  const chosen = running.find((each) => each.id === choice) ?? running[0];
+  const place = (each) => `${taskName(each)} on ${nodeName(each.node)}`;
+  const open = () => setOpened({ id: chosen.id, place: place(chosen) });
+  return html`<${Dialog} title="A shell in ${opened?.place ?? name}" class=${opened ? "shell" : ""} onClose=${onClose}>
+    ${opened ? html`<${Session} task=${opened.id} onLeave=${() => close.current.focus()} />`
+      : !chosen ? html`<${Empty}>None of its tasks is running.<//>`
+      : html`<label class="check">Task <select value=${chosen.id} onchange=${(event) => setChoice(event.target.value)}>
+          ${running.map((each) => html`<option value=${each.id}>${place(each)}</option>`)}
+        </select></label>
+        <p class="dim">It runs bash, or else sh. The audit log records that you opened it, but not what you type.</p>
+        <${Command} command="orch exec -it ${chosen.id} sh" />`}
+    <footer>
+      <button ref=${close} onclick=${onClose}>${opened ? "Close" : "Cancel"}</button>
+      ${!opened && html`<button class="main" disabled=${!chosen || !isLive.value} onclick=${open}>Open</button>`}
+    </footer>
+  <//>`;
+}

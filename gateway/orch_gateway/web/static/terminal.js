@@ -1,0 +1,103 @@
+// Connects xterm.js to a shell. shell.py describes the messages.
+import { stream } from "./socket.js";
+import { FitAddon } from "./vendor/xterm-fit.js";
+import { Terminal } from "./vendor/xterm.js";
+
+/** A message of input has at most this many bytes, and at most so many messages are unconfirmed. */
+const KEY_BYTES = 8192;
+const WINDOW = 8;
+
+await new Promise((onload, onerror) => {
+  const href = new URL("vendor/xterm.css", import.meta.url);
+  document.head.append(Object.assign(document.createElement("link"), { rel: "stylesheet", href, onload, onerror }));
+});
+
+/**
+ * Returns a document for xterm.js, whose style elements and style attributes the Content-Security-Policy would
+ * refuse. It applies them through the CSS object model instead, until `closed` is aborted.
+ */
+function styledDocument(closed) {
+  function createElement(tag) {
+    const element = document.createElement(tag === "style" ? "template" : tag);
+    if (tag === "style") {
+      const sheet = new CSSStyleSheet();
+      document.adoptedStyleSheets = [...document.adoptedStyleSheets, sheet];
+      closed.addEventListener("abort", () => {
+        document.adoptedStyleSheets = document.adoptedStyleSheets.filter((each) => each !== sheet);
+      });
+      Object.defineProperty(element, "textContent", { set: (text) => sheet.replaceSync(text) });
+    }
+    element.setAttribute = (name, value) =>
+      name === "style" ? (element.style.cssText = value) : Element.prototype.setAttribute.call(element, name, value);
+    return element;
+  }
+  const bound = (value) => (typeof value === "function" ? value.bind(document) : value);
+  return new Proxy(document, { get: (_, key) => (key === "createElement" ? createElement : bound(document[key])) });
+}
+
+function openTerminal(element, closed, onLeave) {
+  const terminal = new Terminal({
+    documentOverride: styledDocument(closed),
+    fontFamily: getComputedStyle(element).fontFamily,
+    fontSize: 13,
+    minimumContrastRatio: 4.5,
+    screenReaderMode: true,
+    linkHandler: { activate() {} }, // a program's output must not open pages
+    theme: { background: "#15181b", foreground: "#e4e7ea" },
+  });
+  const fit = new FitAddon();
+  terminal.loadAddon(fit);
+  terminal.open(element);
+  fit.fit();
+  terminal.attachCustomKeyEventHandler((event) => {
+    const leaves = event.ctrlKey && event.key.toLowerCase() === "m";
+    if (leaves || event.key === "Escape") event.preventDefault(); // Escape is for the shell, not for the dialog
+    if (leaves) onLeave();
+    return !leaves;
+  });
+  const observer = new ResizeObserver(() => fit.fit());
+  observer.observe(element);
+  closed.addEventListener("abort", () => {
+    observer.disconnect();
+    terminal.dispose();
+  });
+  terminal.focus();
+  return terminal;
+}
+
+/**
+ * Runs a shell in a task until it exits or the signal `closed` is aborted. Rejects with a `CallError`.
+ * `report` receives `{command}` and `{exit}`. `onLeave` moves the focus out of the terminal.
+ */
+export async function runShell(element, task, closed, { report, onLeave }) {
+  if (closed.aborted) return;
+  const terminal = openTerminal(element, closed, onLeave);
+  let [typed, unconfirmed] = ["", 0]; // `typed` has one character for each byte
+  function sendKeys(bytes = "") {
+    for (typed += bytes; typed && unconfirmed < WINDOW; typed = typed.slice(KEY_BYTES), unconfirmed++) {
+      shell.send({ keys: btoa(typed.slice(0, KEY_BYTES)) });
+    }
+  }
+  const shell = stream("shell", { task, rows: terminal.rows, columns: terminal.cols }, (message) => {
+    if ("output" in message) {
+      const bytes = Uint8Array.from(atob(message.output), (character) => character.charCodeAt(0));
+      terminal.write(bytes, () => shell.send({ shown: true }));
+    } else if (message.written) {
+      unconfirmed--;
+      sendKeys();
+    } else report(message);
+  });
+  closed.addEventListener("abort", shell.cancel);
+  const utf8 = (text) => Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
+  terminal.onData((text) => sendKeys(utf8(text)));
+  terminal.onBinary(sendKeys);
+  terminal.onResize(({ rows, cols }) => shell.send({ size: [rows, cols] }));
+  try {
+    await shell.done;
+  } finally {
+    if (!closed.aborted) {
+      terminal.options.disableStdin = true;
+      onLeave();
+    }
+  }
+}
