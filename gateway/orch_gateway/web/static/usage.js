@@ -1,6 +1,132 @@
-// What nodes and tasks use.
-const NOTHING = { nodes: {}, services: {} };
-export const useUsage = () => NOTHING;
-export const useTaskUsage = () => ({});
-export const Sparkline = () => null;
-export const UsageChart = () => null;
+// What nodes, services and tasks use. The gateway asks the nodes only while a page is visible.
+import { bytes, cores, plural } from "./format.js";
+import { Choice, Empty, Failure, Loading } from "./parts.js";
+import { useStream } from "./socket.js";
+import { hasEnded, nodeName, nodes, services, shortName, sorted, stacks } from "./state.js";
+import { Timeline } from "./timeline.js";
+import { html, signal, useEffect, useMemo, useState } from "./vendor/preact.js";
+
+/** Figures arrive every 10 s. After this long without any, they are no longer shown. */
+const EXPIRY_MS = 25_000;
+const NOTHING = { nodes: {}, services: {}, tasks: {} };
+const PERIODS = [1, 6, 24].map((hours) => [hours, `${hours} h`]);
+const TITLES = { service: "Tasks and their usage", stack: "Usage of its services", node: "Usage" };
+
+const isVisible = signal(!document.hidden);
+document.addEventListener("visibilitychange", () => (isVisible.value = !document.hidden));
+
+/** Follows a call while the page is visible. Returns `{data, error}`; there is no data unless it is current. */
+function useFigures(name, args) {
+  const key = JSON.stringify(args);
+  const [answer, setAnswer] = useState({});
+  const failure = useStream(name, isVisible.value ? args : null, (data) => setAnswer({ key, data, at: Date.now() }));
+  useEffect(() => {
+    const timer = answer.data && setTimeout(() => setAnswer({}), EXPIRY_MS);
+    return () => clearTimeout(timer);
+  }, [answer]);
+  const data = answer.key === key && Date.now() - answer.at < EXPIRY_MS ? answer.data : undefined;
+  return { data: data?.error ? undefined : data, error: failure ?? data?.error };
+}
+
+/** `{nodes: {ID: {cpu, memory, disk, diskSize}}, services: {ID: {cpu: [30 minutes], memory}}}`, in cores and bytes. */
+export const useUsage = () => useFigures("usage", {}).data ?? NOTHING;
+
+/** `{TASK_ID: {cpu, memory}}` for the running tasks of a service. */
+export const useTaskUsage = (id) => (useFigures("usage.tasks", { id }).data ?? NOTHING).tasks;
+
+/** A small curve of CPU figures. That of an idle service stays flat. */
+export function Sparkline({ values }) {
+  const [width, height] = [56, 16];
+  const top = Math.max(...values, 0.05) * 1.15;
+  const point = (value, index) => [(index * width) / (values.length - 1), height - 1 - (value / top) * (height - 2)];
+  const points = values.flatMap(point).map((number) => number.toFixed(1));
+  const label = `CPU: ${cores(values.at(-1))} cores, at most ${cores(Math.max(...values))} in 30 minutes`;
+  return html`<svg class="spark" width=${width} height=${height} role="img" aria-label=${label}>
+    <title>${label}</title><polyline points=${points.join(" ")} />
+  </svg>`;
+}
+
+/** The section with the history of a service, a stack or a node. */
+export function UsageChart({ kind, id }) {
+  const [hours, setHours] = useState(1);
+  const isDown = kind === "node" && nodes.value.get(id)?.state === "down";
+  const { data, error } = useFigures("usage.chart", { kind, id, hours });
+  let content = html`<${Loading} what="the usage" />`;
+  if (isDown) content = html`<${Empty}>The node keeps its own history, so it cannot be shown while it is down.<//>`;
+  else if (error) content = html`<${Failure} error=${error} />`;
+  else if (data) content = html`<${Chart} kind=${kind} id=${id} data=${data} />`;
+  return html`<section class="usage" aria-label=${TITLES[kind]}>
+    <div class="tools">
+      <h2>${TITLES[kind]}</h2>
+      <${Choice} label="Period" options=${PERIODS} value=${hours} onChange=${setHours} />
+      ${data && !isDown && html`<span class="dim">${omissions(kind, data)}</span>`}
+    </div>
+    ${content}
+  </section>`;
+}
+
+function omissions(kind, { hidden, silent }) {
+  const down = kind === "node" ? [] : sorted(nodes).filter((node) => node.state === "down");
+  const names = [...new Set([...silent, ...down.map((node) => node.name)])];
+  return [
+    hidden > 0 && `${plural(hidden, "more replica is", "more replicas are")} not drawn`,
+    names.length > 0 && `no figures from ${names.length > 3 ? `${names.length} nodes` : names.join(", ")}`,
+  ]
+    .filter(Boolean)
+    .join(" · ");
+}
+
+function Chart({ kind, id, data }) {
+  const service = kind === "service" ? services.value.get(id) : undefined;
+  const stack = kind === "stack" ? stacks.value.get(id) : sorted(stacks).find(({ name }) => name === service?.stack);
+  const limits = service
+    ? [service.cpuLimit, service.memoryLimit]
+    : [nodes.value.get(id)?.cpus, nodes.value.get(id)?.memory];
+  const plots = useMemo(() => plotsOf(kind, data, limits), [data, ...limits]);
+  const lanes = service ? lanesOf(service, data) : [];
+  if (!data.lines.length && !lanes.some((lane) => lane.bars.length)) {
+    return html`<${Empty}>No usage was recorded in this period. Nodes take a reading every 10 seconds.<//>`;
+  }
+  const marks = (stack?.versions ?? []).map(({ at, number }) => ({ at, text: `version ${number}` }));
+  return html`<${Timeline} period=${data} plots=${plots} lanes=${lanes} marks=${marks} />`;
+}
+
+const laneName = (lane) => (typeof lane === "number" ? `${lane}` : nodeName(lane));
+
+function plotsOf(kind, data, [cpuLimit, memoryLimit]) {
+  function nameOf(line) {
+    if (line.service) return shortName(services.value.get(line.service) ?? { name: "removed" });
+    return line.task ? laneName(line.slot || line.node) : "";
+  }
+  function plot(column, label, format, limit) {
+    // Whatever runs uses some memory, so a step without any has no reading.
+    const values = (line) => line[column].map((value, index) => (line.memory[index] ? value : null));
+    const lines = data.lines.map((line) => ({ ...line, name: nameOf(line), values: values(line) }));
+    const limitName = kind === "node" ? "total" : "limit";
+    return { label, format, lines, limit, limitName, base: column === "cpu" ? 10 : 2 };
+  }
+  return [
+    plot("cpu", kind === "stack" ? "CPU" : "Peak CPU", (value) => `${cores(value)} cores`, cpuLimit),
+    plot("memory", "Memory", bytes, memoryLimit),
+    ...(kind === "node" ? [plot("disk", "Disk", bytes, data.diskSize)] : []),
+  ];
+}
+
+/** The tasks that the cluster knows are live. The nodes also remember older ones, but know less about them. */
+function lanesOf(service, data) {
+  const remembered = data.lines.map(({ task, failure, ...line }) => {
+    return [task, { ...line, id: task, state: failure ? "failed" : "finished", reason: failure }];
+  });
+  const known = service.tasks.filter((task) => task.started).map((task) => [task.id, task]);
+  const byLane = Map.groupBy(new Map([...remembered, ...known]).values(), (task) => task.slot || task.node);
+  const bar = (task) => ({
+    ...task,
+    ended: hasEnded(task) ? task.ended : task.state === "unreachable" && nodes.value.get(task.node)?.since,
+    text: `${task.tag ?? ""} on ${nodeName(task.node)}`.trim(),
+  });
+  const lanes = [...new Set([...data.lanes, ...(data.hidden ? [] : byLane.keys())])].slice(0, 10);
+  return lanes
+    .map((lane) => ({ name: laneName(lane), bars: (byLane.get(lane) ?? []).map(bar) }))
+    .filter((lane) => lane.bars.some(({ ended }) => !ended || ended > data.since))
+    .sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
+}

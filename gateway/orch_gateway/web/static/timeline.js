@@ -1,0 +1,166 @@
+// Tasks and curves on one axis of time, so that a memory kill stands above the curve that led to it.
+import { clock, plural } from "./format.js";
+import { now } from "./state.js";
+import { html, useLayoutEffect, useMemo, useRef, useState } from "./vendor/preact.js";
+
+// Heights in pixels, and the width of a character.
+const [LANE, PLOT, GAP, AXIS, CHARACTER] = [20, 84, 26, 18, 6];
+const TICK_MINUTES = [5, 10, 15, 30, 60, 120, 180, 360];
+const ARROWS = { ArrowLeft: -1, ArrowDown: -1, ArrowRight: 1, ArrowUp: 1 };
+const KEYS = { ...ARROWS, PageDown: -10, PageUp: 10, Home: -Infinity, End: Infinity };
+
+/**
+ * The pointer or the arrow keys select a step, whose values are shown and announced.
+ * @param period `{since, step, steps}` in milliseconds.
+ * @param plots `{label, format, base, limit, limitName, lines: [{name, first, values}]}`. A value may be null.
+ * @param lanes `{name, bars: [{id, started, ended, state, text, reason}]}`.
+ * @param marks `{at, text}`, newest first.
+ */
+export function Timeline({ period, plots, lanes, marks }) {
+  const box = useRef();
+  const [width, setWidth] = useState(900);
+  const [selected, select] = useState(null);
+  useLayoutEffect(() => {
+    const observer = new ResizeObserver(([entry]) => requestAnimationFrame(() => setWidth(entry.contentRect.width)));
+    observer.observe(box.current);
+    setWidth(box.current.clientWidth);
+    return () => observer.disconnect();
+  }, []);
+  const { since, step, steps } = period;
+  const left = Math.max(0, ...lanes.map((lane) => Math.min(lane.name.length, 12) * CHARACTER + 14));
+  const x = (time) => left + Math.max(0, Math.min(1, (time - since) / (step * steps))) * (width - 1 - left);
+  const axis = useMemo(() => ({ since, step, left, right: width - 1, x }), [period, left, width]);
+  const top = marks.length ? 16 : 2;
+  const plotTop = (index) => top + lanes.length * LANE + GAP + index * (PLOT + GAP);
+  const bottom = plotTop(plots.length) - GAP;
+  const index = Math.min(selected ?? steps, steps - 1);
+  const time = since + index * step;
+
+  function point(event) {
+    const share = (event.clientX - box.current.getBoundingClientRect().left - left) / (width - left);
+    select(share >= 0 && share < 1 ? Math.floor(share * steps) : null);
+  }
+  function press(event) {
+    if (!(event.key in KEYS)) return;
+    event.preventDefault();
+    select(Math.max(0, Math.min(steps - 1, index + KEYS[event.key])));
+  }
+  const failures = lanes.flatMap(({ name, bars }) =>
+    bars.filter((bar) => bar.state === "failed" && bar.ended > since).map((bar) => ({ ...bar, name })),
+  );
+  const spoken = [
+    clock(time),
+    ...plots.map((plot) => `${plot.label}: ${readout(plot, index, true) || "no reading"}`),
+    ...failures
+      .filter(({ ended }) => ended >= time && ended < time + step)
+      .map((bar) => `replica ${bar.name} failed: ${bar.reason}`),
+  ];
+  const peaks = plots.map((plot) => `${plot.label}: at most ${plot.format(highest(plot))}.`);
+  return html`<p class="sr">${peaks.join(" ")} ${lanes.length > 0 && `${plural(failures.length, "task")} failed.`}</p>
+    <div class="timeline" ref=${box} tabindex="0" role="slider" aria-label="Time in the chart"
+      aria-valuemin="0" aria-valuemax=${steps - 1} aria-valuenow=${index} aria-valuetext=${spoken.join("; ")}
+      onpointermove=${point} onpointerdown=${point} onkeydown=${press} onblur=${() => select(null)}
+      onpointerleave=${(event) => event.pointerType === "mouse" && select(null)}>
+      <svg width=${width} height=${bottom + AXIS} aria-hidden="true">
+        <${Ticks} axis=${axis} span=${step * steps} top=${top} bottom=${bottom} />
+        ${lanes.map((lane, row) => html`<${Lane} key=${lane.name} lane=${lane} axis=${axis} y=${top + row * LANE} />`)}
+        <${Marks} marks=${marks.filter(({ at }) => at > since)} axis=${axis} bottom=${bottom} />
+        ${plots.map((plot, row) => html`<${Plot} plot=${plot} axis=${axis} y=${plotTop(row)} index=${index} />`)}
+        ${selected !== null && html`<${Cursor} time=${time} axis=${axis} top=${top} bottom=${bottom} />`}
+      </svg>
+    </div>`;
+}
+
+function Ticks({ axis: { since, left, right, x }, span, top, bottom }) {
+  const fits = (minutes) => span / (minutes * 60e3) <= Math.max(4, right / 90);
+  const every = (TICK_MINUTES.find(fits) ?? TICK_MINUTES.at(-1)) * 60e3;
+  const offset = new Date(since).getTimezoneOffset() * 60e3;
+  const first = Math.ceil((since - offset) / every) * every + offset;
+  return Array.from({ length: span / every + 1 }, (_, count) => first + count * every)
+    .filter((time) => x(time) > left + 16 && x(time) < right - 16)
+    .map(
+      (time) => html`<path d="M${x(time)} ${top}V${bottom}" class="grid" />
+        <text x=${x(time)} y=${bottom + 14} text-anchor="middle">${clock(time, false)}</text>`,
+    );
+}
+
+function Cursor({ time, axis: { step, right, x }, top, bottom }) {
+  const middle = Math.max(30, Math.min(right - 30, x(time + step / 2)));
+  return html`<path d="M${x(time + step / 2)} ${top}V${bottom}" class="cursor" />
+    <rect x=${middle - 48} y=${bottom + 3} width="96" height="15" class="under" />
+    <text x=${middle} y=${bottom + 14} text-anchor="middle" class="value">${clock(time, step % 60e3 > 0)}</text>`;
+}
+
+/** A mark has no text where that of a newer one would overlap it. */
+function Marks({ marks, axis: { right, x }, bottom }) {
+  let taken = Infinity;
+  return marks.map(({ at, text }) => {
+    const half = (text.length * CHARACTER) / 2;
+    const middle = Math.max(half, Math.min(right - half, x(at)));
+    const fits = middle + half < taken;
+    if (fits) taken = middle - half;
+    return html`<path d="M${x(at)} 12V${bottom}" class="deploy" />
+      ${fits && html`<text x=${middle} y="9" text-anchor="middle">${text}</text>`}`;
+  });
+}
+
+function Lane({ lane, axis: { since, left, right, x }, y }) {
+  const bars = lane.bars.filter(({ ended }) => !ended || ended > since);
+  function life(bar) {
+    const length = x(bar.ended || now.value) - x(bar.started);
+    return html`<g class="life ${bar.state}" key=${bar.id} data-task=${bar.id}>
+      <rect x=${Math.min(x(bar.started), right - 2)} y=${y + 3} width=${Math.max(2, length - 1)} height="14" rx="2" />
+      ${length > bar.text.length * CHARACTER + 12 && html`<text x=${x(bar.started) + 7} y=${y + 14}>${bar.text}</text>`}
+    </g>`;
+  }
+  const cross = (bar) => `M${Math.min(x(bar.ended) - 4, right - 7)} ${y + 6}l7 7m0-7l-7 7`;
+  return html`<text x=${left - 8} y=${y + 14} text-anchor="end">${lane.name.slice(-12)}</text>
+    ${bars.map(life)}
+    <path class="cross" d=${bars.filter((bar) => bar.state === "failed").map(cross).join("")} />`;
+}
+
+const highest = (plot) => plot.lines.reduce((most, line) => Math.max(most, ...line.values), 0);
+
+/** The lines that have a value in a step, the highest first. */
+function readings(plot, index) {
+  const found = plot.lines.map((line) => ({ name: line.name, value: line.values[index - line.first] ?? null }));
+  return found.filter(({ value }) => value !== null).sort((a, b) => b.value - a.value);
+}
+
+function readout(plot, index, hasRoom) {
+  const found = readings(plot, index);
+  const text = ({ name, value }) => `${name && `${name}: `}${plot.format(value)}`;
+  if (found.length > (hasRoom ? 4 : 1)) return `highest is ${text(found[0])}`;
+  return found.map(text).sort().join(" · ");
+}
+
+function Plot({ plot, axis, y, index }) {
+  const { since, step, left, right, x } = axis;
+  // A limit far above the curves would flatten them.
+  const limit = plot.limit < 8 * highest(plot) ? plot.limit : 0;
+  const most = Math.max(limit, highest(plot), plot.base === 2 ? 2 ** 20 : 0.02) * 1.06;
+  const height = (value) => (y + PLOT - (value / most) * PLOT).toFixed(1);
+  function path({ first, values, started = 0, ended = Infinity }) {
+    const time = (count) => Math.max(started, Math.min(ended, since + (first + count + 0.5) * step));
+    const point = (value, count) => `${x(time(count)).toFixed(1)} ${height(value)}`;
+    const draw = (at, isFirst) => (isFirst ? `M${at}h.1` : `L${at}`);
+    return values.map((value, n) => (value === null ? "" : draw(point(value, n), values[n - 1] == null))).join("");
+  }
+  const paths = useMemo(() => plot.lines.map(path), [plot, axis, y]);
+  const unit = plot.base ** Math.floor(Math.log(most * 0.8) / Math.log(plot.base));
+  const level = limit || unit * [5, 2, 1].find((factor) => factor * unit <= most * 0.8 || factor === 1);
+  const leader = readings(plot, index)[0]?.name ?? plot.lines.at(-1)?.name;
+  const limitText = `${plot.limitName} ${plot.format(plot.limit || 0)}`;
+  return html`<g class="plot">
+    <path d="M${left} ${y + PLOT}H${right}" class="grid" />
+    <path d="M${left} ${height(level)}H${right}" class=${limit ? "limit" : "grid"} />
+    ${plot.lines.map(({ name }, row) => html`<path d=${paths[row]} class="curve ${name === leader ? "most" : ""}" />`)}
+    <text x=${left + 4} y=${height(level)} dy="12" class=${limit ? "warning" : null}>
+      ${limit ? limitText : plot.format(level)}
+    </text>
+    <text x=${left} y=${y - 8}>
+      <tspan class="label">${plot.label}</tspan>${plot.limit > 0 && !limit && right > 600 && ` ${limitText}`}
+    </text>
+    <text x=${right} y=${y - 8} class="value" text-anchor="end">${readout(plot, index, right > 600)}</text>
+  </g>`;
+}
