@@ -20,6 +20,7 @@ from orch_model.name_resolution import Names, best_matches
 from orch_model.templates.placeholders import slot_name
 from orch_proto.node_pb2 import TaskStats
 from orch_proto.objects_pb2 import Node, Task
+from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from orch_support.clock import now_unix_ms
 
 _COLUMNS: Final = Listing(
@@ -99,7 +100,7 @@ async def _past_rows(cluster: Client, span_ms: int, arguments: argparse.Namespac
             "CPUAverage": f"{found.cpu[0]:.2%}",
             "CPUPeak": f"{found.cpu_peak[0]:.2%}",
             "MemPeak": format_memory(int(found.memory[0])) if found.memory[0] else "-",
-            "Ended": "" if found.about.HasField("latest") else format_ago(found.about.until_unix_ms),
+            "Ended": "" if task.status.state == TASK_STATE_RUNNING else format_ago(found.about.until_unix_ms),
         }
         for task in select_tasks(stored.values(), arguments.targets)
         if (found := curves.get(task.id))
