@@ -8,6 +8,8 @@ import resource
 import sys
 from typing import Any
 
+from google.protobuf import descriptor_pb2  # noqa: F401 -- protobuf would import it later, when no file can be opened
+
 from orch_compose.isolated import editable_text, load_isolated
 from orch_compose.syntax.report import ComposeError, Problem
 from orch_model.limits import stack_size_problems

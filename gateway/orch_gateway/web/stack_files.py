@@ -70,14 +70,20 @@ async def _in_child(user: str, job: str, stored: StackSpec, text: str) -> Any:
         )
         pipe, environment = asyncio.subprocess.PIPE, {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         child = await asyncio.create_subprocess_exec(
-            *_COMMAND, stdin=pipe, stdout=pipe, stderr=asyncio.subprocess.DEVNULL, env=environment, cwd="/"
+            *_COMMAND, stdin=pipe, stdout=pipe, stderr=pipe, env=environment, cwd="/"
         )
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(defaults.PAGE_FILE_TIMEOUT_MS / 1000):
-                    output, _ = await child.communicate(request.encode())
+                    output, errors = await child.communicate(request.encode())
                 if not child.returncode:
                     return json.loads(output)
+                # Only the exception's name: its message may quote the file.
+                if (
+                    child.returncode > 0
+                    and (name := errors.rstrip().rpartition(b"\n")[2].partition(b":")[0]) != b"MemoryError"
+                ):
+                    raise ChildProcessError(name.decode(errors="replace"))
         finally:
             with suppress(ProcessLookupError):
                 child.kill()
