@@ -270,6 +270,12 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "status": Subcommand(
                 "status:STATUS", "Show what needs attention, and why", shortcuts=("status",), common=True
             ),
+            "explain": Subcommand(
+                "status:EXPLAIN",
+                "Show why a service, task or node is in its state",
+                shortcuts=("explain",),
+                common=True,
+            ),
             "df": Subcommand("image.disk:DF", "Show disk usage on the nodes"),
             "events": Subcommand("events:EVENTS", "Follow cluster events", shortcuts=("events",), common=True),
             "inspect": Subcommand("inspect:ANY", "Show details of any object", shortcuts=("inspect",), common=True),

@@ -149,7 +149,7 @@ def print_help(group_name: str | None = None) -> None:
             for command in group.commands.values()
             if command.common
         }
-        common = {"status": common["status"], **common}  # where to start
+        common = {"status": "", "explain": ""} | common  # where to start
         groups = _subgroups()
         lines = ["Usage: orch [--host HOST|CONTEXT] [--stale] COMMAND", "", "A small cluster orchestrator.", ""]
         lines += ["Common commands:", *_entries(common), "", "Management commands:", *_entries(groups)]

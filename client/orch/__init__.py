@@ -42,6 +42,7 @@ from orch_compose.stack_name import NameSource
 from orch_compose.syntax.report import Problem
 from orch_model.builds.events import BuildEvent, BuildEventKind
 from orch_model.builds.spec import Build
+from orch_model.status.explanation import Explanation, Step
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_model.status.snapshot import Snapshot
 from orch_rpc.callers import UserRole
@@ -88,6 +89,7 @@ __all__ = [
     "Deployment",
     "Examination",
     "ExecResult",
+    "Explanation",
     "FailedPrecondition",
     "Images",
     "Internal",
@@ -126,6 +128,7 @@ __all__ = [
     "StackRemoval",
     "Stacks",
     "StatsSample",
+    "Step",
     "TaskTransfer",
     "Tasks",
     "TransferProgress",

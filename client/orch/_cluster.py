@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
-from typing import BinaryIO, Final, Literal
+from typing import Any, BinaryIO, Final, Literal
 
 from orch._connection.connection import CALL_TIMEOUT_S, Connection, closing_call
 from orch._connection.notices import Notice
 from orch._connection.reconnect import resuming, retrying
 from orch._datastore import Datastore
 from orch._objects import WriteResult, as_filters, repeat_if_out_of_date
-from orch._status import find_status, read_snapshot
+from orch._status import explain_reference, find_status, read_snapshot
+from orch_model.status.explanation import Explanation
 from orch_model.status.problem import ClusterProblem
 from orch_model.status.snapshot import Snapshot
 from orch_proto import ca_pb2 as ca
@@ -145,9 +146,9 @@ class ClusterHandle:
         info = await self.info()
         with suppress(Unavailable):  # the leader may have lost its quorum without knowing it yet
             if not info.no_leader_for_ms:
-                return await read_snapshot(self._connection, info)
+                return await read_snapshot(self._connection, info, self._past_events)
         return await read_snapshot(
-            self._connection.allowing_stale(), info if info.no_leader_for_ms else await self.info()
+            self._connection.allowing_stale(), info if info.no_leader_for_ms else await self.info(), self._past_events
         )
 
     async def status(self, stack: str = "") -> list[ClusterProblem]:
@@ -160,6 +161,24 @@ class ClusterHandle:
             NotFound: there is no such stack.
         """
         return find_status(await self.snapshot(), stack)
+
+    async def explain(self, reference: str, *, kind: str = "", snapshot: Snapshot | None = None) -> Explanation:
+        """Returns what led to the state of a service, task, node or stack, and what it waits for.
+
+        Args:
+            reference: its name or ID. If it no longer exists, the stored events explain it.
+            kind: ``service``, ``task``, ``node`` or ``stack``, if the name alone is ambiguous.
+            snapshot: a current copy of the objects, which saves reading them.
+
+        Raises:
+            NotFound: neither an object nor an event matches.
+            InvalidArgument: several objects match.
+        """
+        return await explain_reference(self._past_events, snapshot or await self.snapshot(), reference, kind)
+
+    async def _past_events(self, **options: Any) -> list[control.ClusterEvent]:
+        events = ClusterHandle(self._connection.allowing_stale()).events(follow=False, **options)
+        return [event async for event in events if not event.HasField("gap")]
 
     # ---- trust -----------------------------------------------------------------------------------
 

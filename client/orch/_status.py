@@ -2,15 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import Any, Final, get_args
+
 from orch._connection.connection import Connection
 from orch._objects import Objects, T
+from orch_model.enums import enum_word
+from orch_model.name_resolution import SHORTEST_PREFIX, Names, best_matches, current_tasks, task_names
+from orch_model.status.explanation import Explanation, Kind, explain, related_ids
 from orch_model.status.problem import ClusterProblem, with_causes
 from orch_model.status.problems import NO_LEADER, find_problems
 from orch_model.status.snapshot import Snapshot
-from orch_proto.control_pb2 import ClusterInfoResponse
+from orch_proto import defaults
+from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EVENT_LEVEL_WARNING, ClusterEvent, ClusterInfoResponse
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
-from orch_rpc.errors import NotFound
+from orch_proto.types_pb2 import ObjectKind
+from orch_rpc.errors import InvalidArgument, NotFound
 from orch_support.clock import now_unix_ms
+
+#: Returns past events, given the options of `ClusterHandle.events`.
+_EventReader = Callable[..., Awaitable[list[ClusterEvent]]]
+_FAILURES: Final = 1000
+_EXPLAINED_EVENTS: Final = 200
 
 
 class _Kind(Objects[T]):
@@ -22,13 +36,15 @@ class _Kind(Objects[T]):
         return {each.id: each for each in await self.list(brief=True)}
 
 
-async def read_snapshot(connection: Connection, info: ClusterInfoResponse) -> Snapshot:
-    """Lists the objects."""
+async def read_snapshot(connection: Connection, info: ClusterInfoResponse, read_events: _EventReader) -> Snapshot:
+    """Lists the objects and the recent failures."""
     if not info.raft_index:  # this manager has no state to list
         return Snapshot(now_unix_ms(), info)
     nodes, stacks = await _Kind(connection, Node).by_id(), await _Kind(connection, Stack).by_id()
     services, tasks = await _Kind(connection, Service).by_id(), await _Kind(connection, Task).by_id()
-    return Snapshot(now_unix_ms(), info, nodes, stacks, services, tasks)
+    # A task that failed for good keeps its output however long ago that was, so the events are limited by number.
+    events = await read_events(last=_FAILURES, min_level=EVENT_LEVEL_WARNING)
+    return Snapshot(now_unix_ms(), info, nodes, stacks, services, tasks, events)
 
 
 def find_status(snapshot: Snapshot, stack: str) -> list[ClusterProblem]:
@@ -40,3 +56,54 @@ def find_status(snapshot: Snapshot, stack: str) -> list[ClusterProblem]:
     if stack not in names.union(map(snapshot.stack_name, snapshot.services.values())) and snapshot.info.raft_index:
         raise NotFound(f"cannot show the status of the stack {stack}", "it was not found", "see `orch stack ls`")
     return with_causes(problems, lambda each: each.stack == stack or each.key == NO_LEADER)
+
+
+async def explain_reference(read_events: _EventReader, snapshot: Snapshot, reference: str, kind: str) -> Explanation:
+    """Implements `ClusterHandle.explain`."""
+    kinds = [each for each in get_args(Kind) if kind in ("", each)]
+    found = _resolve(snapshot, reference, kinds) or await _resolve_gone(read_events, reference, kinds)
+    if found is None:
+        why = f"no {kind or 'service, task, node or stack'} has this name or ID, and no stored event either"
+        raise NotFound(f"cannot explain {reference}", why, "see `orch ps` and `orch node ls`")
+    found_kind, object_id, name = found
+    notable = {"min_level": EVENT_LEVEL_CHANGE}
+    queries: list[dict[str, Any]] = [{"id": object_id, **({} if found_kind == "task" else notable)}]
+    if found_kind in ("service", "stack"):
+        queries.append({found_kind: name, **notable})
+    if related := sorted(related_ids(snapshot, found_kind, object_id))[: defaults.FILTER_VALUES]:
+        queries.append({"id": related, **notable})
+    events = {each.position: each for query in queries for each in await read_events(last=_EXPLAINED_EVENTS, **query)}
+    events |= {each.position: each for each in snapshot.events}
+    return explain(replace(snapshot, events=[events[key] for key in sorted(events)]), found_kind, object_id)
+
+
+def _resolve(snapshot: Snapshot, reference: str, kinds: list[Kind]) -> tuple[Kind, str, str] | None:
+    """Returns the kind, ID and name of the object that a reference means."""
+    known: dict[tuple[Kind, str], Names] = {}
+    for key, service in snapshot.services.items():
+        name = service.spec.annotations.name
+        known["service", key] = Names((key,), (name,), (name.removeprefix(f"{snapshot.stack_name(service)}_"),))
+    known |= {("node", key): Names((key,), (snapshot.node_name(key),)) for key in snapshot.nodes}
+    known |= {("stack", key): Names((key,), (each.annotations.name,)) for key, each in snapshot.stacks.items()}
+    tasks = best_matches(reference, snapshot.tasks.values() if "task" in kinds else (), task_names)
+    known |= {("task", task.id): task_names(task) for task in current_tasks(reference, tasks)}
+    candidates = (key for key in known if key[0] in kinds)
+    matches = best_matches(reference, candidates, known.__getitem__, shortest_prefix=SHORTEST_PREFIX)
+    if len(matches) > 1:
+        names = ", ".join(f"{key[0]} {known[key].full[0]} ({key[1][:12]})" for key in matches[:5])
+        raise InvalidArgument(f"cannot explain {reference}", f"it is ambiguous: {names}", "use the full name or the ID")
+    return (*matches[0], known[matches[0]].full[0]) if matches else None
+
+
+async def _resolve_gone(read_events: _EventReader, reference: str, kinds: list[Kind]) -> tuple[Kind, str, str] | None:
+    """Works like `_resolve` for the newest object of the past."""
+    for key in ("id", "service", "name") if len(reference) >= SHORTEST_PREFIX else ("service", "name"):
+        for event in reversed(await read_events(last=_EXPLAINED_EVENTS, **{key: reference}) if reference else ()):
+            kind: Any = enum_word(ObjectKind, event.kind)
+            if kind in kinds and (key == "id" or reference in (event.object_name, _short_name(event))):
+                return kind, event.object_id, event.object_name
+    return None
+
+
+def _short_name(event: ClusterEvent) -> str:
+    return event.object_name.removeprefix(f"{event.attributes.get('stack')}_")

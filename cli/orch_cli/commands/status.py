@@ -10,10 +10,14 @@ from typing import Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.errors import print_error
+from orch_cli.errors import EXIT_OK, print_error
 from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import escape_line, strip_sequences
-from orch_model.status.problem import counted
+from orch_cli.output.units import format_time
+from orch_model.enums import enum_word
+from orch_model.status.problem import counted, duration
+from orch_proto.control_pb2 import EventLevel
+from orch_support.clock import now_unix_ms
 
 #: The names of a monitoring plugin's exit statuses.
 _STATUSES: Final = ("ok", "warning", "critical", "unknown")
@@ -55,6 +59,31 @@ async def _run_status(arguments: argparse.Namespace) -> int:
     return status
 
 
+def _configure_explain(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("reference", metavar="SERVICE|TASK|NODE|STACK", help="a name or ID, also of one that is gone")
+    _add_format(parser)
+
+
+async def _run_explain(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+        explanation = await cluster.cluster.explain(arguments.reference)
+    if arguments.format == "json":
+        steps = [asdict(step) | {"level": enum_word(EventLevel, step.level)} for step in explanation.steps]
+        document = asdict(explanation) | {"steps": steps, "problems": [*map(_as_json, explanation.problems)]}
+        print(json.dumps(document, ensure_ascii=False))
+        return EXIT_OK
+    lines = [f"{explanation.kind.capitalize()} {explanation.name} {explanation.state}.", ""]
+    shown = {each.output for each in explanation.problems}
+    for step in explanation.steps:
+        left_ms = step.until_unix_ms - now_unix_ms()
+        until = f"; until {format_time(step.until_unix_ms)}, in {duration(left_ms)}" if step.until_unix_ms else ""
+        lines.append(f"{format_time(step.time_unix_ms) or 'now':<22}{step.text}{until}")
+        lines += [" " * 22 + line for line in _last_lines(step.output) if step.output not in shown]
+    print(*map(escape_line, lines if explanation.steps else lines[:1]), sep="\n")
+    _print_problems(explanation.problems)
+    return EXIT_OK
+
+
 def _as_json(problem: orch.ClusterProblem) -> dict[str, object]:
     return asdict(problem) | {"severity": _STATUSES[problem.severity]}
 
@@ -91,3 +120,4 @@ def _last_lines(output: str) -> list[str]:
 
 
 STATUS: Final = CommandHandler(_configure_status, _run_status)
+EXPLAIN: Final = CommandHandler(_configure_explain, _run_explain)

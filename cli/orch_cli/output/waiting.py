@@ -159,7 +159,11 @@ class Waiter:
                 EXIT_UNPLACEABLE: f"{subject} has left tasks that cannot be placed",
                 EXIT_UNREACHABLE: f"cannot confirm {subject}",
             }.get(status, f"{subject} did not converge")
-            advice = UNREACHABLE_ADVICE if status == EXIT_UNREACHABLE else f"`{command}` shows every task"
+            advice = (
+                UNREACHABLE_ADVICE
+                if status == EXIT_UNREACHABLE
+                else f"`orch status` shows what is wrong, and `{command}` every task"
+            )
             note(format_error(what, progress.reasons, advice))
         return status
 

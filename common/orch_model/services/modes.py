@@ -51,6 +51,12 @@ def monitor_ms(config: UpdateConfig) -> int:
     return config.monitor_ms if config.HasField("monitor_ms") else defaults.UPDATE_MONITOR_MS
 
 
+def progress_deadline_ms(config: UpdateConfig) -> int:
+    """Returns how long a new task may take to run."""
+    is_set = config.HasField("progress_deadline_ms")
+    return config.progress_deadline_ms if is_set else defaults.UPDATE_PROGRESS_DEADLINE_MS
+
+
 def is_standalone(item: Service | Task) -> bool:
     """Returns whether a service or task represents a container outside any service."""
     return (item.spec if isinstance(item, Task) else item.spec.task).HasField("standalone")

@@ -68,7 +68,7 @@ class Snapshot:
         """By service name and task ID: when the task last ran out of memory, and how many processes were killed."""
         found: dict[str, dict[str, tuple[int, int]]] = {}
         for event in self.events:
-            if event.failure == FAILURE_REASON_OOM:
+            if event.failure == FAILURE_REASON_OOM or event.action == "out of memory":
                 found.setdefault(event.attributes.get("service", ""), {})[event.object_id] = event.timestamp_unix_ms, 1
         for task in self.tasks.values():
             status = task.status
@@ -78,12 +78,17 @@ class Snapshot:
         return found
 
     @cached_property
-    def _outputs(self) -> Mapping[str, str]:
-        return {event.object_id: event.output for event in self.events if event.output}
+    def _outputs(self) -> Mapping[object, str]:
+        events = (event for event in self.events if event.action in ("failed", "rejected"))
+        return {
+            key: event.output
+            for event in events
+            for key in (event.object_id, (event.attributes.get("service"), event.reason))
+        }
 
     def last_output(self, task: Task) -> str:
-        """Returns the last output of a failed task, or an empty string."""
-        return self._outputs.get(task.id, "")
+        """Returns the last output of a failed task. Of replicas that fail together, only one has a notable event."""
+        return self._outputs.get(task.id, self._outputs.get((task.service_name, task.status.error), ""))
 
     def node_name(self, node_id: str) -> str:
         """Returns the name of a node, or its ID if it has none."""

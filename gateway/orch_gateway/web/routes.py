@@ -9,7 +9,7 @@ from typing import Final
 from aiohttp import web
 
 from orch_docker.documents import Json
-from orch_gateway.web import actions, shell, usage
+from orch_gateway.web import actions, explain, shell, usage
 from orch_gateway.web.calls import Call, CallServer, Route, Viewer
 from orch_gateway.web.feed import Feeds
 
@@ -29,6 +29,7 @@ ROUTES: Final = {
         Route("state", _state),
         # One line for each module, in alphabetical order.
         *actions.ROUTES,
+        *explain.ROUTES,
         *shell.ROUTES,
         *usage.ROUTES,
     )

@@ -221,7 +221,7 @@ def _print_summary(progress: orch.Progress, deployment: orch.Deployment, elapsed
 def _explain(progress: orch.Progress, stack: str, timeout_s: float) -> None:
     """Prints why a deploy failed."""
     what = f"the stack {stack} has not converged"
-    advice = f"`orch stack ps {stack} --no-trunc` shows every task"
+    advice = f"`orch status {stack}` shows what is wrong, and `orch stack ps {stack} --no-trunc` every task"
     if progress.outcome is orch.Outcome.TIMED_OUT:
         what += f" within {timeout_s:g} s"
         advice = f"the deploy continues; {advice}"
@@ -230,7 +230,8 @@ def _explain(progress: orch.Progress, stack: str, timeout_s: float) -> None:
         advice += "; correct the file and deploy again"
     elif progress.outcome is orch.Outcome.UNPLACEABLE:
         what = f"the stack {stack} cannot be placed"
-        advice = "free or add capacity (`orch node ls`), or change the file; pending tasks start as soon as they fit"
+        advice = "free or add capacity, or change the file; pending tasks start as soon as they fit"
+        advice += f"; `orch status {stack}` names the nodes"
     elif progress.outcome is orch.Outcome.UNREACHABLE:
         advice = UNREACHABLE_ADVICE
     note(format_error(what, progress.reasons, advice))

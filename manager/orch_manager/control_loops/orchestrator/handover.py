@@ -15,17 +15,11 @@ from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import stays_with_volumes
 from orch_model.services import restart
-from orch_model.services.modes import Slot, concurrent_tasks, is_global
+from orch_model.services.modes import Slot, concurrent_tasks, is_global, progress_deadline_ms
 from orch_model.services.stop_delay import has_polling_proxy
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import UpdateConfig, UpdateOrder
-
-
-def progress_deadline_ms(config: UpdateConfig) -> int:
-    """Returns how long a new task may take to run."""
-    is_set = config.HasField("progress_deadline_ms")
-    return config.progress_deadline_ms if is_set else defaults.UPDATE_PROGRESS_DEADLINE_MS
+from orch_proto.types_pb2 import UpdateOrder
 
 
 def drains_start_first(context: ServiceContext) -> bool:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
-from orch_manager.control_loops.orchestrator.handover import progress_deadline_ms
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, ROLLING, effective_config
 from orch_manager.state import task_states
 from orch_model.services.job_completions import SlotState, current_run
-from orch_model.services.modes import Slot, desired_tasks, is_job, monitor_ms, slot_of
+from orch_model.services.modes import Slot, desired_tasks, is_job, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.slots import has_finished_its_work
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import ReleaseOutcome

@@ -23,7 +23,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
 from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.state import task_states
 from orch_model.services import restart
-from orch_model.services.modes import Slot, monitor_ms, slot_of
+from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.releases import can_roll_back
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
@@ -115,7 +115,7 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
             # After a rollback, the slot's history holds tasks of this version from before the update.
             created_ms = [task.meta.created_at_unix_ms or context.now_ms for task in new]
             first_ms = min((at_ms for at_ms in created_ms if at_ms >= started_ms), default=started_ms)
-            due_ms = max(first_ms, context.leader_since_ms) + handover.progress_deadline_ms(config)
+            due_ms = max(first_ms, context.leader_since_ms) + progress_deadline_ms(config)
             overdue = context.now_ms >= due_ms
             if not overdue:
                 decisions.wake_at(due_ms)
@@ -128,7 +128,7 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
             elif live or slots.is_exhausted(slot):
                 progress.settled.append(slot)
         elif running and any(task_states.awaits_limits(task) for task in running):
-            due_ms = max(started_ms, context.leader_since_ms) + handover.progress_deadline_ms(config)
+            due_ms = max(started_ms, context.leader_since_ms) + progress_deadline_ms(config)
             if context.now_ms < due_ms:
                 decisions.wake_at(due_ms)
                 progress.in_flight.append(slot)
