@@ -373,4 +373,4 @@ class _Check:
 
 
 def _is_periodic(task: Task) -> bool:
-    return task.status.state == TASK_STATE_COMPLETE and has_finished_its_work(task)
+    return task.status.state == TASK_STATE_COMPLETE and (task.HasField("job_iteration") or has_finished_its_work(task))

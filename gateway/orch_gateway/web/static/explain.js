@@ -8,12 +8,12 @@ import { html } from "./vendor/preact.js";
 const REFRESH_MS = 3000;
 const PAST_STEPS = 5;
 /** The look of each level of event. */
-const LOOKS = ["idle", "busy", "ok", "wait", "fail"];
+const LOOKS = ["idle", "change", "fine", "wait", "fail"];
 
 function Step({ step }) {
   return html`<li>
     <span class="dim">${step.time_unix_ms ? html`<${At} at=${step.time_unix_ms} />` : "now"}</span>
-    <${Dot} look=${LOOKS[step.level]} />
+    <${Dot} look=${LOOKS[step.level]} label="" />
     <span>${step.text}${step.until_unix_ms > 0 && html` <b>until ${moment(step.until_unix_ms)}</b>`}</span>
   </li>`;
 }

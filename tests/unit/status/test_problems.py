@@ -1,0 +1,216 @@
+"""The rules of `find_problems` and `explain` for states that the simulation does not produce."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from typing import Any, get_args
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from orch_model.status.explanation import Kind, explain
+from orch_model.status.problems import NO_LEADER, ClusterProblem, Severity, find_problems
+from orch_model.status.snapshot import Snapshot
+from orch_proto import objects_pb2 as objects
+from orch_proto import types_pb2 as types
+from orch_proto.control_pb2 import EVENT_LEVEL_FAILURE, ClusterEvent, ClusterInfoResponse
+from orch_proto.objects_pb2 import Node, Service, Stack, Task
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
+
+NOW = 1_800_000_000_000
+MINUTE = 60_000
+
+
+def healthy(managers: int = 1, replicas: int = 3) -> Snapshot:
+    """Returns three nodes, and a service whose tasks have run for a day."""
+    nodes = {f"n{n}": Node(id=f"n{n}") for n in (1, 2, 3)}
+    info = ClusterInfoResponse(managers_needed=managers // 2 + 1, tolerates=(managers - 1) // 2, leader_node_id="n1")
+    for number, node in enumerate(nodes.values(), 1):
+        node.description.hostname, node.status.state = f"node-{number}", objects.NODE_STATE_READY
+        node.certificate.not_after_unix_ms = NOW + 30 * 1440 * MINUTE
+        if number <= managers:
+            info.members.add(node_id=node.id, reachable=True)
+    service = Service(id="s")
+    service.spec.annotations.name, service.spec.mode.replicated.replicas = "web", replicas
+    service.spec.task.container.image, service.spec.task.resources.limits.memory_bytes = "web:1", 64 << 20
+    tasks = {}
+    for slot in range(1, replicas + 1):
+        task = tasks[f"t{slot}"] = Task(id=f"t{slot}", service_id="s", service_name="web", spec=service.spec.task)
+        task.slot, task.node_id, task.meta.created_at_unix_ms = slot, f"n{(slot - 1) % 3 + 1}", NOW - 1440 * MINUTE
+        task.desired_state = task.status.state = types.TASK_STATE_RUNNING
+    return Snapshot(NOW, info, nodes, {}, {"s": service}, tasks)
+
+
+def restarting(reason: types.FailureReason.ValueType, state: types.TaskState.ValueType) -> Snapshot:
+    """Returns a snapshot in which the task of slot 2 has failed, and its replacement waits."""
+    snapshot = healthy()
+    old, new = snapshot.tasks["t2"], Task()
+    new.CopyFrom(old)
+    new.id, new.restart_count, new.meta.created_at_unix_ms, new.not_before_unix_ms = "t4", 1, NOW, NOW + 5000
+    new.desired_state = new.status.state = types.TASK_STATE_READY
+    old.desired_state, old.status.state, old.status.reason = types.TASK_STATE_SHUTDOWN, state, reason
+    old.status.error, old.status.container.exit_code, old.status.container.started_at_unix_ms = "the error", 3, 1
+    event = ClusterEvent(object_id="t2", action="failed", output="last words", level=EVENT_LEVEL_FAILURE)
+    return replace(snapshot, tasks={**snapshot.tasks, "t4": new}, events=[event])
+
+
+def only(snapshot: Snapshot) -> ClusterProblem:
+    (problem,) = find_problems(snapshot)
+    return problem
+
+
+def test_one_or_three_managers_are_well_but_two_are_not() -> None:
+    """A single manager is a choice, and two are worse than one."""
+    assert find_problems(healthy(1)) == find_problems(healthy(3)) == find_problems(Snapshot(0)) == []
+    assert only(healthy(2)).key == "cluster/tolerance"
+
+
+def test_a_manager_that_loses_power_keeps_its_key() -> None:
+    """It is unreachable before it is down, and the lack of tolerance follows from it."""
+    snapshot = healthy(3, replicas=0)
+    snapshot.info.members[1].reachable, snapshot.info.tolerates = False, 0
+    expected = [("node/n2", Severity.CRITICAL, ""), ("cluster/tolerance", Severity.WARNING, "node/n2")]
+    for state in (objects.NODE_STATE_READY, objects.NODE_STATE_DOWN):
+        snapshot.nodes["n2"].status.state = state
+        assert [(each.key, each.severity, each.caused_by) for each in find_problems(replace(snapshot))] == expected
+    snapshot.info.no_leader_for_ms = 1
+    assert [each.key for each in find_problems(snapshot)] == [NO_LEADER, "node/n2"]
+
+
+def test_a_drained_node_may_be_down() -> None:
+    """That is maintenance."""
+    snapshot = healthy(replicas=0)
+    snapshot.nodes["n3"].status.state = objects.NODE_STATE_DOWN
+    snapshot.nodes["n3"].spec.availability = NODE_AVAILABILITY_DRAIN
+    assert find_problems(snapshot) == []
+
+
+@pytest.mark.parametrize(
+    ("reason", "state", "key", "cause", "command"),
+    [
+        (types.FAILURE_REASON_EXIT_CODE, types.TASK_STATE_FAILED, "crash", "exit code 3", "orch logs --tail 20 web"),
+        (types.FAILURE_REASON_OOM, types.TASK_STATE_FAILED, "memory", "64 MiB", "--limit-memory 128M web"),
+        (types.FAILURE_REASON_UNHEALTHY, types.TASK_STATE_FAILED, "health", "the error", "orch logs"),
+        (types.FAILURE_REASON_IMAGE, types.TASK_STATE_REJECTED, "image", "the error", "orch pull web:1"),
+        (types.FAILURE_REASON_POLICY, types.TASK_STATE_REJECTED, "rejected", "the error", "orch cluster policy"),
+    ],
+)
+def test_each_kind_of_failure_has_its_cause_and_command(
+    reason: Any, state: Any, key: str, cause: str, command: str
+) -> None:
+    """The explanation says which failure led to the restart, and when that is due."""
+    snapshot = restarting(reason, state)
+    problem = only(snapshot)
+    assert (problem.key, problem.severity, problem.output) == (f"service/web/{key}", Severity.WARNING, "last words")
+    assert "2 of 3 replicas" in problem.summary
+    assert cause in problem.cause
+    assert command in problem.command
+    explanation = explain(snapshot, "service", "s")
+    assert explanation.problems == [problem]
+    assert "task t2" in explanation.steps[-1].text
+    assert explanation.steps[-1].until_unix_ms == NOW + 5000
+
+
+def test_three_memory_kills_in_an_hour_need_attention() -> None:
+    """All replicas run, and the killed tasks are gone."""
+    kills = [
+        ClusterEvent(
+            object_id=f"old{age}",
+            failure=types.FAILURE_REASON_OOM,
+            timestamp_unix_ms=NOW - age * MINUTE,
+            attributes={"service": "web"},
+        )
+        for age in (70, 50, 30, 20)
+    ]
+    assert find_problems(replace(healthy(), events=kills[:3])) == []
+    assert "3 times" in only(replace(healthy(), events=kills)).cause
+
+
+def test_a_slow_start_is_a_warning_only_after_a_while() -> None:
+    """It is not critical even if no replica runs, because the pull may well finish."""
+    snapshot = healthy(replicas=1)
+    task = snapshot.tasks["t1"]
+    task.status.state, task.status.message, task.meta.created_at_unix_ms = types.TASK_STATE_PREPARING, "pulling", NOW
+    assert find_problems(replace(snapshot, now_unix_ms=NOW + 2 * MINUTE)) == []
+    problem = only(replace(snapshot, now_unix_ms=NOW + 6 * MINUTE))
+    assert (problem.severity, problem.cause) == (Severity.WARNING, "web.1 has not started for 6 minutes: pulling")
+
+
+def test_the_remaining_rules() -> None:
+    """Disks, certificates, etcd, faults, volumes, quotas and replicas without a task."""
+    snapshot = healthy()
+    snapshot.nodes["n1"].description.problems.append("/var/lib/orch is full")
+    snapshot.nodes["n2"].certificate.not_after_unix_ms = NOW + 1440 * MINUTE
+    snapshot.nodes["n3"].fault = "a bug"
+    snapshot.info.datastore.findings.add(subject="space", what="full")
+    snapshot.info.datastore.findings.add(subject="latency", what="slow", note=True)
+    snapshot.info.datastore.full = True
+    snapshot.info.left_behind_volumes.add(id="n1/data", volume="data", node_id="n1")
+    task = snapshot.tasks["t1"]
+    task.status.state, task.status.unschedulable = types.TASK_STATE_PENDING, True
+    task.refusals.add(filter="quota", reason="used up")
+    assert [each.key for each in find_problems(snapshot)] == [
+        "cluster/etcd/space",
+        "node/n1",
+        "node/n2/certificate",
+        "node/node-3/fault",
+        "service/web/quota",
+        "volume/n1/data",
+    ]
+    assert only(replace(healthy(), tasks={})).severity is Severity.CRITICAL
+
+
+def test_an_object_that_is_gone_is_explained_from_its_events() -> None:
+    """The last output is still there."""
+    event = ClusterEvent(object_id="gone", object_name="web.1", action="failed", output="last words")
+    explanation = explain(replace(healthy(), events=[event]), "task", "gone")
+    assert (explanation.name, explanation.state) == ("web.1", "no longer exists")
+    assert [(step.text, step.output) for step in explanation.steps] == [("web.1 failed", "last words")]
+
+
+_TEXTS = ("", "s", "n1", "n2", "t1", "web", "ready", "resource", "quota", "failed", "\x1b[2J {0} '")
+
+
+def scramble(message: Any, rng: random.Random, share: float) -> None:
+    """Gives some fields, at any depth, arbitrary values that often refer to other objects."""
+    for field in message.DESCRIPTOR.fields:
+        inner = field.message_type
+        if field.name == "id" or (inner and inner.GetOptions().map_entry) or rng.random() > (0.7 if inner else share):
+            continue
+        if inner:
+            value = getattr(message, field.name)
+            scramble(value.add() if field.is_repeated else value, rng, share)
+            continue
+        choices = {field.TYPE_STRING: _TEXTS, field.TYPE_BYTES: (b"",), field.TYPE_BOOL: (False, True)}
+        numbers = (0, 1, 2, 2**31 - 1, *((NOW - MINUTE, NOW, 2**63 - 1) if field.type == field.TYPE_INT64 else ()))
+        value = rng.choice([*field.enum_type.values_by_number] if field.enum_type else choices.get(field.type, numbers))
+        if field.is_repeated:
+            getattr(message, field.name).append(value)
+        else:
+            setattr(message, field.name, value)
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.integers(), st.sampled_from([0.05, 0.2, 0.6]))
+def test_no_objects_cause_an_exception(seed: int, share: float) -> None:
+    """Keys are unique, the worst comes first, and causes lead to a root."""
+    rng = random.Random(seed)
+    snapshot = restarting(types.FAILURE_REASON_OOM, types.TASK_STATE_FAILED)
+    snapshot = replace(snapshot, stacks={"s": Stack(id="s")})
+    tables = (snapshot.nodes, snapshot.stacks, snapshot.services, snapshot.tasks)
+    for item in (snapshot.info, *snapshot.events, *(item for table in tables for item in table.values())):
+        scramble(item, rng, share)
+    problems = find_problems(snapshot)
+    causes = {each.key: each.caused_by for each in problems}
+    assert len(causes) == len(problems)
+    assert [each.severity for each in problems] == sorted((each.severity for each in problems), reverse=True)
+    for key in causes:
+        cause = key
+        for _ in problems:
+            cause = cause and causes[cause]
+        assert not cause
+    for kind in get_args(Kind):
+        for object_id in ("s", "n1", "n2", "t1", "t4", "gone"):
+            explain(snapshot, kind, object_id)
