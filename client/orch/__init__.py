@@ -22,7 +22,8 @@ from orch._examination import Examination
 from orch._images.delivery import DeliveryResult
 from orch._images.handle import BuildStatus, Images
 from orch._images.transfer import TransferProgress
-from orch._local_sockets import LocalSockets, Principal
+from orch._connection.principal import Principal
+from orch._local_sockets import LocalSockets
 from orch._networks import Networks
 from orch._node_calls import NodeResult
 from orch._nodes import Nodes

@@ -6,6 +6,7 @@ import os
 import pwd
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import grpc.aio
@@ -21,6 +22,8 @@ from orch._daemon import connect_daemon
 from orch._images.handle import Images
 from orch._networks import Networks
 from orch._nodes import Nodes
+from orch._connection.principal import Principal, acting_as
+from orch._page import Page
 from orch._registries import Registries
 from orch._secrets_configs import Configs, Secrets
 from orch._services import Services
@@ -31,7 +34,7 @@ from orch_proto import daemon_pb2
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.specs_pb2 import NODE_ROLE_WORKER
 from orch_rpc.addresses import parse_address
-from orch_rpc.callers import LOGIN_KEY
+from orch_rpc.callers import LOGIN_KEY, PAGE_KEY
 from orch_rpc.channels import STALE_METADATA, tls_channel, unix_channel
 from orch_rpc.errors import OrchError, Unavailable
 
@@ -48,7 +51,8 @@ class Client:
     """A cluster, as one user may see and change it. Get one from `connect`.
 
     It has a handle for each kind of object: `stacks`, `services`, `tasks`, `containers`, `nodes`, `networks`,
-    `volumes`, `images`, `registries`, `secrets`, `configs` and `cluster`. Several asyncio tasks may share a client.
+    `volumes`, `images`, `registries`, `secrets`, `configs`, `cluster` and `page`. Several asyncio tasks may share
+    a client.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -65,11 +69,20 @@ class Client:
         self.secrets: Secrets = Secrets(connection)
         self.configs: Configs = Configs(connection)
         self.cluster: ClusterHandle = ClusterHandle(connection)
+        self.page: Page = Page(connection)
+
+    def for_page(self, user: Principal | None = None) -> Client:
+        """Returns a client whose calls the audit log attributes to the web page. It shares this client's connection.
+
+        Args:
+            user: the user to act as. Only a manager's Unix socket permits one.
+        """
+        return Client(self._connection.with_metadata(((PAGE_KEY, "1"), *acting_as(user))))
 
 
 @asynccontextmanager
 async def connect(
-    host: str | Context = "", *, stale: bool = False, on_notice: NoticeHandler = log_notice
+    host: str | Context | list[Path] = "", *, stale: bool = False, on_notice: NoticeHandler = log_notice
 ) -> AsyncIterator[Client]:
     """Connects to a cluster for the duration of an ``async with`` block.
 
@@ -81,6 +94,7 @@ async def connect(
         host: ``unix:///PATH`` of a manager's socket, ``tcp://HOST:PORT``, the name of a saved context, or a `Context`.
             The default is the first of ``$ORCH_HOST``, ``$ORCH_CONTEXT``, the current context and this machine's
             manager, as for the ``orch`` command. A TCP address takes its certificate from a saved context.
+            A list names the sockets of several managers on this machine.
         stale: accept reads from a manager without a quorum. They may be out of date.
         on_notice: receives problems that do not end a call, such as a reconnection. The default logs them as
             warnings of the logger ``orch.client``.
@@ -92,7 +106,7 @@ async def connect(
         PermissionDenied: the user may not open the socket.
         Unauthenticated: the context's certificate has expired.
     """
-    target = find_target(host)
+    target = host if isinstance(host, list) else find_target(host)
     if isinstance(target, str):
         await _check_manager_socket(target)
     async with AsyncExitStack() as stack:
@@ -122,7 +136,9 @@ async def connect_control(host: str | Context = "") -> AsyncIterator[ControlAsyn
         yield ControlStub(channel)
 
 
-def _channels(target: str | Context) -> dict[str, grpc.aio.Channel]:
+def _channels(target: str | Context | list[Path]) -> dict[str, grpc.aio.Channel]:
+    if isinstance(target, list):
+        return {str(path): unix_channel(path) for path in target}
     if isinstance(target, str):
         return {target: unix_channel(target)}
     target.check_valid()

@@ -3,34 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from pathlib import Path
 
 import grpc
 
 from orch._client import Client
-from orch._connection.connection import Connection, Metadata
+from orch._connection.connection import Connection
 from orch._connection.failover import WriteReportingChannel
+from orch._connection.principal import Principal, acting_as
 from orch._connection.targets import DAEMON_SOCKET, MANAGER_SOCKET
 from orch._daemon import Daemon
-from orch_rpc.callers import UserRole, act_as
 from orch_rpc.channels import is_listening, unix_channel
-
-
-@dataclass(frozen=True, slots=True)
-class Principal:
-    """A user whom a proxy has authenticated. Calls in their name have their rights and appear in the audit log."""
-
-    #: The name in the audit log.
-    name: str
-    #: What the user may do.
-    role: UserRole
-    #: Limits the user to the stacks with this prefix, unless it is empty.
-    stack_prefix: str = ""
-    #: Where the user connected from, for the audit log.
-    address: str = field(default="", compare=False)
-    #: The serial number of the user's certificate, in hexadecimal. Managers refuse calls once it is revoked.
-    serial: str = ""
 
 
 class LocalSockets:
@@ -69,12 +52,8 @@ class LocalSockets:
             on_write: called after each successful write, which makes it unsafe to repeat a sequence of calls.
         """
         channel = WriteReportingChannel(self._manager if via_manager else self._daemon, on_write)
-        return Client(Connection(channel, _metadata(principal)))
+        return Client(Connection(channel, acting_as(principal)))
 
     def daemon(self, principal: Principal | None = None) -> Daemon:
         """Returns the node's daemon. `principal` is as in `client`."""
-        return Daemon(Connection(WriteReportingChannel(self._daemon, lambda: None), _metadata(principal)))
-
-
-def _metadata(user: Principal | None) -> Metadata:
-    return act_as(user.name, user.role, user.stack_prefix, user.address, user.serial) if user else ()
+        return Daemon(Connection(WriteReportingChannel(self._daemon, lambda: None), acting_as(principal)))

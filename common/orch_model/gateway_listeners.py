@@ -12,6 +12,8 @@ from dataclasses import asdict, dataclass, field
 from typing import Final, Literal
 
 _PACKET_BYTES: Final = 4096
+#: The file in the run directory that holds the address of the web page while orchd listens for it.
+PAGE_URL_FILE: Final = "page.url"
 
 
 @dataclass(frozen=True, slots=True)

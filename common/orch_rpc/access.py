@@ -223,6 +223,7 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
     ),
     "TransferVolume": _write(Callers.DEPLOYERS, variants=Variants(_volume_transfer, _VOLUME_TRANSFERS)),
 }
+_PEOPLE: Final = Callers.DEPLOYERS | Callers.READ
 _CA: Final[Mapping[str, AccessRule]] = {
     # Managers forward these calls on behalf of others.
     "GetRootCertificate": _read(Callers.ANONYMOUS | Callers.AUTHENTICATED),
@@ -232,6 +233,18 @@ _CA: Final[Mapping[str, AccessRule]] = {
     "ListUsers": _read(Callers.ADMINS),
     "RemoveUser": _write(Callers.ADMINS),
     "IssueServerCertificate": _read(Callers.LOCAL),
+    "PageAddress": _read(_PEOPLE),
+    "IssueSignInCode": _write(
+        _PEOPLE,
+        variants=Variants(
+            lambda request: "another user" if request.user else "the caller",
+            {"the caller": _PEOPLE, "another user": Callers.ADMINS},
+        ),
+    ),
+    # The handlers also keep a user to that user's own sessions.
+    "SignIn": _write(_PEOPLE),
+    "CheckSessions": _read(_PEOPLE),
+    "SignOut": _write(_PEOPLE),
     "JoinTokens": _write(Callers.ADMINS),
     "RotateRoot": _write(Callers.ADMINS),
     "RootStatus": _read(),

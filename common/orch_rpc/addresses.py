@@ -42,6 +42,14 @@ class Address:
         except ValueError:
             return False
 
+    @property
+    def is_loopback(self) -> bool:
+        """Whether only this machine can reach the address."""
+        try:
+            return ipaddress.ip_address(self.host).is_loopback
+        except ValueError:
+            return self.host == "localhost"
+
 
 def parse_address(text: str, what: str = "the manager address") -> Address:
     """Parses an address.

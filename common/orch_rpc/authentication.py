@@ -15,6 +15,7 @@ from orch_rpc.callers import (
     FORWARDED_CALLER_KEY,
     LOCAL,
     LOGIN_KEY,
+    PAGE_KEY,
     USER_ROLES,
     Caller,
     CallerKind,
@@ -43,6 +44,8 @@ def caller_of(context: Any) -> Caller:
         peer = _acting_user(users, peer)
     if peer.kind is CallerKind.LOCAL and (login := next((value for key, value in metadata if key == LOGIN_KEY), b"")):
         peer = replace(peer, login=login[:_MAX_LOGIN_BYTES].decode(errors="replace"))
+    if any(key == PAGE_KEY for key, _ in metadata):
+        peer = replace(peer, address=page_address(peer.address))
     forwarded = [value for key, value in metadata if key == FORWARDED_CALLER_KEY]
     if not forwarded:
         return peer
@@ -53,6 +56,11 @@ def caller_of(context: Any) -> Caller:
             denial=Denial.IMPERSONATION,
         )
     return _parse_caller(forwarded, peer)
+
+
+def page_address(address: str) -> str:
+    """Returns the address that the audit log shows for a call from the web page."""
+    return f"{address} (web page)"
 
 
 def _acting_user(values: list[bytes], peer: Caller) -> Caller:

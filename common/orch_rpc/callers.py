@@ -16,6 +16,8 @@ FORWARDED_CALLER_KEY: Final = "orch-caller-bin"
 ACT_AS_KEY: Final = "orch-act-as-bin"
 #: The metadata key with which a local caller states its login name. It only labels the history of stacks.
 LOGIN_KEY: Final = "orch-login-bin"
+#: The metadata key that marks a call as coming from the web page. It only labels the address in the audit log.
+PAGE_KEY: Final = "orch-page"
 #: A valid prefix of stack names, in a certificate or a quota.
 STACK_PREFIX: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}", re.ASCII)
 

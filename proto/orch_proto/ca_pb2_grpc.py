@@ -69,6 +69,31 @@ class CAStub:
                 request_serializer=orch__proto_dot_ca__pb2.IssueServerCertificateRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_ca__pb2.IssueServerCertificateResponse.FromString,
                 _registered_method=True)
+        self.PageAddress = channel.unary_unary(
+                '/orch.v1.CA/PageAddress',
+                request_serializer=orch__proto_dot_ca__pb2.PageAddressRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_ca__pb2.PageAddressResponse.FromString,
+                _registered_method=True)
+        self.IssueSignInCode = channel.unary_unary(
+                '/orch.v1.CA/IssueSignInCode',
+                request_serializer=orch__proto_dot_ca__pb2.IssueSignInCodeRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_ca__pb2.IssueSignInCodeResponse.FromString,
+                _registered_method=True)
+        self.SignIn = channel.unary_unary(
+                '/orch.v1.CA/SignIn',
+                request_serializer=orch__proto_dot_ca__pb2.SignInRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_ca__pb2.SignInResponse.FromString,
+                _registered_method=True)
+        self.CheckSessions = channel.unary_unary(
+                '/orch.v1.CA/CheckSessions',
+                request_serializer=orch__proto_dot_ca__pb2.CheckSessionsRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_ca__pb2.CheckSessionsResponse.FromString,
+                _registered_method=True)
+        self.SignOut = channel.unary_unary(
+                '/orch.v1.CA/SignOut',
+                request_serializer=orch__proto_dot_ca__pb2.SignOutRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_ca__pb2.SignOutResponse.FromString,
+                _registered_method=True)
         self.JoinTokens = channel.unary_unary(
                 '/orch.v1.CA/JoinTokens',
                 request_serializer=orch__proto_dot_ca__pb2.JoinTokensRequest.SerializeToString,
@@ -136,6 +161,40 @@ class CAServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PageAddress(self, request, context):
+        """Returns the address of this manager's web page. Needs no quorum.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def IssueSignInCode(self, request, context):
+        """Issues a one-time code for the web page.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SignIn(self, request, context):
+        """Exchanges a code for a token. In this call and the next two, a user reaches only that user's own sessions.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckSessions(self, request, context):
+        """Returns the sessions of tokens. Needs no quorum for those that the manager knows.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SignOut(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def JoinTokens(self, request, context):
         """Returns the join tokens, optionally rotating them first. Rotation invalidates the old token.
         """
@@ -193,6 +252,31 @@ def add_CAServicer_to_server(servicer, server):
                     servicer.IssueServerCertificate,
                     request_deserializer=orch__proto_dot_ca__pb2.IssueServerCertificateRequest.FromString,
                     response_serializer=orch__proto_dot_ca__pb2.IssueServerCertificateResponse.SerializeToString,
+            ),
+            'PageAddress': grpc.unary_unary_rpc_method_handler(
+                    servicer.PageAddress,
+                    request_deserializer=orch__proto_dot_ca__pb2.PageAddressRequest.FromString,
+                    response_serializer=orch__proto_dot_ca__pb2.PageAddressResponse.SerializeToString,
+            ),
+            'IssueSignInCode': grpc.unary_unary_rpc_method_handler(
+                    servicer.IssueSignInCode,
+                    request_deserializer=orch__proto_dot_ca__pb2.IssueSignInCodeRequest.FromString,
+                    response_serializer=orch__proto_dot_ca__pb2.IssueSignInCodeResponse.SerializeToString,
+            ),
+            'SignIn': grpc.unary_unary_rpc_method_handler(
+                    servicer.SignIn,
+                    request_deserializer=orch__proto_dot_ca__pb2.SignInRequest.FromString,
+                    response_serializer=orch__proto_dot_ca__pb2.SignInResponse.SerializeToString,
+            ),
+            'CheckSessions': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckSessions,
+                    request_deserializer=orch__proto_dot_ca__pb2.CheckSessionsRequest.FromString,
+                    response_serializer=orch__proto_dot_ca__pb2.CheckSessionsResponse.SerializeToString,
+            ),
+            'SignOut': grpc.unary_unary_rpc_method_handler(
+                    servicer.SignOut,
+                    request_deserializer=orch__proto_dot_ca__pb2.SignOutRequest.FromString,
+                    response_serializer=orch__proto_dot_ca__pb2.SignOutResponse.SerializeToString,
             ),
             'JoinTokens': grpc.unary_unary_rpc_method_handler(
                     servicer.JoinTokens,
@@ -399,6 +483,141 @@ class CA:
             '/orch.v1.CA/IssueServerCertificate',
             orch__proto_dot_ca__pb2.IssueServerCertificateRequest.SerializeToString,
             orch__proto_dot_ca__pb2.IssueServerCertificateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PageAddress(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.CA/PageAddress',
+            orch__proto_dot_ca__pb2.PageAddressRequest.SerializeToString,
+            orch__proto_dot_ca__pb2.PageAddressResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def IssueSignInCode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.CA/IssueSignInCode',
+            orch__proto_dot_ca__pb2.IssueSignInCodeRequest.SerializeToString,
+            orch__proto_dot_ca__pb2.IssueSignInCodeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SignIn(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.CA/SignIn',
+            orch__proto_dot_ca__pb2.SignInRequest.SerializeToString,
+            orch__proto_dot_ca__pb2.SignInResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckSessions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.CA/CheckSessions',
+            orch__proto_dot_ca__pb2.CheckSessionsRequest.SerializeToString,
+            orch__proto_dot_ca__pb2.CheckSessionsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SignOut(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.CA/SignOut',
+            orch__proto_dot_ca__pb2.SignOutRequest.SerializeToString,
+            orch__proto_dot_ca__pb2.SignOutResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -43,6 +43,15 @@ class CAStub:
     """Revokes all certificates of a user, which ends the user's calls and connections."""
     IssueServerCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueServerCertificateRequest, _ca_pb2.IssueServerCertificateResponse]
     """Issues a short-lived HTTPS certificate to the gateway on the same host. Needs no quorum."""
+    PageAddress: _grpc.UnaryUnaryMultiCallable[_ca_pb2.PageAddressRequest, _ca_pb2.PageAddressResponse]
+    """Returns the address of this manager's web page. Needs no quorum."""
+    IssueSignInCode: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueSignInCodeRequest, _ca_pb2.IssueSignInCodeResponse]
+    """Issues a one-time code for the web page."""
+    SignIn: _grpc.UnaryUnaryMultiCallable[_ca_pb2.SignInRequest, _ca_pb2.SignInResponse]
+    """Exchanges a code for a token. In this call and the next two, a user reaches only that user's own sessions."""
+    CheckSessions: _grpc.UnaryUnaryMultiCallable[_ca_pb2.CheckSessionsRequest, _ca_pb2.CheckSessionsResponse]
+    """Returns the sessions of tokens. Needs no quorum for those that the manager knows."""
+    SignOut: _grpc.UnaryUnaryMultiCallable[_ca_pb2.SignOutRequest, _ca_pb2.SignOutResponse]
     JoinTokens: _grpc.UnaryUnaryMultiCallable[_ca_pb2.JoinTokensRequest, _ca_pb2.JoinTokensResponse]
     """Returns the join tokens, optionally rotating them first. Rotation invalidates the old token."""
     RotateRoot: _grpc.UnaryUnaryMultiCallable[_ca_pb2.RotateRootRequest, _ca_pb2.RootStatusResponse]
@@ -64,6 +73,15 @@ class CAAsyncStub(CAStub):
     """Revokes all certificates of a user, which ends the user's calls and connections."""
     IssueServerCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueServerCertificateRequest, _ca_pb2.IssueServerCertificateResponse]  # type: ignore[assignment]
     """Issues a short-lived HTTPS certificate to the gateway on the same host. Needs no quorum."""
+    PageAddress: _aio.UnaryUnaryMultiCallable[_ca_pb2.PageAddressRequest, _ca_pb2.PageAddressResponse]  # type: ignore[assignment]
+    """Returns the address of this manager's web page. Needs no quorum."""
+    IssueSignInCode: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueSignInCodeRequest, _ca_pb2.IssueSignInCodeResponse]  # type: ignore[assignment]
+    """Issues a one-time code for the web page."""
+    SignIn: _aio.UnaryUnaryMultiCallable[_ca_pb2.SignInRequest, _ca_pb2.SignInResponse]  # type: ignore[assignment]
+    """Exchanges a code for a token. In this call and the next two, a user reaches only that user's own sessions."""
+    CheckSessions: _aio.UnaryUnaryMultiCallable[_ca_pb2.CheckSessionsRequest, _ca_pb2.CheckSessionsResponse]  # type: ignore[assignment]
+    """Returns the sessions of tokens. Needs no quorum for those that the manager knows."""
+    SignOut: _aio.UnaryUnaryMultiCallable[_ca_pb2.SignOutRequest, _ca_pb2.SignOutResponse]  # type: ignore[assignment]
     JoinTokens: _aio.UnaryUnaryMultiCallable[_ca_pb2.JoinTokensRequest, _ca_pb2.JoinTokensResponse]  # type: ignore[assignment]
     """Returns the join tokens, optionally rotating them first. Rotation invalidates the old token."""
     RotateRoot: _aio.UnaryUnaryMultiCallable[_ca_pb2.RotateRootRequest, _ca_pb2.RootStatusResponse]  # type: ignore[assignment]
@@ -124,6 +142,45 @@ class CAServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.IssueServerCertificateResponse, _abc.Awaitable[_ca_pb2.IssueServerCertificateResponse]]:
         """Issues a short-lived HTTPS certificate to the gateway on the same host. Needs no quorum."""
+
+    @_abc_1.abstractmethod
+    def PageAddress(
+        self,
+        request: _ca_pb2.PageAddressRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ca_pb2.PageAddressResponse, _abc.Awaitable[_ca_pb2.PageAddressResponse]]:
+        """Returns the address of this manager's web page. Needs no quorum."""
+
+    @_abc_1.abstractmethod
+    def IssueSignInCode(
+        self,
+        request: _ca_pb2.IssueSignInCodeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ca_pb2.IssueSignInCodeResponse, _abc.Awaitable[_ca_pb2.IssueSignInCodeResponse]]:
+        """Issues a one-time code for the web page."""
+
+    @_abc_1.abstractmethod
+    def SignIn(
+        self,
+        request: _ca_pb2.SignInRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ca_pb2.SignInResponse, _abc.Awaitable[_ca_pb2.SignInResponse]]:
+        """Exchanges a code for a token. In this call and the next two, a user reaches only that user's own sessions."""
+
+    @_abc_1.abstractmethod
+    def CheckSessions(
+        self,
+        request: _ca_pb2.CheckSessionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ca_pb2.CheckSessionsResponse, _abc.Awaitable[_ca_pb2.CheckSessionsResponse]]:
+        """Returns the sessions of tokens. Needs no quorum for those that the manager knows."""
+
+    @_abc_1.abstractmethod
+    def SignOut(
+        self,
+        request: _ca_pb2.SignOutRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ca_pb2.SignOutResponse, _abc.Awaitable[_ca_pb2.SignOutResponse]]: ...
 
     @_abc_1.abstractmethod
     def JoinTokens(

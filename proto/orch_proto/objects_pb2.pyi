@@ -441,6 +441,49 @@ class User(_message.Message):
 Global___User: _TypeAlias = User  # noqa: Y015
 
 @_typing.final
+class PageSession(_message.Message):
+    """A sign-in to the web page. It starts with a code, which a browser exchanges once for a token."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CODE_DIGEST_FIELD_NUMBER: _builtins.int
+    TOKEN_DIGEST_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    STACK_PREFIX_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    ENDS_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    code_digest: _builtins.bytes
+    """SHA-256 digests. `token_digest` is empty until the code has been used."""
+    token_digest: _builtins.bytes
+    user: _builtins.str
+    """A user's name, or "local:LOGIN" for a caller of a manager's Unix socket."""
+    role: _builtins.str
+    stack_prefix: _builtins.str
+    serial: _builtins.str
+    """The certificate that the session depends on. Empty for a local caller."""
+    ends_at_unix_ms: _builtins.int
+    """When the code expires or, once it has been used, the session."""
+    def __init__(
+        self,
+        *,
+        code_digest: _builtins.bytes = ...,
+        token_digest: _builtins.bytes = ...,
+        user: _builtins.str = ...,
+        role: _builtins.str = ...,
+        stack_prefix: _builtins.str = ...,
+        serial: _builtins.str = ...,
+        ends_at_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code_digest", b"code_digest", "ends_at_unix_ms", b"ends_at_unix_ms", "role", b"role", "serial", b"serial", "stack_prefix", b"stack_prefix", "token_digest", b"token_digest", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PageSession: _TypeAlias = PageSession  # noqa: Y015
+
+@_typing.final
 class Cluster(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -455,6 +498,7 @@ class Cluster(_message.Message):
     SCHEMA_VERSION_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
     EVENT_KEY_FIELD_NUMBER: _builtins.int
+    PAGE_SESSIONS_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     schema_version: _builtins.int
@@ -481,6 +525,10 @@ class Cluster(_message.Message):
     def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]:
         """Only `CA.ListUsers` returns these."""
 
+    @_builtins.property
+    def page_sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PageSession]:
+        """Oldest first. No call returns their digests."""
+
     def __init__(
         self,
         *,
@@ -495,11 +543,12 @@ class Cluster(_message.Message):
         schema_version: _builtins.int = ...,
         users: _abc.Iterable[Global___User] | None = ...,
         event_key: _builtins.bytes = ...,
+        page_sessions: _abc.Iterable[Global___PageSession] | None = ...,
         fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_key", b"event_key", "fault", b"fault", "id", b"id", "meta", b"meta", "network_keys", b"network_keys", "removed_members", b"removed_members", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "unlock_keys", b"unlock_keys", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_key", b"event_key", "fault", b"fault", "id", b"id", "meta", b"meta", "network_keys", b"network_keys", "page_sessions", b"page_sessions", "removed_members", b"removed_members", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "unlock_keys", b"unlock_keys", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

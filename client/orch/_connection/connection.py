@@ -56,7 +56,12 @@ class Connection:
 
     def allowing_stale(self) -> Connection:
         """Returns a connection on the same channel that accepts reads from a manager without a quorum."""
-        return Connection(self._plain_channel, (*self._metadata, *STALE_METADATA), on_notice=self.on_notice)
+        return self.with_metadata(STALE_METADATA)
+
+    def with_metadata(self, metadata: Metadata) -> Connection:
+        """Returns a connection over the same channel whose calls also carry `metadata`."""
+        both = (*self._metadata, *metadata)
+        return Connection(self._plain_channel, both, on_notice=self.on_notice, local_socket=self.local_socket)
 
     @cached_property
     def control(self) -> ControlAsyncStub:

@@ -38,6 +38,8 @@ _READS: Final = frozenset(
         "RootStatus",
         "AuditLog",
         "NodeInfo",
+        "PageAddress",
+        "CheckSessions",
     }
 )
 #: After this many missed probes, calls that can fail over are cancelled. Other calls send a notice.

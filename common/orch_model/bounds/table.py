@@ -485,6 +485,10 @@ _MEMBERSHIP: Final[_Table] = {
         "lifetime_ms": Number(0, defaults.USER_CERTIFICATE_MAX_LIFETIME_MS, as_duration),
     },
     "RemoveUserRequest": {"user": NAME},
+    "IssueSignInCodeRequest": {"user": NAME},
+    "SignInRequest": _fields(WORD, "code address"),
+    "CheckSessionsRequest": {"tokens": Many(2 * defaults.PAGE_SESSIONS, WORD)},
+    "SignOutRequest": _fields(WORD, "token address"),
     "IssueServerCertificateRequest": {"names": Many(256, NAME)},
     "DatastoreSpec": {
         "endpoints": Many(64, REFERENCE),

@@ -40,6 +40,7 @@ class PortCheck:
         addresses = [address for node in self._reader.all(Node) if (address := node.manager.address)]
         tcp = {
             defaults.DOCKER_TLS_PORT: "the Docker API",
+            defaults.PAGE_PORT: "the web page",
             defaults.NODE_METRICS_PORT: "the metrics of nodes",
             defaults.MANAGER_METRICS_PORT: "the metrics of managers",
         }

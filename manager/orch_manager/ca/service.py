@@ -4,9 +4,11 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import Any, Final
 
 from orch_manager.ca import roots, users
+from orch_manager.ca.page_sessions import PageSessionService, retain_sessions
 from orch_manager.clock import Clock, IdSource
 from orch_manager.errors import translate_errors
 from orch_manager.state.node_names import check_node_name
@@ -51,18 +53,18 @@ _USER_ROLES: Final = {
 }
 
 
-class CAService(CAServicer):
+class CAService(PageSessionService, CAServicer):
     """The servicer that issues certificates and join tokens. `orch_rpc.access` has already authorised each call.
 
     Args:
         store: the cluster state.
         clock: the time source.
         ids: generates node IDs.
+        run_dir: where orchd records the address of the web page.
     """
 
-    def __init__(self, store: Store, *, clock: Clock, ids: IdSource) -> None:
-        self._store = store
-        self._clock = clock
+    def __init__(self, store: Store, *, clock: Clock, ids: IdSource, run_dir: Path) -> None:
+        super().__init__(store, clock, run_dir)
         self._ids = ids
 
     # ---- roots ---------------------------------------------------------------------------------------
@@ -287,7 +289,7 @@ class CAService(CAServicer):
         issued = roots.signing_authority(root_ca).issue_server(
             new_request(key),
             request.names,
-            lifetime_ms=defaults.GATEWAY_CERTIFICATE_MS,
+            lifetime_ms=defaults.PAGE_CERTIFICATE_MS if request.for_browsers else defaults.GATEWAY_CERTIFICATE_MS,
             now_unix_ms=self._clock.unix_ms(),
         )
         return ca.IssueServerCertificateResponse(
@@ -345,12 +347,16 @@ class CAService(CAServicer):
         return ca.ListUsersResponse(users=sorted(self._cluster(self._store).users, key=lambda user: user.name))
 
     async def RemoveUser(self, request: ca.RemoveUserRequest, context: _Context) -> ca.RemoveUserResponse:
-        """Revokes all certificates of a user."""
+        """Revokes all certificates of a user, and with them the sessions of the web page."""
         del context
 
         def write(transaction: Transaction) -> User:
             cluster = transaction.edit(Cluster, self._cluster(transaction).id)
-            user = users.remove_user(cluster, request.user)
+            # Callers of the Unix socket have sessions but no certificates.
+            is_local = any(each.user == request.user and not each.serial for each in cluster.page_sessions)
+            if is_local:
+                retain_sessions(cluster, lambda each: each.user != request.user)
+            user = User() if is_local else users.remove_user(cluster, request.user)
             transaction.update(cluster)
             return user
 

@@ -70,6 +70,8 @@ _HERE: Final = (
     "CA/GetRootCertificate",
     # The response contains a private key, which must not leave the host.
     "CA/IssueServerCertificate",
+    "CA/PageAddress",
+    "CA/CheckSessions",
 )
 #: Read-only methods that the leader serves.
 _LEADER_READS: Final = (
@@ -100,6 +102,9 @@ _LEADER_WRITES: Final = (
     "CA/IssueNodeCertificate",
     "CA/IssueUserCertificate",
     "CA/RemoveUser",
+    "CA/IssueSignInCode",
+    "CA/SignIn",
+    "CA/SignOut",
     "CA/JoinTokens",
     "CA/RotateRoot",
     "Raft/Join",

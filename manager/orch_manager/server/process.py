@@ -216,7 +216,7 @@ class Manager:
             events=EventReader(self.store, self.events, self._clock, options.node_id),
             migration=Migrator(self.store, self._migration),
         )
-        self._authority = CAService(self.store, clock=self._clock, ids=self._ids)
+        self._authority = CAService(self.store, clock=self._clock, ids=self._ids, run_dir=options.run_dir)
         self._dispatcher = DispatcherService(self.registry, self.leader, version=options.version)
         self._stop_metrics: Callable[[], None] | None = None
 

@@ -83,6 +83,7 @@ def redacted(item: StoreObject) -> Object:
         copied.ClearField("network_keys")
         copied.ClearField("users")
         copied.ClearField("event_key")
+        copied.ClearField("page_sessions")
         prefix = current_call().caller.stack_prefix
         copied.spec.ClearField("quotas")
         copied.spec.quotas.extend(quota for quota in item.spec.quotas if prefixes_overlap(prefix, quota.prefix))

@@ -1,0 +1,115 @@
+"""``orch ui``: opens the web page with a one-time code."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import getpass
+import html
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from orch import find_target
+from orch_cli.connection import connect
+from orch_cli.errors import EXIT_OK, CliError, note
+from orch_cli.handler import CommandHandler
+from orch_playground import page
+from orch_proto import defaults
+from orch_rpc.addresses import Address
+
+#: Opens a file in the browser, and removes it once the browser has had time to read it.
+_OPEN_AND_REMOVE: Final = '"$1" -I -m webbrowser "$2" & sleep 30; rm -f "$0"'
+
+
+def _configure(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = "If this machine cannot reach a manager's page, the command serves it, as with --local."
+    parser.add_argument("--local", action="store_true", help="serve the page on this machine until interrupted")
+    parser.add_argument("--port", type=int, default=0, help="port to serve it on; implies --local (default: any)")
+    parser.add_argument("--no-browser", action="store_true", help="only print the address")
+    parser.add_argument("--user", default="", metavar="NAME", help="print an address that signs in another user")
+
+
+async def _ask_manager(arguments: argparse.Namespace) -> tuple[str, str]:
+    async with connect(arguments) as cluster:
+        return await cluster.page.url(), await cluster.page.issue_code(arguments.user)
+
+
+def _run(arguments: argparse.Namespace) -> int:
+    url, code = asyncio.run(_ask_manager(arguments))
+    target = find_target(arguments.host)
+    is_remote = not isinstance(target, str)
+    if arguments.local or arguments.port:
+        url = ""
+    elif isinstance(target, str) and (playground := page.playground_of(target)):
+        url = page.start(playground)
+    elif is_remote and _is_loopback(url) and not arguments.user:
+        url = ""
+    if url:
+        _show(url, code, arguments, "MANAGER" if is_remote else _this_machine())
+        return EXIT_OK
+    if is_remote and arguments.user:
+        why = "a page that runs with your certificate serves only you"
+        raise CliError(f"cannot make an address for {arguments.user}", why, "use a manager's page: see orchd --ui")
+    try:
+        listening = socket.create_server(("127.0.0.1", arguments.port))
+    except (OSError, OverflowError) as error:
+        why = os.strerror(error.errno or 0) if isinstance(error, OSError) else "there is no such port"
+        raise CliError(f"cannot serve the page on port {arguments.port}", why, "choose another --port") from error
+    _show(f"http://127.0.0.1:{listening.getsockname()[1]}", code, arguments, _this_machine())
+    note("This command serves the page. Press Ctrl-C to stop it.")
+    os.dup2(listening.fileno(), 0)
+    os.set_inheritable(0, True)
+    os.execv(sys.executable, page.page_command(f"--host={arguments.host}"))  # noqa: S606 - orch's own module
+
+
+def _show(url: str, code: str, arguments: argparse.Namespace, machine: str) -> None:
+    link = f"{url}/#code={code}"
+    print(link, flush=True)
+    note(f"This address signs {arguments.user or 'you'} in once, within {defaults.SIGN_IN_CODE_MS // 60_000} minutes.")
+    if not (arguments.no_browser or arguments.user) and _open_browser(link):
+        note("Opening it in your browser.")
+    elif _is_loopback(url):
+        parts = urlsplit(url)
+        tunnel = f"{parts.port or 80}:{Address(parts.hostname or '', parts.port or 80)}"
+        note(f"To open it on another machine, first run this there:\n  ssh -N -L {tunnel} {machine}")
+        note("If that port is taken there, use another one before the first colon and in the address.")
+
+
+def _open_browser(link: str) -> bool:
+    """Returns whether there is a browser. It gets the link in a private file, since any user can read arguments."""
+    if any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")):
+        # Sandboxed browsers can read neither /tmp nor hidden files.
+        with (
+            suppress(OSError),
+            tempfile.NamedTemporaryFile("w", dir=Path.home(), prefix="orch-ui-", suffix=".html", delete=False) as file,
+        ):
+            file.write(f'<!doctype html><meta http-equiv="refresh" content="0;url={html.escape(link)}">\n')
+            file.flush()
+            command = ["/bin/sh", "-c", _OPEN_AND_REMOVE, file.name, sys.executable, Path(file.name).as_uri()]
+            silent = subprocess.DEVNULL
+            subprocess.Popen(command, stdin=silent, stdout=silent, stderr=silent, start_new_session=True)
+            return True
+    return False
+
+
+def _is_loopback(url: str) -> bool:
+    return Address(urlsplit(url).hostname or "").is_loopback
+
+
+def _this_machine() -> str:
+    """Returns the destination for ssh, as this user has reached the machine."""
+    connection = os.environ.get("SSH_CONNECTION", "").split()  # the client's address and port, then the server's
+    host = next(iter(connection[2:]), socket.gethostname())
+    with suppress(KeyError, OSError):
+        return f"{os.environ.get('SUDO_USER') or getpass.getuser()}@{host}"
+    return host
+
+
+UI: Final = CommandHandler(_configure, _run)

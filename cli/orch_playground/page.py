@@ -1,0 +1,63 @@
+"""The playground's web page.
+
+The managers' own pages are on the loopback addresses of their namespaces, where no browser reaches them. So one process
+on the host serves the page through the sockets of all managers. It survives the loss of any of them.
+"""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from orch import NotFound
+from orch_playground import record
+from orch_playground.layout import Layout
+from orch_playground.processes import ProcessId, identify
+
+
+def page_command(*arguments: str) -> list[str]:
+    """Returns the command that serves the page on the listening socket that is its standard input."""
+    return [sys.executable, "-EPs" if sys.flags.no_user_site else "-EP", "-m", "orch_gateway.web", *arguments]
+
+
+def playground_of(manager_socket: str) -> Layout | None:
+    """Returns the playground that a manager belongs to, unless this process runs on one of its nodes."""
+    if (run_root := Path(manager_socket).parent.parent).parent == Path("/run") and run_root.name.startswith("orch-"):
+        with suppress(NotFound, OSError):
+            layout = record.load(run_root.name.removeprefix("orch-")).layout
+            socket.if_nametoindex(layout.host_link)
+            return layout
+    return None
+
+
+def start(layout: Layout) -> str:
+    """Starts the page in the background unless it is running, and returns its address."""
+    with record.lock(layout):
+        if running := _running(layout):
+            return running[1]
+        command = page_command("--sockets", *(str(node.manager_socket) for node in layout.nodes))
+        with socket.create_server(("127.0.0.1", 0)) as listening, (layout.state_root / "page.log").open("ab") as log:
+            url = f"http://127.0.0.1:{listening.getsockname()[1]}"
+            process = subprocess.Popen(
+                command, stdin=listening.fileno(), stdout=log, stderr=log, cwd="/", start_new_session=True
+            )
+        if identity := identify(process.pid):
+            (layout.run_root / "page").write_text(f"{identity.pid} {identity.start_time} {url}", encoding="ascii")
+        return url
+
+
+def stop(layout: Layout) -> None:
+    """Kills the page's process, if there is one."""
+    if running := _running(layout):
+        running[0].kill()
+
+
+def _running(layout: Layout) -> tuple[ProcessId, str] | None:
+    with suppress(FileNotFoundError, ValueError):
+        pid, start_time, url = (layout.run_root / "page").read_text(encoding="ascii").split()
+        if (identity := ProcessId(int(pid), int(start_time))).is_alive():
+            return identity, url
+    return None

@@ -1,0 +1,67 @@
+"""Serves the page for ``orch ui --local`` and for a playground. Standard input is the listening socket."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import signal
+import socket
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from orch import Context, OrchError, connect, find_target
+from orch_gateway.web.app import PageServer
+from orch_gateway.web.origins import Origins
+from orch_gateway.web.sessions import Sessions
+from orch_support import loggers
+
+_SIGN_OUT_S: Final = 3.0
+_ACCEPT_RETRY_S: Final = 0.1
+
+
+async def _accept(listening: socket.socket, page: PageServer) -> None:
+    async with asyncio.TaskGroup() as connections:
+        while True:
+            try:
+                client, _ = await asyncio.get_running_loop().sock_accept(listening)
+            except OSError:  # too many open files
+                await asyncio.sleep(_ACCEPT_RETRY_S)
+            else:
+                connections.create_task(page.serve(client))
+                await asyncio.sleep(0)  # sock_accept does not yield while clients are waiting
+
+
+async def _serve(listening: socket.socket, options: argparse.Namespace) -> None:
+    target = options.sockets or find_target(options.host)
+    async with connect(target) as client:
+        sessions = Sessions(client, has_certificate=isinstance(target, Context))
+        page = PageServer(sessions, Origins())
+        tokens = page.tokens = set()
+        async with page.running():
+            accepting = asyncio.create_task(_accept(listening, page))
+            for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+                asyncio.get_running_loop().add_signal_handler(number, accepting.cancel)
+            await asyncio.wait({accepting})
+        # Any local user may take the port now, and open pages would send their tokens there.
+        with suppress(OrchError, TimeoutError):
+            async with asyncio.timeout(_SIGN_OUT_S):
+                for token, status in zip(tokens, await sessions.page.sessions(tokens, stale=True), strict=True):
+                    if not status.reason:
+                        await sessions.page.sign_out(token, "127.0.0.1")
+
+
+def main() -> None:
+    """Serves until a signal arrives."""
+    parser = argparse.ArgumentParser(prog="orch_gateway.web", description=__doc__)
+    parser.add_argument("--host", default="")
+    parser.add_argument("--sockets", type=Path, nargs="*")
+    loggers.configure(level="error")
+    with socket.socket(fileno=sys.stdin.fileno()) as listening:
+        listening.settimeout(0)
+        asyncio.run(_serve(listening, parser.parse_args()))
+
+
+if __name__ == "__main__":
+    main()

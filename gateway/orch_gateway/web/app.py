@@ -1,0 +1,183 @@
+"""Serves the page: its files, sign-in, sign-out and the WebSocket. It shares no route with the Docker API."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import re
+import socket
+import ssl
+import time
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+from aiohttp import WSCloseCode, web
+from aiohttp.typedefs import Handler
+
+from orch import InvalidArgument, OrchError, ResourceExhausted, Unauthenticated
+from orch_gateway.web.feed import Feeds
+from orch_gateway.web.files import serve_file
+from orch_gateway.web.origins import SECURITY_HEADERS, Origins
+from orch_gateway.web.routes import serve_calls
+from orch_gateway.web.sessions import Sessions
+from orch_proto import defaults
+from orch_rpc.addresses import Address
+from orch_rpc.rate_limit import RateLimit
+
+_REQUEST_S: Final = defaults.PAGE_REQUEST_MS / 1000
+_SWEEP_INTERVAL_S: Final = 1.0
+_SHUTDOWN_GRACE_S: Final = 0.5
+_SECRET: Final = re.compile(r"[0-9a-f]{1,64}")
+_SIGN_IN_BYTES: Final = 1024
+#: The close code that tells session.js that the session has ended.
+_SIGNED_OUT: Final = 4401
+_CLOSE_REASON_BYTES: Final = 123  # RFC 6455, 5.5
+_STATUSES: Final = {InvalidArgument: 400, Unauthenticated: 401, ResourceExhausted: 429}
+
+
+class PageServer:
+    """The HTTP server of the page. Its owner accepts the connections."""
+
+    def __init__(self, sessions: Sessions, origins: Origins) -> None:
+        self._sessions = sessions
+        self._origins = origins
+        self._feeds = Feeds()
+        self._guesses = RateLimit(1, defaults.SIGN_IN_ATTEMPTS)
+        #: The address and the deadline of each connection that is not signed in, oldest first.
+        self._anonymous: dict[asyncio.BaseProtocol, tuple[str, asyncio.Timeout]] = {}
+        #: If it is a set, it collects the tokens of the sessions that begin here.
+        self.tokens: set[str] | None = None
+        app = web.Application(middlewares=[self._guard], client_max_size=_SIGN_IN_BYTES)
+        app.router.add_post("/sign-in", self._sign_in)
+        app.router.add_post("/sign-out", self._sign_out)
+        app.router.add_get("/socket", self._socket, allow_head=False)
+        app.router.add_get("/{path:.*}", serve_file)
+        app.on_response_prepare.append(_add_headers)
+        self._runner = web.AppRunner(
+            app, access_log=None, shutdown_timeout=_SHUTDOWN_GRACE_S, handler_cancellation=True, auto_decompress=False
+        )
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Lets `serve` work until the block ends."""
+        # aiohttp would log a traceback for every malformed request. The calls log their own failures.
+        logging.getLogger("aiohttp.server").disabled = True  # noqa: TID251
+        await self._runner.setup()
+        checking = asyncio.create_task(self._sessions.run())
+        try:
+            yield
+        finally:
+            checking.cancel()
+            await self._runner.cleanup()
+
+    async def serve(self, client: socket.socket, tls: ssl.SSLContext | None = None) -> None:
+        """Serves a connection until it closes or the task is cancelled."""
+        assert self._runner.server is not None
+        protocol, loop = self._runner.server(), asyncio.get_running_loop()
+        with client, suppress(OSError):
+            async with asyncio.timeout(_REQUEST_S) as deadline:
+                self._anonymous[protocol] = client.getpeername()[0], deadline
+                transport = None
+                try:
+                    self._make_room()
+                    transport, _ = await loop.connect_accepted_socket(lambda: protocol, client.dup(), ssl=tls)
+                    while protocol.connected:  # noqa: ASYNC110 - aiohttp offers no event
+                        await asyncio.sleep(_SWEEP_INTERVAL_S)
+                finally:
+                    self._anonymous.pop(protocol, None)
+                    if transport is not None and protocol.connected:
+                        transport.abort()
+
+    def _make_room(self) -> None:
+        """Drops old connections instead of refusing new ones, so that idle connections cannot lock anyone out."""
+        if len(self._anonymous) > defaults.PAGE_ANONYMOUS_CONNECTIONS:
+            ((busiest, _),) = Counter(host for host, _ in self._anonymous.values()).most_common(1)
+            oldest = next(protocol for protocol, (host, _) in self._anonymous.items() if host == busiest)
+            _move(self._anonymous.pop(oldest)[1], 0)
+
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if request.protocol in self._anonymous:
+            _move(self._anonymous[request.protocol][1], _REQUEST_S)
+        self._origins.check_host(request)
+        if request.match_info.handler is not serve_file:
+            self._origins.check_origin(request)
+        try:
+            return await handler(request)
+        except OrchError as error:
+            details = {"what": error.what, "why": error.why, "advice": error.advice}
+            return web.json_response(details, status=_STATUSES.get(type(error), 503))
+
+    async def _sign_in(self, request: web.Request) -> web.Response:
+        code = _secret(await request.read(), "code")
+        self._count_guess(request, 1)
+        token = await self._sessions.page.sign_in(code, _address(request))
+        self._count_guess(request, -1)
+        if self.tokens is not None:
+            self.tokens.add(token)
+        return web.json_response({"token": token})
+
+    async def _sign_out(self, request: web.Request) -> web.Response:
+        token = _secret(await request.read(), "token")
+        self._count_guess(request, 1)
+        await self._sessions.page.sign_out(token, _address(request))
+        return web.json_response({})
+
+    def _count_guess(self, request: web.Request, cost: int) -> None:
+        """Charges an attempt before it is made, so that parallel ones count too. A negative cost returns it."""
+        if cost > 0 and self._guesses.delay_s(request.remote, time.monotonic()):
+            raise ResourceExhausted("too many attempts come from this address", "", "try again in a moment")
+        self._guesses.charge(request.remote, time.monotonic(), cost)
+
+    async def _socket(self, request: web.Request) -> web.WebSocketResponse:
+        """Serves a page whose first message holds its token. No cookie is involved, since ports share cookies."""
+        page = web.WebSocketResponse(max_msg_size=defaults.GATEWAY_BODY_BYTES, heartbeat=_REQUEST_S, timeout=1)
+        await page.prepare(request)
+        try:
+            token = _secret((await page.receive()).data, "token")
+            viewer = await self._sessions.viewer(token, _address(request))
+            with self._sessions.watching(token, viewer.principal.name) as ended:
+                if anonymous := self._anonymous.pop(request.protocol, None):
+                    _move(anonymous[1], None)
+                await page.send_json({"user": viewer.principal.name})
+                serving = asyncio.create_task(serve_calls(page, viewer, self._feeds))
+                try:
+                    await asyncio.wait({serving, ended}, return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    serving.cancel()
+                    await asyncio.wait({serving})
+                if ended.done():
+                    raise Unauthenticated("you are signed out", ended.result())
+                if not serving.cancelled():
+                    serving.result()
+        except OrchError as error:
+            code = _SIGNED_OUT if isinstance(error, Unauthenticated) else WSCloseCode.TRY_AGAIN_LATER
+            await page.close(code=code, message=error.why.encode("ascii", "replace")[:_CLOSE_REASON_BYTES])
+        return page
+
+
+def _secret(message: object, name: str) -> str:
+    """Returns the code or token in a JSON message."""
+    if isinstance(message, str | bytes) and len(message) <= _SIGN_IN_BYTES:
+        with suppress(ValueError, TypeError, KeyError, RecursionError):
+            if _SECRET.fullmatch(secret := json.loads(message)[name]):
+                return str(secret)
+    raise InvalidArgument(f"this is not a valid {name}", "", "run `orch ui`, and use the address that it prints")
+
+
+def _move(deadline: asyncio.Timeout, delay_s: float | None) -> None:
+    if not deadline.expired():
+        deadline.reschedule(None if delay_s is None else asyncio.get_running_loop().time() + delay_s)
+
+
+def _address(request: web.Request) -> str:
+    peer = request.get_extra_info("peername")
+    return str(Address(*peer[:2])) if peer else ""
+
+
+async def _add_headers(_request: web.Request, response: web.StreamResponse) -> None:
+    response.headers.update(SECURITY_HEADERS)
+    response.headers.setdefault("Cache-Control", "no-store")

@@ -1,0 +1,53 @@
+"""Keeps other sites out of the page, and the page away from other sites."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Iterable
+from typing import Final
+from urllib.parse import urlsplit
+
+from aiohttp import web
+
+_HOST: Final = re.compile(r"(?:([a-z0-9_.-]+)|\[([0-9a-f:.]+)\])(?::[0-9]{1,5})?")
+SECURITY_HEADERS: Final = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
+    "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+    "X-Frame-Options": "DENY",
+    "Server": "orch",
+}
+
+
+class Origins:
+    """The addresses under which the page may be opened.
+
+    Args:
+        names: the DNS names of this machine.
+        public_url: the origin of a proxy in front of the page, or an empty string.
+    """
+
+    def __init__(self, names: Iterable[str] = (), public_url: str = "") -> None:
+        self._names = {"localhost", urlsplit(public_url).hostname, *(name.lower() for name in names)}
+        self._public_url = public_url
+
+    def check_host(self, request: web.Request) -> None:
+        """Refuses an unknown name, which DNS rebinding would bring. Any port will do, because tunnels change it."""
+        found = _HOST.fullmatch(request.headers.get("Host", "").lower())
+        name = (found[1] or found[2]) if found else ""
+        if name not in self._names:
+            try:
+                ipaddress.ip_address(name)
+            except ValueError:
+                text = "orch does not serve its page under this name. Use an IP address, or set orchd's --ui-url.\n"
+                raise web.HTTPMisdirectedRequest(text=text) from None
+
+    def check_origin(self, request: web.Request) -> None:
+        """Refuses a request that the page itself has not made. Another port of this host is another site."""
+        origin = request.headers.get("Origin")
+        if not origin or origin not in (f"{request.scheme}://{request.host}", self._public_url):
+            raise web.HTTPForbidden(text="The request comes from another site. Behind a proxy, set orchd's --ui-url.\n")

@@ -1,0 +1,77 @@
+"""Turns the token of a session into a viewer, and notices when the session ends. The managers keep the sessions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+
+from orch import Client, OrchError, Principal, ResourceExhausted, Unauthenticated, UserRole
+from orch_gateway.web.calls import Viewer
+from orch_proto import defaults
+
+
+class Sessions:
+    """The sessions of the open pages.
+
+    Args:
+        client: the gateway's own access to the cluster.
+        has_certificate: the client is a user's. The managers then admit no one else's codes and tokens.
+    """
+
+    def __init__(self, client: Client, *, has_certificate: bool) -> None:
+        self._client = client
+        self._has_certificate = has_certificate
+        self.page = client.for_page().page
+        #: The token and the user of each open page, by the future that receives why its session has ended.
+        self._open: dict[asyncio.Future[str], tuple[str, str]] = {}
+
+    async def viewer(self, token: str, address: str) -> Viewer:
+        """Returns the user of a session.
+
+        Raises:
+            Unauthenticated: the session has ended.
+        """
+        (status,) = await self.page.sessions([token])
+        if status.reason:
+            raise Unauthenticated("you are signed out", status.reason)
+        session = status.session
+        user = Principal(session.user, UserRole(session.role), session.stack_prefix, address, session.serial)
+        if self._has_certificate:
+            return Viewer(user, self._client.for_page(), self._client.for_page())
+        feed = replace(user, name=f"page:{user.stack_prefix}", address="", serial="")
+        return Viewer(user, self._client.for_page(user), self._client.for_page(feed))
+
+    @contextmanager
+    def watching(self, token: str, user: str) -> Iterator[asyncio.Future[str]]:
+        """Yields a future that receives the reason when the session ends.
+
+        Raises:
+            ResourceExhausted: the user has too many open pages.
+        """
+        if sum(name == user for _, name in self._open.values()) >= defaults.PAGE_USER_SOCKETS:
+            raise ResourceExhausted("cannot connect", f"{user} has too many open pages", "close some")
+        ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self._open[ended] = token, user
+        try:
+            yield ended
+        finally:
+            del self._open[ended]
+
+    async def run(self) -> None:
+        """Checks the open pages with one call per interval, until cancelled."""
+        while True:
+            await asyncio.sleep(defaults.REVOCATION_CHECK_MS / 1000)
+            if tokens := list({token for token, _ in self._open.values()}):
+                with suppress(OrchError):  # without a manager, a page can do nothing anyway
+                    reasons = dict(zip(tokens, await self._end_reasons(tokens), strict=True))
+                    for ended, (token, _) in self._open.items():
+                        if reasons.get(token) and not ended.done():
+                            ended.set_result(reasons[token])
+
+    async def _end_reasons(self, tokens: list[str]) -> list[str]:
+        try:
+            return [status.reason for status in await self.page.sessions(tokens, stale=True)]
+        except Unauthenticated as error:  # the gateway's own certificate
+            return [error.why] * len(tokens)

@@ -1,0 +1,195 @@
+"""The codes and sessions of the web page, which the Cluster object lists. See docs/decisions/0064-sign-in.md."""
+# ruff: noqa: N802 - gRPC defines the method names
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from orch_manager.ca.revocation import CertificateCheck
+from orch_manager.clock import Clock
+from orch_manager.errors import translate_errors
+from orch_manager.store.store import Store
+from orch_manager.store.transaction import Transaction
+from orch_model.gateway_listeners import PAGE_URL_FILE
+from orch_proto import ca_pb2 as ca
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Cluster, PageSession
+from orch_rpc.authentication import page_address
+from orch_rpc.authorization import Call, current_call
+from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, UserRole
+from orch_rpc.errors import NotFound, PermissionDenied, ResourceExhausted, Unauthenticated
+from orch_rpc.rate_limit import RateLimit
+
+_NO_CODE: Final = "cannot issue a sign-in code"
+
+
+class PageSessionService:
+    """The methods of the CA service that concern the web page."""
+
+    def __init__(self, store: Store, clock: Clock, run_dir: Path) -> None:
+        self._store = store
+        self._clock = clock
+        self._url_file = run_dir / PAGE_URL_FILE
+        self._certificates = CertificateCheck(store, clock)
+        self._codes = RateLimit(1, defaults.SIGN_IN_ATTEMPTS)  # even readers cause these writes
+
+    async def PageAddress(self, request: ca.PageAddressRequest, context: Any) -> ca.PageAddressResponse:
+        """Returns the address that this node's orchd has recorded."""
+        del request, context
+        with suppress(FileNotFoundError):
+            return ca.PageAddressResponse(url=self._url_file.read_text())
+        return ca.PageAddressResponse()
+
+    async def IssueSignInCode(self, request: ca.IssueSignInCodeRequest, context: Any) -> ca.IssueSignInCodeResponse:
+        """Starts a session that a code opens."""
+        del context
+        caller, code, now_ms = current_call().caller, secrets.token_hex(16), self._clock.unix_ms()
+        if caller.kind is CallerKind.USER and not caller.serial:
+            raise PermissionDenied(_NO_CODE, f"{caller} has no certificate", "run orch ui on a manager")
+        if self._codes.delay_s(caller.id, self._clock.monotonic_s()):
+            raise ResourceExhausted(_NO_CODE, "too many were requested", "try again in a moment")
+        self._codes.charge(caller.id, self._clock.monotonic_s())
+
+        def write(transaction: Transaction) -> None:
+            cluster = _edit_cluster(transaction)
+            session = _session_of_user(cluster, request.user) if request.user else _session_of_caller(caller)
+            session.code_digest, session.ends_at_unix_ms = _digest(code), now_ms + defaults.SIGN_IN_CODE_MS
+            _add_session(cluster, session, now_ms)
+            if len(cluster.page_sessions) > defaults.PAGE_SESSIONS and session.role != UserRole.ADMIN:
+                raise ResourceExhausted(_NO_CODE, "the cluster has too many sessions", "try again later")
+            transaction.update(cluster)
+
+        with translate_errors(_NO_CODE):
+            await self._store.update(write, reason="issue a sign-in code")
+        return ca.IssueSignInCodeResponse(code=code)
+
+    async def SignIn(self, request: ca.SignInRequest, context: Any) -> ca.SignInResponse:
+        """Exchanges a code for a token, once."""
+        del context
+        call, token, now_ms = current_call(), secrets.token_hex(32), self._clock.unix_ms()
+        caller, digest = call.caller, _digest(request.code)
+
+        def write(transaction: Transaction) -> None:
+            cluster = _edit_cluster(transaction)
+            session = next((each for each in _reachable(cluster, caller) if each.code_digest == digest), None)
+            _attribute(call, caller, session, request.address)
+            if session is None or session.token_digest or self._end_reason(session):
+                why = "the code has expired, has been used, or is not valid here"
+                raise Unauthenticated("cannot sign in", why, "run `orch ui` for a new one")
+            retain_sessions(cluster, lambda each: each.code_digest != digest)
+            session.token_digest, session.ends_at_unix_ms = _digest(token), now_ms + defaults.PAGE_SESSION_MS
+            _add_session(cluster, session, now_ms)
+            transaction.update(cluster)
+
+        with translate_errors("cannot sign in"):
+            await self._store.update(write, reason="sign in")
+        return ca.SignInResponse(token=token)
+
+    async def CheckSessions(self, request: ca.CheckSessionsRequest, context: Any) -> ca.CheckSessionsResponse:
+        """Returns the sessions that are still valid, and why the others are not."""
+        del context
+        statuses = self._statuses(request)
+        if not request.stale and any(status.reason for status in statuses):
+            with translate_errors("cannot check the session"):
+                await self._store.read_barrier()
+            statuses = self._statuses(request)
+        return ca.CheckSessionsResponse(statuses=statuses)
+
+    async def SignOut(self, request: ca.SignOutRequest, context: Any) -> ca.SignOutResponse:
+        """Removes a session."""
+        del context
+        call = current_call()
+        caller, digest = call.caller, _digest(request.token)
+
+        def write(transaction: Transaction) -> None:
+            cluster = _edit_cluster(transaction)
+            session = next((each for each in _reachable(cluster, caller) if each.token_digest == digest), None)
+            _attribute(call, caller, session, request.address)
+            if session is not None:
+                retain_sessions(cluster, lambda each: each.token_digest != digest)
+                transaction.update(cluster)
+
+        with translate_errors("cannot sign out"):
+            await self._store.update(write, reason="sign out")
+        return ca.SignOutResponse()
+
+    def _statuses(self, request: ca.CheckSessionsRequest) -> list[ca.SessionStatus]:
+        caller = current_call().caller
+        known = {each.token_digest: each for one in self._store.all(Cluster) for each in _reachable(one, caller)}
+        statuses = []
+        for token in request.tokens:
+            session = known.get(_digest(token))
+            reason = self._end_reason(session) if session else "the session has ended"
+            status = ca.SessionStatus(reason=reason, session=None if reason else session)
+            if not reason:
+                status.session.code_digest = status.session.token_digest = b""
+            statuses.append(status)
+        return statuses
+
+    def _end_reason(self, session: PageSession) -> str:
+        if session.ends_at_unix_ms <= self._clock.unix_ms():
+            return "the session has expired"
+        if self._certificates.refusal_reason(_user_of(session)):
+            return f"user {session.user} was removed or has another role, or the certificate has expired"
+        return ""
+
+
+def retain_sessions(cluster: Cluster, is_retained: Callable[[PageSession], bool]) -> None:
+    """Drops all other sessions."""
+    retained = list(filter(is_retained, cluster.page_sessions))
+    del cluster.page_sessions[:]
+    cluster.page_sessions.extend(retained)
+
+
+def _add_session(cluster: Cluster, new: PageSession, now_ms: int) -> None:
+    """Adds a session, and drops those that have expired or exceed its user's limit. Unused codes count apart."""
+    kind = new.user, bool(new.token_digest)
+    others = [each.code_digest for each in cluster.page_sessions if (each.user, bool(each.token_digest)) == kind]
+    excess = others[: 1 - defaults.PAGE_USER_SESSIONS]
+    retain_sessions(cluster, lambda each: each.ends_at_unix_ms > now_ms and each.code_digest not in excess)
+    cluster.page_sessions.append(new)
+
+
+def _session_of_caller(caller: Caller) -> PageSession:
+    if caller.user_role is None:
+        return PageSession(user=f"local:{caller.login or 'unknown'}", role=UserRole.ADMIN)
+    return PageSession(user=caller.id, role=caller.user_role, stack_prefix=caller.stack_prefix, serial=caller.serial)
+
+
+def _session_of_user(cluster: Cluster, name: str) -> PageSession:
+    for user in cluster.users:
+        if user.name == name:
+            serial = max(user.certificates, key=lambda each: each.not_after_unix_ms).serial
+            return PageSession(user=name, role=user.role, stack_prefix=user.stack_prefix, serial=serial)
+    raise NotFound(_NO_CODE, f"there is no user {name}", f"add one: orch cluster user add {name} --role read")
+
+
+def _reachable(cluster: Cluster, caller: Caller) -> list[PageSession]:
+    """Returns the sessions that a caller may use. A page that runs with a user's certificate serves no one else."""
+    return [each for each in cluster.page_sessions if caller.kind is CallerKind.LOCAL or each.user == caller.id]
+
+
+def _attribute(call: Call, caller: Caller, session: PageSession | None, address: str) -> None:
+    """Makes the audit log name the person at the browser instead of the gateway."""
+    if caller.kind is CallerKind.LOCAL:
+        person = _user_of(session) if session else ANONYMOUS
+        call.caller = replace(person, address=page_address(address), forwarded_by=caller.forwarded_by)
+
+
+def _user_of(session: PageSession) -> Caller:
+    role = UserRole(session.role)
+    return Caller(CallerKind.USER, session.user, "", role, session.stack_prefix, serial=session.serial)
+
+
+def _edit_cluster(transaction: Transaction) -> Cluster:
+    return transaction.edit(Cluster, transaction.all(Cluster)[0].id)
+
+
+def _digest(secret: str) -> bytes:
+    return hashlib.sha256(secret.encode()).digest()
