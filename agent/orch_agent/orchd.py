@@ -65,7 +65,8 @@ class Orchd:
         self._address_tracker = AddressTracker(options.state_dir)
         self._identities = IdentityStore(options.state_dir)
         tls_names = ("localhost", options.hostname, *options.docker_tls_names)
-        self._gateway = GatewayActivator(gateway_command(options.run_dir, tls_names, options.log_level))
+        command = gateway_command(options.run_dir, tls_names, options.log_level)
+        self._gateway = GatewayActivator([*command, *options.page.gateway_arguments])
         self._paths = NodePaths(
             state_dir=options.state_dir,
             run_dir=options.run_dir,
@@ -75,6 +76,7 @@ class Orchd:
             slirp_socket=options.slirp_socket,
             policies=tuple(options.allow),
             generic_resources=tuple(options.generic_resources),
+            page_port=options.page.address.port if options.page.address else 0,
             image_marks=options.image_gc,
         )
         self._bootstrap = options.state_dir / "bootstrap.pb"
@@ -404,6 +406,7 @@ class Orchd:
                 manager_metrics_address=self._address_tracker.translate(options.manager_metrics_address),
                 log_level=options.log_level,
                 gateway=self._gateway,
+                page=options.page,
                 scope=options.scope,
             ),
             state=self._state,

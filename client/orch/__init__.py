@@ -9,7 +9,8 @@ from orch._client import Client, connect, connect_control
 from orch._cluster import ClusterHandle
 from orch._connection.contexts import DEFAULT_CONTEXT, Context, ContextStore
 from orch._connection.notices import Notice, NoticeHandler
-from orch._connection.targets import default_host
+from orch._connection.principal import Principal
+from orch._connection.targets import default_host, find_target
 from orch._containers.container import Container, ContainerNotStartedError
 from orch._containers.handle import Containers, container_spec
 from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
@@ -22,12 +23,12 @@ from orch._examination import Examination
 from orch._images.delivery import DeliveryResult
 from orch._images.handle import BuildStatus, Images
 from orch._images.transfer import TransferProgress
-from orch._connection.principal import Principal
 from orch._local_sockets import LocalSockets
 from orch._networks import Networks
 from orch._node_calls import NodeResult
 from orch._nodes import Nodes
 from orch._objects import Objects, WriteResult, repeat_if_out_of_date
+from orch._page import Page
 from orch._registries import Registries
 from orch._secrets_configs import Configs, DataObjects, Secrets
 from orch._services import Services
@@ -110,6 +111,7 @@ __all__ = [
     "OutOfDate",
     "Outcome",
     "OutcomeUnknown",
+    "Page",
     "PermissionDenied",
     "Principal",
     "Problem",
@@ -148,6 +150,7 @@ __all__ = [
     "connect_daemon",
     "container_spec",
     "default_host",
+    "find_target",
     "load_stack",
     "repeat_if_out_of_date",
 ]

@@ -16,13 +16,13 @@ from orch._connection.connection import Connection, check_socket
 from orch._connection.contexts import Context
 from orch._connection.failover import PROBE_TIMEOUT_S, FailoverChannel
 from orch._connection.notices import NoticeHandler, log_notice
+from orch._connection.principal import Principal, acting_as
 from orch._connection.targets import MANAGER_SOCKET, find_target
 from orch._containers.handle import Containers
 from orch._daemon import connect_daemon
 from orch._images.handle import Images
 from orch._networks import Networks
 from orch._nodes import Nodes
-from orch._connection.principal import Principal, acting_as
 from orch._page import Page
 from orch._registries import Registries
 from orch._secrets_configs import Configs, Secrets

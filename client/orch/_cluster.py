@@ -257,14 +257,17 @@ class ClusterHandle:
         with rpc_errors(f"remove user {user}"):
             return list((await self._connection.ca.RemoveUser(ca.RemoveUserRequest(user=user))).warnings)
 
-    async def issue_server_certificate(self, *names: str, for_browsers: bool = False) -> ca.IssueServerCertificateResponse:
+    async def issue_server_certificate(
+        self, *names: str, for_browsers: bool = False
+    ) -> ca.IssueServerCertificateResponse:
         """Returns a key and a TLS certificate for DNS names and IP addresses. Only the manager's socket serves this.
 
         The certificate lasts an hour, or 30 days with `for_browsers`.
         """
         with rpc_errors("get a server certificate from this node's manager"):
             return await self._connection.ca.IssueServerCertificate(
-                ca.IssueServerCertificateRequest(names=names, for_browsers=for_browsers), timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000
+                ca.IssueServerCertificateRequest(names=names, for_browsers=for_browsers),
+                timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000,
             )
 
     async def unlock_key(self) -> str:

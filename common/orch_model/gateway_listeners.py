@@ -20,12 +20,18 @@ PAGE_URL_FILE: Final = "page.url"
 class GatewayListener:
     """Specifies how the clients of a listening socket are identified."""
 
-    #: By their user ID, by their certificate, or as the task that the other fields describe.
-    kind: Literal["local", "tls", "task"]
+    #: By their user ID, by their certificate, or as the task that the other fields describe. The last two
+    #: serve the web page instead of the Docker API, and its users sign in.
+    kind: Literal["local", "tls", "task", "page", "page-tls"]
     task_id: str = ""
     task_name: str = field(default="", compare=False)
     role: str = field(default="", compare=False)
     stack_prefix: str = field(default="", compare=False)
+
+    @property
+    def is_page(self) -> bool:
+        """Whether the socket serves the web page."""
+        return self.kind in ("page", "page-tls")
 
 
 def send_listener(channel: socket.socket, listener: GatewayListener, listening: socket.socket | None) -> None:

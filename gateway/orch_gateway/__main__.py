@@ -16,7 +16,8 @@ from orch_support import loggers
 
 async def _serve(options: argparse.Namespace) -> None:
     with socket.socket(fileno=sys.stdin.fileno()) as channel:
-        await GatewayServer(options.run_dir, options.tls_names).run(channel, options.idle_ms / 1000)
+        server = GatewayServer(options.run_dir, options.tls_names, options.page_url, options.page_files)
+        await server.run(channel, options.idle_ms / 1000)
 
 
 def main() -> None:
@@ -24,6 +25,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="orch_gateway", description=__doc__)
     parser.add_argument("--run-dir", type=Path, required=True)
     parser.add_argument("--tls-names", nargs="*", default=[])
+    parser.add_argument("--page-url", default="")
+    parser.add_argument("--page-files", type=Path, nargs="*", default=[])
     parser.add_argument("--log-level", default="info")
     parser.add_argument("--idle-ms", type=int, default=defaults.GATEWAY_IDLE_MS)
     options = parser.parse_args()

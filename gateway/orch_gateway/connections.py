@@ -17,6 +17,7 @@ from typing import Final
 from orch import LocalSockets, OrchError, Principal, Unauthenticated
 from orch_gateway.authentication import TlsContexts, certificate_principal, unix_principal
 from orch_gateway.tls_stream import TlsStream
+from orch_gateway.web.app import PageServer
 from orch_model.gateway_listeners import GatewayListener
 from orch_proto import defaults
 from orch_rpc.addresses import Address
@@ -63,7 +64,10 @@ class HttpConnection:
 class ConnectionTable:
     """The gateway's listeners and connections."""
 
-    def __init__(self, new_protocol: Callable[[], asyncio.Protocol], tls: TlsContexts, sockets: LocalSockets) -> None:
+    def __init__(
+        self, new_protocol: Callable[[], asyncio.Protocol], tls: TlsContexts, sockets: LocalSockets, page: PageServer
+    ) -> None:
+        self._page = page
         self._sockets = sockets
         self._tls = tls
         #: The addresses of the clients whose handshake is in progress.
@@ -73,7 +77,7 @@ class ConnectionTable:
         self._listeners: dict[GatewayListener, socket.socket] = {}
         self._connections: dict[asyncio.BaseProtocol, HttpConnection] = {}
         self._counts: Counter[str] = Counter()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], GatewayListener] = {}
         self._last_used = time.monotonic()
 
     def __getitem__(self, protocol: asyncio.BaseProtocol) -> HttpConnection:
@@ -89,6 +93,9 @@ class ConnectionTable:
         """Closes a listener. The next `sweep` closes its connections."""
         with self._listeners.pop(listener) as listening:
             asyncio.get_running_loop().remove_reader(listening)
+        for task, source in self._tasks.items():
+            if source == listener and listener.is_page:
+                task.cancel()
 
     def stop_accepting(self) -> None:
         """Leaves all further connections to the next gateway process."""
@@ -131,10 +138,16 @@ class ConnectionTable:
             loop.call_later(_ACCEPT_RETRY_S, self._resume, listener)
             return
         task = loop.create_task(self._serve(listener, client))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = listener
+        task.add_done_callback(self._tasks.pop)
 
     async def _serve(self, listener: GatewayListener, client: socket.socket) -> None:
+        if listener.is_page:
+            try:
+                await self._page.serve(client, is_tls=listener.kind == "page-tls")
+            except OrchError as error:
+                self._warn("ui.no_certificate", why=str(error))
+            return
         if listener.kind != "tls":
             await self._start_http(HttpConnection(listener, unix_principal(listener, client), client), client)
             return

@@ -23,6 +23,10 @@ from orch_gateway.connections import ConnectionTable
 from orch_gateway.docker.app import add_docker_api
 from orch_gateway.docker.errors import error_response
 from orch_gateway.docker.polling import MIRRORS, Mirrors
+from orch_gateway.web.app import PageServer
+from orch_gateway.web.certificate import PageCertificate
+from orch_gateway.web.origins import Origins
+from orch_gateway.web.sessions import Sessions
 from orch_model.gateway_listeners import receive_listener
 from orch_proto import defaults
 
@@ -33,14 +37,23 @@ _SHUTDOWN_GRACE_S: Final = 0.5
 class GatewayServer:
     """Connects the listeners, the HTTP application and the node's daemon and manager."""
 
-    def __init__(self, run_dir: Path, tls_names: Sequence[str]) -> None:
+    def __init__(
+        self, run_dir: Path, tls_names: Sequence[str], page_url: str = "", page_files: Sequence[Path] = ()
+    ) -> None:
         self._upstreams = Upstreams(run_dir)
         self._tls = TlsContexts(self._upstreams.sockets.manager_socket, tls_names)
+        origins, sockets = Origins(tls_names, page_url), self._upstreams.sockets
+        certificate = PageCertificate(sockets, origins.names, page_files)
+        self._page = PageServer(Sessions(sockets.client(), has_certificate=False), origins, certificate)
         self._stopping = asyncio.Event()
         self._connections: ConnectionTable
 
     async def run(self, channel: socket.socket, idle_s: float) -> None:
         """Serves until there has been no connection for `idle_s` seconds, `channel` closes, or a signal arrives."""
+        async with self._page.running():
+            await self._run(channel, idle_s)
+
+    async def _run(self, channel: socket.socket, idle_s: float) -> None:
         app = web.Application(middlewares=[self._track_request], client_max_size=defaults.GATEWAY_BODY_BYTES)
         add_docker_api(app, self._authenticate)
         # aiohttp would log a traceback for every malformed request. The API logs the failures of its handlers.
@@ -51,7 +64,7 @@ class GatewayServer:
         await runner.setup()
         assert runner.server is not None
         runner.server.request_handler = partial(self._handle, app[MIRRORS], runner.server.request_handler)
-        self._connections = ConnectionTable(runner.server, self._tls, self._upstreams.sockets)
+        self._connections = ConnectionTable(runner.server, self._tls, self._upstreams.sockets, self._page)
         closing_revoked = asyncio.create_task(self._connections.close_revoked())
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):

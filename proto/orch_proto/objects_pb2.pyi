@@ -628,6 +628,7 @@ class NodeDescription(_message.Message):
     POLICIES_FIELD_NUMBER: _builtins.int
     DATA_PATH_KEY_FIELD_NUMBER: _builtins.int
     STOP_REASON_FIELD_NUMBER: _builtins.int
+    PAGE_PORT_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
@@ -637,6 +638,8 @@ class NodeDescription(_message.Message):
     """The WireGuard public key for encrypted networks. Empty if the kernel lacks WireGuard."""
     stop_reason: Global___NodeStopReason.ValueType
     """Set when the node starts stopping all its tasks, and cleared when it reattaches after a restart."""
+    page_port: _builtins.int
+    """The port on which the node serves the web page if it is a manager. Services cannot publish it."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -673,12 +676,13 @@ class NodeDescription(_message.Message):
         policies: _abc.Iterable[_builtins.str] | None = ...,
         data_path_key: _builtins.bytes = ...,
         stop_reason: Global___NodeStopReason.ValueType = ...,
+        page_port: _builtins.int = ...,
         routes: _abc.Iterable[_builtins.str] | None = ...,
         problems: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "engine", b"engine", "features", b"features", "hostname", b"hostname", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "routes", b"routes", "stop_reason", b"stop_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "engine", b"engine", "features", b"features", "hostname", b"hostname", "page_port", b"page_port", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "routes", b"routes", "stop_reason", b"stop_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

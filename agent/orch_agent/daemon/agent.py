@@ -99,6 +99,8 @@ class NodePaths:
     generic_resources: tuple[GenericResource, ...] = ()
     #: The disk usage thresholds for image garbage collection. None disables automatic collection.
     image_marks: Watermarks | None = None
+    #: The port of the web page, or 0 if it is off.
+    page_port: int = 0
 
 
 class NodeEvents(Protocol):
@@ -301,6 +303,7 @@ class Agent:
                 paths.policies,
                 self._data_path.local_node.key,
                 paths.generic_resources,
+                page_port=paths.page_port,
                 problems=self._health.problems,
             ),
             reporter=self._reporter,

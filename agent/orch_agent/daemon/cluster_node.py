@@ -21,6 +21,7 @@ from orch_agent.daemon.manager_process import ManagerRunner, ManagerSettings, Ma
 from orch_agent.daemon.manager_state import erase_state
 from orch_agent.daemon.upgrade import replace_outdated_network_processes
 from orch_agent.gateway.activation import GatewayActivator
+from orch_agent.gateway.page_socket import PageOptions, PageSocket
 from orch_agent.host.membership import NodeMembership, NodeStateFile
 from orch_agent.host.processes import network_command, proxy_command
 from orch_agent.host.systemd_scope import ContainerScope
@@ -63,6 +64,7 @@ class NodeOptions:
     manager_metrics_address: str
     log_level: str
     gateway: GatewayActivator
+    page: PageOptions
     #: Where the keeper and the containers run under systemd.
     scope: ContainerScope | None = None
 
@@ -99,6 +101,7 @@ class ClusterNode:
         self._channels = ManagerChannels(self._certificates.source)
         self._session_identity: Identity | None = None
         self.manager: ManagerRunner | None = None
+        self._page = PageSocket(options.gateway, paths.run_dir, options.page)
         self.agent = Agent(
             membership,
             options.hostname,
@@ -234,6 +237,7 @@ class ClusterNode:
 
     async def stop(self) -> None:
         """Stops the agent and the manager. Containers and the keeper keep running."""
+        self._page.close()
         tasks, self._tasks = self._tasks, []
         for task in reversed(tasks):
             task.cancel()
@@ -304,6 +308,7 @@ class ClusterNode:
                 self._start_manager(ManagerStartup())
             elif identity.role is CertificateRole.WORKER and self.manager is not None:
                 log.info("node.demoted", node=self.membership.node_id)
+                self._page.close()
                 await self.manager.stop()
                 self.manager = None
                 await asyncio.to_thread(shutil.rmtree, self._paths.state_dir / "manager", ignore_errors=True)
@@ -323,6 +328,7 @@ class ClusterNode:
             other_managers=tuple(address for address in self.membership.managers if address != own),
             client_certificate=(self.membership.datastore_cert_file, self.membership.datastore_key_file),
         )
+        self._page.open(self.membership.host)
         self.manager = ManagerRunner(settings, startup, self._group)
 
     def _ensure_keeper(self) -> None:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import socket
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
+from orch_agent.gateway.page_socket import PageOptions
 from orch_agent.host.systemd_scope import ContainerScope
 from orch_agent.image_jobs.gc import Watermarks
 from orch_agent.rootless import directories
@@ -48,6 +51,7 @@ class DaemonOptions:
     scope: ContainerScope | None = None
     docker_tls: Address | None = None
     docker_tls_names: tuple[str, ...] = ()
+    page: PageOptions = field(default_factory=PageOptions)
 
 
 def _policy(rule: str) -> str:
@@ -64,20 +68,20 @@ def _water_marks(text: str) -> Watermarks | None:
         raise argparse.ArgumentTypeError(str(error)) from error
 
 
-def _tls_address(text: str) -> Address:
+def _listen_address(text: str, default_port: int = defaults.DOCKER_TLS_PORT) -> Address:
     try:
         address = parse_address(text, "the address")
     except InvalidArgument as error:
         raise argparse.ArgumentTypeError(error.why) from error
     if os.geteuid() != 0:
         raise argparse.ArgumentTypeError("it needs root, because a rootless node has its own network")
-    return address if text.endswith(f":{address.port}") else Address(address.host, defaults.DOCKER_TLS_PORT)
+    return address if text.endswith(f":{address.port}") else Address(address.host, default_port)
 
 
 def _add_docker_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--docker-tls",
-        type=_tls_address,
+        type=_listen_address,
         default=os.environ.get(DOCKER_TLS_VARIABLE) or None,
         metavar="HOST[:PORT]",
         help=f"on a manager, serve the Docker API to users with a certificate (port {defaults.DOCKER_TLS_PORT}); "
@@ -92,6 +96,39 @@ def _add_docker_options(parser: argparse.ArgumentParser) -> None:
         help="a DNS name or address that Docker clients use, besides the node's own; may be repeated; adds to the "
         f"space-separated list in {DOCKER_TLS_NAMES_VARIABLE}",
     )
+
+
+def _page_url(text: str) -> str:
+    """Returns a URL in the form that browsers send as the origin."""
+    if text and not re.fullmatch(r"https://([a-z0-9.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?/?", text.lower()):
+        raise argparse.ArgumentTypeError("write https://HOST or https://HOST:PORT, without a path")
+    return text.lower().removesuffix("/").removesuffix(":443")
+
+
+def _add_page_options(parser: argparse.ArgumentParser) -> None:
+    def add(flag: str, metavar: str, text: str, parse: Any, default: str = "") -> None:
+        variable = "ORCHD_" + flag.removeprefix("--").replace("-", "_").upper()
+        value = os.environ.get(variable) or default
+        parser.add_argument(flag, type=parse, default=value, metavar=metavar, help=f"{text}; also set by {variable}")
+
+    def address(text: str) -> Address | None:
+        return None if text == "off" else _listen_address(text, defaults.PAGE_PORT)
+
+    text = f"where a manager serves the web page (127.0.0.1:{defaults.PAGE_PORT}), or 'off'; only TLS off loopback"
+    add("--ui", "HOST[:PORT]", text, address, "127.0.0.1" if os.geteuid() == 0 else "off")
+    add("--ui-url", "URL", "the address that browsers use, such as that of a proxy", _page_url)
+    add("--ui-cert", "FILE", "the page's TLS certificate (default: one from the cluster's CA)", str)
+    add("--ui-key", "FILE", "the key of --ui-cert, if it is in a file of its own", str)
+
+
+def _page_options(parser: argparse.ArgumentParser, values: dict[str, Any]) -> PageOptions:
+    certificate, key = values.pop("ui_cert"), values.pop("ui_key")
+    if key and not certificate:
+        parser.error("--ui-key needs --ui-cert")
+    address, url = values.pop("ui"), values.pop("ui_url")
+    files = tuple(os.path.abspath(each) for each in (certificate, key) if each)
+    # In a rootless node's namespaces, orchd is root, but no browser reaches it.
+    return PageOptions(None if values["slirp_socket"] else address, url, files)
 
 
 def allowed_by_environment(environment: Mapping[str, str]) -> list[str]:
@@ -173,6 +210,7 @@ def read_options(arguments: list[str]) -> DaemonOptions:
         ),
     )
     _add_docker_options(parser)
+    _add_page_options(parser)
     parser.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
     # Internal: the rootless parent process passes this to the orchd inside the namespaces.
     parser.add_argument("--slirp-socket", type=Path, default=None, help=argparse.SUPPRESS)
@@ -186,6 +224,7 @@ def read_options(arguments: list[str]) -> DaemonOptions:
         parser.error(f"{USERNS_VARIABLE} must be true or false, not {userns!r}")
     if values.pop("userns") or userns == "true":
         values["allow"] = [*values["allow"], privileges.USERNS_DEFAULT]
+    values["page"] = _page_options(parser, values)
     as_root = os.geteuid() == 0
     values["state_dir"] = values["state_dir"] or (
         Path("/var/lib/orch") if as_root else directories.state_dir(os.environ)

@@ -20,10 +20,15 @@ def open_node_sockets(gateway: GatewayActivator, run_dir: Path, group: str, tls:
     gateway.add(GatewayListener("local"), unix_listener(run_dir / DOCKER_SOCKET, group=group))
     if tls is None:
         return
-    family = socket.AF_INET6 if ":" in tls.host else socket.AF_INET
     try:
-        listening = socket.create_server((tls.host, tls.port), family=family, dualstack_ipv6=tls.host == "::")
+        listening = tcp_listener(tls)
     except (OSError, ValueError) as error:
         log.warning("docker_tls.not_listening", why=str(error), advice="change --docker-tls and restart orchd")
     else:
         gateway.add(GatewayListener("tls"), listening)
+
+
+def tcp_listener(address: Address) -> socket.socket:
+    """Returns a listening socket. Raises `OSError` or `ValueError` if the address cannot be used."""
+    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+    return socket.create_server((address.host, address.port), family=family, dualstack_ipv6=address.host == "::")

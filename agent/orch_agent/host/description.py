@@ -55,6 +55,7 @@ def describe_node(
     generic_resources: Iterable[types.GenericResource] = (),
     *,
     problems: Iterable[str] = (),
+    page_port: int = 0,
 ) -> objects.NodeDescription:
     """Returns the node's current description.
 
@@ -65,6 +66,7 @@ def describe_node(
         data_path_key: the public key for encrypted networks. Empty if the node cannot encrypt.
         generic_resources: the resources that the node offers besides CPU and memory.
         problems: the reasons why the node currently cannot start tasks.
+        page_port: where the node serves the web page if it is a manager.
     """
     features = _features(data_path_address)
     return objects.NodeDescription(
@@ -88,4 +90,5 @@ def describe_node(
         features=[*features, WIREGUARD] if data_path_key else features,
         data_path_key=data_path_key,
         routes=host_routes(),
+        page_port=page_port,
     )

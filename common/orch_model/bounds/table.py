@@ -426,6 +426,7 @@ _NODES: Final[_Table] = {
         "hostname": Text(defaults.NODE_TEXT_LENGTH),
         "data_path_address": NAME,
         "data_path_key": Data(256),
+        "page_port": PORT,
         "features": Many(256, WORD),
         "policies": Many(1000, PATH),
         "routes": Many(defaults.NODE_ROUTES, WORD),

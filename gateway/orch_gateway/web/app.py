@@ -7,7 +7,6 @@ import json
 import logging
 import re
 import socket
-import ssl
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -18,6 +17,7 @@ from aiohttp import WSCloseCode, web
 from aiohttp.typedefs import Handler
 
 from orch import InvalidArgument, OrchError, ResourceExhausted, Unauthenticated
+from orch_gateway.web.certificate import PageCertificate
 from orch_gateway.web.feed import Feeds
 from orch_gateway.web.files import serve_file
 from orch_gateway.web.origins import SECURITY_HEADERS, Origins
@@ -41,7 +41,8 @@ _STATUSES: Final = {InvalidArgument: 400, Unauthenticated: 401, ResourceExhauste
 class PageServer:
     """The HTTP server of the page. Its owner accepts the connections."""
 
-    def __init__(self, sessions: Sessions, origins: Origins) -> None:
+    def __init__(self, sessions: Sessions, origins: Origins, certificate: PageCertificate | None = None) -> None:
+        self._certificate = certificate
         self._sessions = sessions
         self._origins = origins
         self._feeds = Feeds()
@@ -73,8 +74,8 @@ class PageServer:
             checking.cancel()
             await self._runner.cleanup()
 
-    async def serve(self, client: socket.socket, tls: ssl.SSLContext | None = None) -> None:
-        """Serves a connection until it closes or the task is cancelled."""
+    async def serve(self, client: socket.socket, *, is_tls: bool = False) -> None:
+        """Serves a connection until it closes or the task is cancelled. Raises `OrchError` without a certificate."""
         assert self._runner.server is not None
         protocol, loop = self._runner.server(), asyncio.get_running_loop()
         with client, suppress(OSError):
@@ -83,6 +84,7 @@ class PageServer:
                 transport = None
                 try:
                     self._make_room()
+                    tls = await self._certificate.context(client) if is_tls and self._certificate else None
                     transport, _ = await loop.connect_accepted_socket(lambda: protocol, client.dup(), ssl=tls)
                     while protocol.connected:  # noqa: ASYNC110 - aiohttp offers no event
                         await asyncio.sleep(_SWEEP_INTERVAL_S)

@@ -32,14 +32,14 @@ class Origins:
     """
 
     def __init__(self, names: Iterable[str] = (), public_url: str = "") -> None:
-        self._names = {"localhost", urlsplit(public_url).hostname, *(name.lower() for name in names)}
+        self.names = sorted({name.lower() for name in ("localhost", urlsplit(public_url).hostname, *names) if name})
         self._public_url = public_url
 
     def check_host(self, request: web.Request) -> None:
         """Refuses an unknown name, which DNS rebinding would bring. Any port will do, because tunnels change it."""
         found = _HOST.fullmatch(request.headers.get("Host", "").lower())
         name = (found[1] or found[2]) if found else ""
-        if name not in self._names:
+        if name not in self.names:
             try:
                 ipaddress.ip_address(name)
             except ValueError:

@@ -44,6 +44,7 @@ class PortCheck:
             defaults.NODE_METRICS_PORT: "the metrics of nodes",
             defaults.MANAGER_METRICS_PORT: "the metrics of managers",
         }
+        tcp |= {node.description.page_port: "the web page" for node in self._reader.all(Node) if node.manager.address}
         for port in {defaults.MANAGER_PORT, *(parse_address(address).port for address in addresses)}:
             tcp |= {port: "the managers", port + defaults.JOIN_PORT_OFFSET: "nodes that join the cluster"}
         udp = dict.fromkeys(data_path_ports(cluster.spec.network.data_path_port), "overlay traffic")

@@ -1,0 +1,71 @@
+"""The socket of the web page, which is open while the node is a manager."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from orch_agent.gateway.activation import GatewayActivator
+from orch_agent.gateway.node_sockets import tcp_listener
+from orch_model.gateway_listeners import PAGE_URL_FILE, GatewayListener
+from orch_rpc.addresses import Address
+from orch_support import loggers
+from orch_support.state_files import write_file
+
+log = loggers.get("gateway")
+_RETRY_S: Final = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class PageOptions:
+    """Where and how a manager serves the page."""
+
+    #: None turns the page off.
+    address: Address | None = None
+    #: The origin that browsers use, if it differs from the address.
+    url: str = ""
+    #: The certificate file and the key file. Without them, the cluster's CA issues a certificate if one is needed.
+    files: tuple[str, ...] = ()
+
+    @property
+    def gateway_arguments(self) -> list[str]:
+        """What the gateway needs to know."""
+        return ["--page-url", self.url, "--page-files", *self.files]
+
+
+class PageSocket:
+    """Listens for the page, and tells the manager its address for as long as it does."""
+
+    def __init__(self, gateway: GatewayActivator, run_dir: Path, options: PageOptions) -> None:
+        self._gateway = gateway
+        self._url_file = run_dir / PAGE_URL_FILE
+        self._options = options
+        is_plain = options.address is None or (options.address.is_loopback and not options.files)
+        self._listener = GatewayListener("page" if is_plain else "page-tls")
+        self._retry: asyncio.TimerHandle | None = None
+
+    def open(self, advertised_host: str) -> None:
+        """Starts listening. If the port is in use, it logs that once and keeps trying."""
+        is_retry = self._retry is not None
+        self.close()
+        if (address := self._options.address) is None:
+            return
+        scheme = "http" if self._listener.kind == "page" else "https"
+        reachable = Address(advertised_host, address.port) if address.is_unspecified else address
+        try:
+            self._gateway.add(self._listener, tcp_listener(address))
+            write_file(self._url_file, (self._options.url or f"{scheme}://{reachable}").encode())
+        except (OSError, ValueError) as error:
+            if not is_retry:
+                log.warning("ui.not_listening", why=str(error), advice="free the port, or change --ui")
+            self._retry = asyncio.get_running_loop().call_later(_RETRY_S, self.open, advertised_host)
+
+    def close(self) -> None:
+        """Stops listening, which disconnects the open pages."""
+        if self._retry is not None:
+            self._retry.cancel()
+        self._retry = None
+        self._url_file.unlink(missing_ok=True)
+        self._gateway.remove(self._listener)

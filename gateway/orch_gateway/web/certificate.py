@@ -1,0 +1,60 @@
+"""The page's TLS certificate: from files, or else from the cluster's CA."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import socket
+import ssl
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from orch import FailedPrecondition, LocalSockets
+from orch_proto import defaults
+from orch_support.state_files import write_file
+
+_RELOAD_S: Final = 10.0
+
+
+class PageCertificate:
+    """Loads the certificate, and notices when it is replaced.
+
+    Args:
+        sockets: reaches this node's manager.
+        names: what a certificate from the cluster is valid for, besides the address that the browser connects to.
+        files: the certificate file and the key file, or nothing.
+    """
+
+    def __init__(self, sockets: LocalSockets, names: Sequence[str], files: Sequence[Path]) -> None:
+        self._sockets = sockets
+        self._names = names
+        self._files = files
+        #: The time of the next reload and the context, by local address.
+        self._contexts: dict[str, tuple[float, ssl.SSLContext]] = {}
+        self._loading = asyncio.Lock()
+
+    async def context(self, client: socket.socket) -> ssl.SSLContext:
+        """Returns the context for a connection. Raises `OrchError` if there is no certificate."""
+        local_address = client.getsockname()[0].removeprefix("::ffff:")
+        async with self._loading:
+            if local_address not in self._contexts or self._contexts[local_address][0] < time.monotonic():
+                context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+                try:
+                    certificate, *key = self._files or [await self._issued(*self._names, local_address)]
+                    context.load_cert_chain(certificate, key[0] if key else None, password="")
+                except OSError as error:
+                    advice = "check --ui-cert and --ui-key"
+                    raise FailedPrecondition("cannot load the page's certificate", str(error), advice) from error
+                self._contexts[local_address] = time.monotonic() + _RELOAD_S, context
+            return self._contexts[local_address][1]
+
+    async def _issued(self, *names: str) -> Path:
+        """Returns a file on the tmpfs that outlasts the process, because browsers warn about each new certificate."""
+        issued = await self._sockets.client().cluster.issue_server_certificate(*names, for_browsers=True)
+        digest = hashlib.sha256(issued.roots_pem + " ".join(names).encode()).hexdigest()
+        path = self._sockets.manager_socket.with_name(f"page-{digest[:16]}.pem")
+        if not path.exists() or time.time() - path.stat().st_mtime > defaults.PAGE_CERTIFICATE_MS / 2000:
+            write_file(path, issued.key_pem + issued.certificate_pem)
+        return path
