@@ -126,7 +126,7 @@ def _page_options(parser: argparse.ArgumentParser, values: dict[str, Any]) -> Pa
     if key and not certificate:
         parser.error("--ui-key needs --ui-cert")
     address, url = values.pop("ui"), values.pop("ui_url")
-    files = tuple(os.path.abspath(each) for each in (certificate, key) if each)
+    files = tuple(str(Path(each).absolute()) for each in (certificate, key) if each)
     # In a rootless node's namespaces, orchd is root, but no browser reaches it.
     return PageOptions(None if values["slirp_socket"] else address, url, files)
 

@@ -53,10 +53,16 @@ def _run(arguments: argparse.Namespace) -> int:
         url = ""
     if url:
         _show(url, code, arguments, "MANAGER" if is_remote else _this_machine())
-        return EXIT_OK
-    if is_remote and arguments.user:
+    elif is_remote and arguments.user:
         why = "a page that runs with your certificate serves only you"
         raise CliError(f"cannot make an address for {arguments.user}", why, "use a manager's page: see orchd --ui")
+    else:
+        _serve(code, arguments)
+    return EXIT_OK
+
+
+def _serve(code: str, arguments: argparse.Namespace) -> None:
+    """Replaces this process with one that serves the page."""
     try:
         listening = socket.create_server(("127.0.0.1", arguments.port))
     except (OSError, OverflowError) as error:
@@ -65,7 +71,6 @@ def _run(arguments: argparse.Namespace) -> int:
     _show(f"http://127.0.0.1:{listening.getsockname()[1]}", code, arguments, _this_machine())
     note("This command serves the page. Press Ctrl-C to stop it.")
     os.dup2(listening.fileno(), 0)
-    os.set_inheritable(0, True)
     os.execv(sys.executable, page.page_command(f"--host={arguments.host}"))  # noqa: S606 - orch's own module
 
 
