@@ -147,7 +147,8 @@ class PageServer:
                 await page.send_json({"user": viewer.principal.name})
                 serving = asyncio.create_task(serve_calls(page, viewer, self._feeds))
                 try:
-                    await asyncio.wait({serving, ended}, return_when=asyncio.FIRST_COMPLETED)
+                    ended.add_done_callback(lambda _: serving.cancel())
+                    await asyncio.wait({serving})
                 finally:
                     serving.cancel()
                     await asyncio.wait({serving})

@@ -262,7 +262,7 @@ def test_floods_are_limited_and_lock_no_one_out(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_files", [False, True])
-def test_tls_and_a_proxy(tmp_path: Path, has_files: bool) -> None:
+def test_tls_and_a_proxy(tmp_path: Path, *, has_files: bool) -> None:
     """Off loopback the page speaks only TLS, with a certificate that stays the same, and accepts its public URL."""
     port, files = free_ports(1), (str(tmp_path / "cert.pem"), str(tmp_path / "key.pem"))
     options = PageOptions(Address("0.0.0.0", port), "https://orch.example", files if has_files else ())
