@@ -60,6 +60,7 @@ def restore(backup: Backup, now_unix_ms: int) -> Restored:
     cluster = next((item for item in items if isinstance(item, Cluster)), None)
     if cluster is None:
         raise InvalidArgument("cannot use the backup", "it contains no cluster", "use another backup")
+    cluster.ClearField("page_sessions")  # some may have been ended since
     own = next((item for item in items if isinstance(item, Node) and item.id == backup.header.node_id), None)
     node = own if own is not None else Node(id=backup.header.node_id)
     key = new_key()
