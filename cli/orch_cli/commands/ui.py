@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import getpass
 import html
 import os
@@ -36,13 +35,9 @@ def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--user", default="", metavar="NAME", help="print an address that signs in another user")
 
 
-async def _ask_manager(arguments: argparse.Namespace) -> tuple[str, str]:
+async def _run(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
-        return await cluster.page.url(), await cluster.page.issue_code(arguments.user)
-
-
-def _run(arguments: argparse.Namespace) -> int:
-    url, code = asyncio.run(_ask_manager(arguments))
+        url, code = await cluster.page.url(), await cluster.page.issue_code(arguments.user)
     target = find_target(arguments.host)
     is_remote = not isinstance(target, str)
     if arguments.local or arguments.port:
