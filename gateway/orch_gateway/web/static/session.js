@@ -57,8 +57,11 @@ export async function openSocket() {
       clearTimeout(timer);
       resolve(socket);
     };
-    socket.onclose = ({ code, reason }) =>
-      reject(code === SIGNED_OUT ? new SignedOut(refusal || reason) : new Error(reason));
+    socket.onclose = ({ code, reason }) => {
+      if (code !== SIGNED_OUT) return reject(new Error(reason));
+      if (localStorage.getItem(KEY) === token) localStorage.removeItem(KEY);
+      reject(new SignedOut(refusal || reason));
+    };
   });
 }
 
