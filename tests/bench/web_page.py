@@ -26,9 +26,8 @@ from playwright.async_api import Browser, CDPSession, Page, async_playwright
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from orch_playground.page import page_command
-
 import orch
+from orch_playground.page import page_command
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import ApplyStackRequest
 from simulation.many_nodes import MIB, STEP_MS, SimulatedCluster, cpu_s

@@ -287,6 +287,10 @@ _REQUESTS: Final[_Table] = {
     ),
     "ObjectEventsRequest": _allowed("since_unix_ns follow"),
     "ReportRefusalRequest": _allowed("object reason action"),
+    "IssueSignInCodeRequest": _allowed("user"),  # the access table leaves it to admins
+    "SignInRequest": _allowed("code address"),
+    "CheckSessionsRequest": _allowed("tokens stale"),
+    "SignOutRequest": _allowed("token address"),
     "LogsRequest": _allowed("targets stack options"),
     "LogsOptions": _allowed("follow since_unix_ms until_unix_ms tail_lines stdout stderr"),
     "GetRootCertificateRequest": _allowed("digest"),
