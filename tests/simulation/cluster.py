@@ -63,6 +63,8 @@ class SimulatedCluster:
         ]
         self.invariants = Invariants()
         self.lost_outcomes = 0.0
+        #: Where the manager keeps its events. By default, they stay in memory.
+        self.state_dir = Path("/nonexistent")
         self._seed = seed
         self._tasks: list[asyncio.Task[None]] = []
         self._watch: Watch | None = None
@@ -75,7 +77,11 @@ class SimulatedCluster:
         loop = asyncio.get_running_loop()
         unused_dir = Path("/nonexistent")
         options = ManagerOptions(
-            run_dir=unused_dir, audit_dir=unused_dir / "audit", node_id="node0", version="simulation"
+            run_dir=unused_dir,
+            audit_dir=unused_dir / "audit",
+            node_id="node0",
+            version="simulation",
+            state_dir=self.state_dir,
         )
         self.engine: MemoryEngine | None = None
 

@@ -66,14 +66,14 @@ class ManagerProcess:
         self.socket = directory / "manager.sock"
         self._process: asyncio.subprocess.Process | None = None
 
-    async def start(self) -> None:
-        """Starts the process and waits for its socket."""
+    async def start(self, program: tuple[str, str] = ("-m", "orch_manager")) -> None:
+        """Starts the process, given by Python's options, and waits for its socket."""
         bootstrap = self.directory / "bootstrap.pb"
         bootstrap.write_bytes(initial_objects().SerializeToString())
         self.socket.unlink(missing_ok=True)
         arguments = ["--state-dir", self.directory / "state", "--run-dir", self.directory, "--node-id", NODE_ID]
         arguments += ["--bootstrap", bootstrap, "--metrics-address", "", "--log-level", "warning"]
-        self._process = await asyncio.create_subprocess_exec(sys.executable, "-m", "orch_manager", *arguments)
+        self._process = await asyncio.create_subprocess_exec(sys.executable, *program, *arguments)
         deadline = time.monotonic() + 20
         while not is_listening(self.socket):
             assert self._process.returncode is None, "the manager ended at its start"

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import sqlite3
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from hashlib import sha256
@@ -18,6 +19,7 @@ from typing import Final
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from google.protobuf.message import DecodeError
 
 from orch_proto import defaults
 from orch_proto.control_pb2 import EVENT_LEVEL_WARNING, ClusterEvent, EventCoverage, EventGap
@@ -27,12 +29,12 @@ from orch_support import loggers
 _log = loggers.get("events")
 #: The kinds of events that do not compete for space. A budget is one of these, then the first word of an owner's name.
 TIERS: Final = {"d": "details", "t": "task failures", "c": "changes"}
-_COLUMNS: Final = "(position INTEGER PRIMARY KEY, time, level, tier, budget, id, name, stack, service, node, data)"
+_COLUMNS: Final = "position INTEGER PRIMARY KEY, time, level, tier, budget, id, name, stack, service, node, swarm, data"
 _SCHEMA: Final = f"""
     PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA temp_store = MEMORY;
     PRAGMA journal_size_limit = {4 * 2**20};
-    CREATE TEMP TABLE recent {_COLUMNS};
-    CREATE TABLE IF NOT EXISTS events {_COLUMNS};
+    CREATE TEMP TABLE recent ({_COLUMNS});
+    CREATE TABLE IF NOT EXISTS events ({_COLUMNS});
     CREATE TABLE IF NOT EXISTS coverage (id INTEGER PRIMARY KEY, data);
 """ + "".join(
     f"CREATE INDEX IF NOT EXISTS by_{columns.split(',')[0]} ON events ({columns});"
@@ -82,7 +84,7 @@ class EventDatabase:
         try:
             directory.mkdir(mode=0o700, exist_ok=True)
             self._open(self._path)
-        except (OSError, sqlite3.Error) as error:
+        except (OSError, sqlite3.Error, DecodeError) as error:
             self.recover(error)
 
     def _open(self, path: Path | str) -> None:
@@ -90,15 +92,15 @@ class EventDatabase:
         try:
             self._sql.executescript(_SCHEMA)
             row = self._sql.execute("SELECT data FROM coverage").fetchone()
-        except sqlite3.Error:
+            self.coverage = EventCoverage.FromString(row[0] if row else b"")
+        except (sqlite3.Error, DecodeError):
             self._sql.close()
             raise
-        self.coverage = EventCoverage.FromString(row[0] if row else b"")
 
     def recover(self, error: Exception) -> None:
         """Starts afresh after an error. The file is replaced if it is damaged, and otherwise left alone."""
         _log.warning("events.file_unusable", path=self._path, reason=error)
-        if type(error) is sqlite3.DatabaseError:
+        if not isinstance(error, OSError | sqlite3.OperationalError):
             with suppress(OSError, sqlite3.Error):
                 for path in self._path.parent.iterdir():
                     path.unlink()
@@ -129,6 +131,7 @@ class EventDatabase:
         return (
             *(event.position, event.timestamp_unix_ms, event.level, tier, tier + first_word(owner), event.object_id),
             *(name, attribute("stack"), attribute("service"), attribute("node_name")),
+            event.kind if event.swarm_events else 0,
             nonce + self._cipher.encrypt(nonce, event.SerializeToString(), None),
         )
 
@@ -188,25 +191,33 @@ class EventDatabase:
                 _log.error("events.write_failed", path=self._path, reason=error)
             self.is_failing, self.coverage = True, EventCoverage.FromString(before)
             with self._sql:
-                oldest = f"SELECT position FROM recent ORDER BY 1 DESC LIMIT 1 OFFSET {defaults.EVENT_BACKLOG}"
-                if self._sql.execute(oldest).fetchone():
-                    self._delete("recent", f"position <= ({oldest} / 2)", (), None)
+                nth_last = "SELECT position FROM recent ORDER BY 1 DESC LIMIT 1 OFFSET ?"
+                if self._sql.execute(nth_last, (defaults.EVENT_BACKLOG,)).fetchone():
+                    self._delete("recent", f"position <= ({nth_last})", (defaults.EVENT_BACKLOG // 2,), None)
         else:
             self.is_failing = False
 
     def _prune(self, expiry_ms: int) -> None:
-        kept = [gap for gap in self.coverage.gaps if gap.timestamp_unix_ms >= expiry_ms or not gap.gap.after_position]
-        self.coverage = EventCoverage(index=self.coverage.index, time_unix_ms=self.coverage.time_unix_ms, gaps=kept)
+        gaps = self.coverage.gaps
+        self.coverage = EventCoverage(index=self.coverage.index, time_unix_ms=self.coverage.time_unix_ms)
+        for gap in gaps:
+            has_expired = gap.timestamp_unix_ms < expiry_ms
+            self.add_gap(gap_event(0, gap.position, 0, gap.timestamp_unix_ms, "") if has_expired else gap)
         self._delete("events", "time < ?", (expiry_ms,), "")
         used = "SELECT (page_count - freelist_count) * page_size"
         used += " FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
-        sizes = f"SELECT budget, count(*), sum(length(data) + {_ROW_OVERHEAD_BYTES}) FROM events GROUP BY budget"
-        quarter = "SELECT position FROM events WHERE budget = ?1 ORDER BY 1 LIMIT 1 OFFSET ?2 / 4"
-        while self._sql.execute(used).fetchone()[0] > self._limit_bytes and (budgets := list(self._sql.execute(sizes))):
-            largest = max(size for _, _, size in budgets)
-            for budget, count, size in budgets:
-                if size >= largest * 3 / 4:
-                    self._delete("events", f"budget = ?1 AND position <= ({quarter})", (budget, count), budget)
+        by_size = f"SELECT budget, sum(length(data) + {_ROW_OVERHEAD_BYTES}) FROM events GROUP BY 1 ORDER BY 2 DESC"
+        while self._sql.execute(used).fetchone()[0] > self._limit_bytes and (sizes := list(self._sql.execute(by_size))):
+            tiers: Counter[str] = Counter()
+            for budget, size in sizes:
+                tiers[budget[0]] += size
+            # The largest tier shrinks, at the expense of its largest budget if one stands out.
+            ((tier, total),) = tiers.most_common(1)
+            budget, size = next(each for each in sizes if each[0][0] == tier)
+            column, budget = ("budget", budget) if size > total / 10 else ("tier", tier)
+            rows = f"FROM events WHERE {column} = ?1"
+            eighth = f"SELECT position {rows} ORDER BY 1 LIMIT 1 OFFSET (SELECT count(*) / 8 {rows})"
+            self._delete("events", f"{column} = ?1 AND position <= ({eighth})", (budget,), budget)
 
     def _delete(self, table: str, where: str, values: Sequence[object], budget: str | None) -> None:
         """Replaces events with a gap."""

@@ -11,7 +11,7 @@ from orch_manager.state.queries import labels_of, name_of
 from orch_manager.store.changes import Committed, Event
 from orch_manager.store.schema import SCHEMA, StoreObject
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
-from orch_model.services.modes import is_standalone
+from orch_model.services.modes import is_job, is_standalone
 from orch_proto import control_pb2 as control
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -197,7 +197,7 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
     elif new.outcome != old.outcome and new.outcome == objects.RELEASE_OUTCOME_FAILED:
         yield DETAIL if new.stack_id else FAILURE, "failed", _failure_of(new)
     elif new.outcome != old.outcome and new.outcome == objects.RELEASE_OUTCOME_SUCCEEDED:
-        yield DETAIL if new.stack_id else SUCCESS, "converged", ""
+        yield DETAIL if new.stack_id else SUCCESS, "complete" if is_job(new) else "converged", ""
     if new.waits_for and new.waits_for != old.waits_for:
         yield DETAIL, "waiting", new.waits_for
 

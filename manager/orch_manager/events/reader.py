@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing, closing
 from functools import partial
 from typing import Final
@@ -12,10 +12,11 @@ from orch_manager.authorization.ownership import covers_name
 from orch_manager.clock import Clock
 from orch_manager.events.database import TIERS, EventDatabase, first_word, gap_event
 from orch_manager.events.recorder import PAGE_EVENTS, EventRecorder
-from orch_manager.state.queries import label_matches, labels_of, name_of, predicate
+from orch_manager.state.queries import label_matches, labels_of, name_of
 from orch_manager.store.schema import StoreObject, kind_of_number
 from orch_manager.store.store import Store
 from orch_model.access.stack_prefix import prefix_covers
+from orch_proto import defaults
 from orch_proto.control_pb2 import ClusterEvent, EventsRequest, ObjectEvent, ObjectEventsRequest
 from orch_proto.objects_pb2 import Node, Service, Stack
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_NODE, OBJECT_KIND_TASK
@@ -33,8 +34,9 @@ _KEYS: Final = ("id", "name", "label", *_OWNERS)
 class _Selection:
     """The events that a request asks for and that its caller may see. Most of it is a condition in SQL."""
 
-    def __init__(self, store: Store, request: EventsRequest) -> None:
-        predicate(store, request.filters)  # checks their number
+    def __init__(self, store: Store, request: EventsRequest, condition: str) -> None:
+        if sum(len(each.values) for each in request.filters) > defaults.FILTER_SEARCHES:
+            raise InvalidArgument("cannot filter", f"the limit is {defaults.FILTER_SEARCHES} values")
         self._store, self._request, self._prefix = store, request, current_call().caller.stack_prefix
         self._values: list[object] = []
         self._wanted: dict[str, set[str]] = {}
@@ -43,8 +45,8 @@ class _Selection:
             if each.key not in _KEYS:
                 advice = f"the filters are {', '.join(_KEYS)}"
                 raise InvalidArgument("cannot filter", f"events have no filter '{each.key}'", advice)
-            self._wanted.setdefault(each.key, set()).update(self._name(each.key, value) for value in each.values)
-        conditions = [f"level >= {request.min_level:d}", f"+time <= {request.until_unix_ms or 2**62}"]
+            self._wanted.setdefault(each.key, set()).update(each.values, self._names(each.key, each.values))
+        conditions = [condition, f"level >= {request.min_level:d}", f"+time <= {request.until_unix_ms or 2**62}"]
         for key, values in self._wanted.items():
             if key in _OWNERS:
                 conditions.append(f"{key} IN ({self._marks(values)})")
@@ -57,13 +59,15 @@ class _Selection:
             conditions.append(f"(budget = tier OR instr(ifnull(stack, name), {self._marks([self._prefix])}) = 1)")
         self._where = " AND ".join(conditions)
 
-    def _name(self, key: str, value: str) -> str:
-        """Returns the name that events are stored under, for a name or for the ID of an existing object."""
-        kind = _OWNERS.get(key)
-        if kind is None or self._store.find(kind, name=value):
-            return value
-        items: Iterable[StoreObject] = self._store.all(kind)
-        return next((name_of(item) for item in items if value and item.id.startswith(value)), value)
+    def _names(self, key: str, references: Iterable[str]) -> list[str]:
+        """Returns the names of the existing objects that IDs or hostnames refer to. Events are stored by name."""
+        items: Sequence[StoreObject] = self._store.all(_OWNERS[key]) if key in _OWNERS else ()
+        starts = tuple(set(references).difference(map(name_of, items), [""]))
+        return [
+            name_of(item)
+            for item in items
+            if item.id.startswith(starts) or (isinstance(item, Node) and item.description.hostname in starts)
+        ]
 
     def _marks(self, values: Iterable[str], form: str = "{}") -> str:
         start = len(self._values)
@@ -92,7 +96,7 @@ class _Selection:
     def misses(self, gap: ClusterEvent) -> bool:
         """Returns whether a gap may hide selected events."""
         tier, word = gap.gap.budget[:1], gap.gap.budget[1:]
-        owners = [[self._prefix] if self._prefix and word else [], self._wanted.get("stack", ()) if tier else ()]
+        owners = [[self._prefix] if self._prefix else [], self._wanted.get("stack", ())] if word else []
         return (
             self.since_unix_ms <= gap.timestamp_unix_ms
             and gap.gap.since_unix_ms <= (self._request.until_unix_ms or gap.gap.since_unix_ms)
@@ -110,14 +114,18 @@ class EventReader:
         self._clock = clock
         self._node_id = node_id
 
-    async def events(self, request: EventsRequest) -> AsyncGenerator[ClusterEvent]:
+    async def events(self, request: EventsRequest, condition: str = "TRUE") -> AsyncGenerator[ClusterEvent]:
         """Yields the past events, one without an action that carries the position reached, and then new events.
+
+        Args:
+            request: selects the events.
+            condition: narrows the selection, in SQL.
 
         Raises:
             InvalidArgument: a filter is not valid.
             Unavailable: the manager is stopping.
         """
-        selection, recorder = _Selection(self._store, request), self._recorder
+        selection, recorder = _Selection(self._store, request, condition), self._recorder
         with closing(self._store.signal()) as signal:
             end = await recorder.flush()
             end, after = min(end, request.until_position or end), request.after_position
@@ -168,7 +176,7 @@ class EventReader:
 
         while after < end:
             page, gaps = await self._recorder.use(read)
-            reached = page[-1].position if len(page) >= PAGE_EVENTS // 2 else end
+            reached = page[-1].position if page else end
             found = [event for event in page if selection.shows(event)]
             for gap in gaps:
                 gap.position = min(gap.position, end)
@@ -181,11 +189,12 @@ class EventReader:
     async def object_events(self, request: ObjectEventsRequest) -> AsyncGenerator[ObjectEvent]:
         """Yields Swarm's events. Past ones include the starts and ends of this node's containers."""
         stored = EventsRequest(since_unix_ms=max(1, -(-request.since_unix_ns // 10**6)), follow=request.follow)
-        async with aclosing(self.events(stored)) as events:
+        condition = f"swarm NOT IN (0, {OBJECT_KIND_TASK})" if request.follow else "swarm"
+        async with aclosing(self.events(stored, condition)) as events:
             async for event in events:
                 if event.HasField("gap"):
                     time_ns, reason = event.timestamp_unix_ms * 10**6, {"reason": event.reason}
                     yield ObjectEvent(time_unix_ns=time_ns, kind=event.kind, action=event.action, attributes=reason)
                 for each in event.swarm_events:
-                    if each.kind != OBJECT_KIND_TASK or (each.task.node_id == self._node_id and not request.follow):
+                    if each.kind != OBJECT_KIND_TASK or each.task.node_id == self._node_id:
                         yield each

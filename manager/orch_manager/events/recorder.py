@@ -26,7 +26,9 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import ClusterEvent, EventsRequest
 from orch_proto.objects_pb2 import Cluster, Node, Service, Stack
 from orch_rpc.errors import OrchError, Unavailable
+from orch_support import loggers
 
+_log = loggers.get("events")
 _T = TypeVar("_T")
 _SAVE_DELAY_S: Final = 1.0
 _EXPIRY_PERIOD_S: Final = 600.0
@@ -105,15 +107,16 @@ class EventRecorder:
         """Records the queued entries. Returns the position up to which events can be read."""
         entries, self._queue, self._queued_changes = self._queue, [], 0
         key = next((cluster.event_key for cluster in self._store.all(Cluster)), None)
-        index = self._store.index
-        missing = await self.use(partial(self._record, entries, key))
+        index, missing = await self.use(partial(self._record, entries, key))
         if any(gap not in self._missing for gap in missing):
             self._has_new_gap.set()
             self._copied.clear()
         self._missing = missing
         return last_position(index)
 
-    def _record(self, entries: Sequence[_Entry], key: bytes | None, database: EventDatabase) -> list[ClusterEvent]:
+    def _record(
+        self, entries: Sequence[_Entry], key: bytes | None, database: EventDatabase
+    ) -> tuple[int, list[ClusterEvent]]:
         if key is not None:
             database.use_key(key)
         coverage, events = database.coverage, []
@@ -133,7 +136,7 @@ class EventRecorder:
                 events += self._deriver.derive(entry.index, entry.transactions)
             coverage.index, coverage.time_unix_ms = entry.index, max(coverage.time_unix_ms, entry.time_unix_ms)
         database.add(events if key is not None else ())
-        return _missing(database)
+        return coverage.index, _missing(database)
 
     async def run(self) -> None:
         """Saves the events and fills gaps until cancelled."""
@@ -155,9 +158,11 @@ class EventRecorder:
         self._thread.shutdown(wait=False)
 
     async def _save(self) -> None:
-        with suppress(Unavailable):
+        try:
             await self.flush()
             await self.use(lambda database: database.save(self._clock.unix_ms()))
+        except Exception as error:  # the manager works without its events
+            _log.exception("events.save_failed", error)
 
     # ---- gaps ----------------------------------------------------------------------------------------
 

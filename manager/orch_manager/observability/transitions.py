@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Final
 
 from orch_manager.state import task_states
@@ -78,22 +79,38 @@ async def run(store: Store, faults: Faults) -> None:
                 _log.warning("transitions.missed", index=event.index)
             elif (item := event.new or event.old) is not None:
                 faults.tolerate("transition log", item, _log_event, event)
-                faults.tolerate("audit log", item, _audit_rejection, store, event)
 
 
-def _audit_rejection(store: Store, event: Event) -> None:
-    """Audits a task that its node has just rejected, failed to start, or killed for exceeding its disk limit."""
+async def audit_rejections(store: Store, faults: Faults) -> None:
+    """Audits rejected tasks until cancelled. Its watch cannot overflow, and holds each task at most once."""
+
+    def audit(event: Event | Resync) -> None:
+        if isinstance(event, Event) and isinstance(event.new, Task):
+            faults.tolerate("audit log", event.new, _audit_rejection, store, event.new)
+
+    with store.watch(Task, predicate=_is_rejection, queue_events=sys.maxsize) as watch:
+        try:
+            async for event in watch:
+                audit(event)
+        finally:
+            for event in watch.drain():
+                audit(event)
+
+
+def _is_rejection(event: Event) -> bool:
+    """Returns whether a task's node has just rejected it, failed to start it, or killed it for its disk usage."""
     old, task = event.old, event.new
-    if (
-        not isinstance(old, Task)
-        or not isinstance(task, Task)
-        or task_states.is_terminal(old)
-        or not task_states.has_failed(task)
-    ):
-        return
+    return (
+        isinstance(task, Task)
+        and task_states.has_failed(task)
+        and isinstance(old, Task)
+        and not task_states.is_terminal(old)
+        and (task.status.state == task_states.REJECTED or task.status.reason in _DENIALS)
+    )
+
+
+def _audit_rejection(store: Store, task: Task) -> None:
     reason = task.status.reason
-    if task.status.state != task_states.REJECTED and reason not in _DENIALS:
-        return
     node = store.get(Node, task.node_id)
     caller = Caller(CallerKind.WORKER, task.node_id, address=node.status.address if node else "")
     method, verb = (

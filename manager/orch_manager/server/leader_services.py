@@ -131,6 +131,7 @@ class LeaderServices:
                 group.create_task(self._registry.run(), name="dispatcher")
                 group.create_task(runner.run(), name="control-loops")
                 group.create_task(transitions.run(self._store, faults), name="transitions")
+                group.create_task(transitions.audit_rejections(self._store, faults), name="rejections")
                 for name, service in self._extra_services.items():
                     group.create_task(service(), name=name)
         except* (NotLeader, EngineStopped):
