@@ -19,7 +19,8 @@ from orch_gateway.web.calls import Viewer
 from orch_gateway.web.feed import Feeds
 from orch_gateway.web.routes import serve_calls
 from orch_proto import defaults
-from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.control_pb2 import ApplyStackRequest
+from orch_proto.specs_pb2 import StackSpec
 from unit.managers.manager_cluster import WAIT_S, ManagerNode, managers
 
 pytestmark = pytest.mark.slow
@@ -27,10 +28,11 @@ _ADMIN = Principal("ann", UserRole.ADMIN)
 
 
 async def _create(manager: ManagerNode, name: str) -> None:
-    spec = ServiceSpec()
-    spec.annotations.name, spec.task.container.image = name, "test:1"
-    spec.mode.replicated.replicas = 0
-    await LocalSockets(manager.directory).client().services.create(spec)
+    request = ApplyStackRequest(spec=StackSpec(name=name), resolve_image="never")
+    spec = request.spec.services.add()
+    spec.annotations.name, spec.task.container.image = f"{name}_web", "test:1"
+    async with manager.control() as stub:
+        await stub.ApplyStack(request, timeout=WAIT_S)
 
 
 @asynccontextmanager
@@ -69,10 +71,10 @@ def test_pages_see_only_the_stacks_of_their_users(tmp_path: Path) -> None:
             await _create(manager, "bank")
             limited = Principal("sam", UserRole.DEPLOY, "shop")
             async with _page(manager, _ADMIN, feeds) as everything, _page(manager, limited, feeds) as own:
-                assert await _service_names(everything) == {"bank"}
+                assert await _service_names(everything) == {"bank_web"}
                 await _create(manager, "vault")
-                await _create(manager, "shop-web")
-                assert await _service_names(own) == {"shop-web"}
+                await _create(manager, "shop")
+                assert await _service_names(own) == {"shop_web"}
 
     asyncio.run(scenario())
 
@@ -125,6 +127,7 @@ def test_a_page_cannot_exhaust_or_confuse_the_gateway(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_a_page_is_told_when_its_manager_has_no_quorum(tmp_path: Path) -> None:
     """Its watch is merely silent. A page that opens meanwhile gets the last state, marked as stale."""
 

@@ -2,7 +2,7 @@
 import { EventList } from "./events.js";
 import { byName, bytes, link, percent, plural } from "./format.js";
 import { Choice, Command, Empty, Mark, Meter, memo } from "./parts.js";
-import { ProblemList } from "./problems.js";
+import { ProblemList, underCauses } from "./problems.js";
 import { PortLinks, replicaCount } from "./service.js";
 import { cluster, currentTasks, events, hasRole, isLive, isUpdating, nodeName, nodes } from "./state.js";
 import { problems, serviceLevel, services, shortName, sorted } from "./state.js";
@@ -62,7 +62,7 @@ function Summary() {
 
 function Attention() {
   const [showsAll, showAll] = useState(false);
-  const all = problems.value;
+  const all = underCauses(problems.value);
   const shown = showsAll ? all : all.slice(0, SHOWN_PROBLEMS);
   const calm = isLive.value ? "Nothing needs attention." : "Nothing needed attention when the page was last current.";
   return html`<section aria-label="Problems">

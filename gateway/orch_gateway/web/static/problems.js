@@ -2,24 +2,38 @@
 import { ActionButton } from "./actions.js";
 import { link, sentence } from "./format.js";
 import { Command, Dot, Output } from "./parts.js";
-import { named, problemLevel, services, stacks } from "./state.js";
+import { named, problemLevel, stacks } from "./state.js";
 import { html } from "./vendor/preact.js";
 
-const pageOf = ({ kind, name }) => (kind === "cluster" ? link("nodes") : link(`${kind}s`, name));
+function pageOf({ kind, name }) {
+  const lists = { cluster: link("nodes"), volume: link("volumes"), network: link("events") };
+  return lists[kind] ?? link(kind === "container" ? "services" : `${kind}s`, name);
+}
 
 const lastLine = (text) => text.trimEnd().split("\n").at(-1);
 
-/** The version of a stack that a rollback restores: the last earlier one that ran. */
-export const previousVersion = (stack) => stack.versions.slice(1).find((version) => version.hasRun);
+/** The button that returns a stack to the last earlier version that ran, if there is one. */
+export function RollBackStack({ stack }) {
+  const version = stack.versions.slice(1).find((each) => each.hasRun)?.number;
+  const label = `Roll back to version ${version}`;
+  return version && html`<${ActionButton} action="rollback-stack" name=${stack.name} version=${version} label=${label} />`;
+}
+
+/** Orders problems so that each is followed by its consequences. */
+export function underCauses(problems) {
+  const byCause = Map.groupBy(problems, (problem) => problem.caused_by);
+  const below = (key) => (byCause.get(key) ?? []).flatMap((problem) => [problem, ...below(problem.key)]);
+  return below("");
+}
 
 /** The button that undoes the deploy behind a problem, if its command is a rollback. */
 function RollBack({ problem }) {
   if (!/^orch (stack|service) rollback /.test(problem.command)) return null;
-  const stackName = problem.kind === "stack" ? problem.name : named(services, problem.name)?.stack;
-  const stack = stackName && named(stacks, stackName);
-  const version = stack && problem.command.startsWith("orch stack") && previousVersion(stack)?.number;
-  if (!version) return html`<${ActionButton} action="rollback-service" name=${problem.name} label="Roll back" />`;
-  return html`<${ActionButton} action="rollback-stack" name=${stackName} version=${version} label="Roll back to version ${version}" />`;
+  if (problem.kind === "service") {
+    return html`<${ActionButton} action="rollback-service" name=${problem.name} label="Roll back" />`;
+  }
+  const stack = named(stacks, problem.name);
+  return stack && html`<${RollBackStack} stack=${stack} />`;
 }
 
 /** A line for each problem. Those that follow from the one above are indented. */

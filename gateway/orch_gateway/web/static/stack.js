@@ -4,19 +4,16 @@ import { StackChanges, StackFile } from "./editor.js";
 import { RecentEvents } from "./events.js";
 import { link } from "./format.js";
 import { Age, Dot, Empty, Heading, Mark, Missing, Table } from "./parts.js";
-import { ProblemCards, previousVersion } from "./problems.js";
+import { ProblemCards, RollBackStack } from "./problems.js";
 import { replicaCount, serviceNote } from "./service.js";
-import { currentTasks, hasRole, named, problemLevel, problemsOf, serviceLevel } from "./state.js";
+import { currentTasks, hasRole, named, problemLevel, problems, problemsOf, serviceLevel } from "./state.js";
 import { servicesOf, shortName, sorted, stacks } from "./state.js";
 import { UsageChart } from "./usage.js";
 import { html } from "./vendor/preact.js";
 
 const SHOWN_MARKS = 30;
 
-const stackProblems = (name) => [
-  ...problemsOf("stack", name),
-  ...servicesOf(name).flatMap((service) => problemsOf("service", service.name)),
-];
+const stackProblems = (name) => problems.value.filter((problem) => problem.stack === name);
 
 /** The user can do nothing about a monitor period, so it is not worth a word of its own. */
 const outcomeOf = ({ outcome }) => (outcome === "monitored" ? "succeeded" : outcome);
@@ -35,7 +32,7 @@ function StackRow({ stack }) {
   const [current] = stack.versions;
   const all = servicesOf(stack.name);
   const sum = (key) => all.reduce((total, service) => total + (service.completed === null ? service[key] : 0), 0);
-  const found = stackProblems(stack.name).sort((a, b) => b.severity - a.severity);
+  const found = stackProblems(stack.name);
   const isChanging = all.some((service) => serviceLevel(service) === "change");
   const level = found.length ? problemLevel(found[0]) : isChanging ? "change" : "fine";
   const note = found.map((problem) => `${problem.name} ${problem.summary}`).join("; ");
@@ -59,7 +56,6 @@ export function Stack({ name, tab = "" }) {
   const stack = named(stacks, name);
   if (!stack) return html`<${Missing} kind="stack" name=${name} />`;
   const [current] = stack.versions;
-  const previous = previousVersion(stack)?.number;
   const tabs = { "": ["Services", Overview], file: ["File", StackFile], history: ["History", History] };
   const [, Tab] = Object.hasOwn(tabs, tab) ? tabs[tab] : tabs[""];
   const tabLink = ([key, [text]]) =>
@@ -67,7 +63,7 @@ export function Stack({ name, tab = "" }) {
   return html`<${Heading} path=${[["stacks", "#/stacks"]]} title=${stack.name}>
       <a class="button" href=${link("logs", stack.name)}>Logs</a>
       <${ActionButton} action="remove-stack" name=${stack.name} label="Remove" />
-      ${previous && html`<${ActionButton} action="rollback-stack" name=${stack.name} version=${previous} label="Roll back to version ${previous}" />`}
+      <${RollBackStack} stack=${stack} />
       ${hasRole("deploy") && tab !== "file" && html`<a class="button main" href=${link("stacks", name, "file")}>Edit and deploy</a>`}
     <//>
     <p class="lead">

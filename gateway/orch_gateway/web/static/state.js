@@ -98,7 +98,9 @@ export function taskName(task) {
 /** The look of a problem: "fail" or "wait". */
 export const problemLevel = (problem) => (problem.severity > 1 ? "fail" : "wait");
 
-export const problemsOf = (kind, name) => problems.value.filter((each) => each.kind === kind && each.name === name);
+/** The problems of one object. A container outside any service counts as a service. */
+export const problemsOf = (kind, name) =>
+  problems.value.filter((each) => each.name === name && each.kind.replace("container", "service") === kind);
 
 export const isUpdating = (service) => service.update === "updating" || service.update === "rollback started";
 
