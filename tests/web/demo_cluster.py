@@ -36,10 +36,12 @@ LOST: Final = 5
 
 
 def populate(playground: Playground) -> None:
-    """Deploys the stacks as the users dave and eve. All tasks run when it returns."""
+    """Creates four users, and deploys the stacks. All tasks run when it returns."""
     _build_images(playground)
     add_user(playground, "dave", "--role=admin")
     add_user(playground, "eve", "--role=deploy")
+    add_user(playground, "rita", "--role=read")
+    add_user(playground, "nina", "--role=deploy", "--stack-prefix=new")  # who has no stack yet
     playground.orch("node", "update", "--label-add", "disk=ssd", "node-4")
     playground.orch("node", "update", "--label-add", "rack=b", f"node-{LOST}")
     for user, stack in (
