@@ -106,8 +106,8 @@ class Tab:
 
     def overflow(self) -> int:
         """Returns by how many pixels the page, or its open dialog, is too wide."""
-        return self.page.evaluate("""Math.max(...[document.documentElement, ...document.querySelectorAll("dialog[open]")]
-            .map((element) => element.scrollWidth - Math.min(element.clientWidth, innerWidth)))""")
+        excess = "(all) => Math.max(...all.map((each) => each.scrollWidth - Math.min(each.clientWidth, innerWidth)))"
+        return self.page.locator("html, dialog[open]").evaluate_all(excess)
 
     def accessibility_violations(self) -> list[str]:
         """Returns what axe-core finds: violations of WCAG 2.2 AA and of its best practices."""
