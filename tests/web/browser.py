@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -15,7 +15,10 @@ from playwright.sync_api import Browser, ConsoleMessage, Dialog, Locator, Page, 
 TIMEOUT_MS: Final = 40_000
 DESKTOP: Final = {"width": 1440, "height": 900}
 PHONE: Final = {"width": 390, "height": 844}
-THEMES: Final = ("light", "dark")
+#: The widths and themes, by names such as ``390-dark``.
+VARIANTS: Final = {
+    f"{size['width']}-{theme}": (size, theme) for size in (DESKTOP, PHONE) for theme in ("light", "dark")
+}
 _PROGRAMS: Final = ("chromium-headless-shell", "google-chrome", "chromium")
 _REPORT_VIOLATIONS: Final = """addEventListener("securitypolicyviolation", (event) =>
     console.error(`violation of ${event.violatedDirective} in ${event.sourceFile}:${event.lineNumber}`))"""
@@ -104,6 +107,20 @@ class Tab:
         """Finds the first visible element with a text."""
         return self.page.get_by_text(text).filter(visible=True).first
 
+    def variants(self, names: Iterable[str] = tuple(VARIANTS)) -> Iterator[str]:
+        """Switches to each width and theme in turn, and yields its name."""
+        for name in names:
+            size, theme = VARIANTS[name]
+            self.page.set_viewport_size(size)
+            self.page.emulate_media(color_scheme=theme)
+            self.next_frame()
+            yield name
+
+    def flaws(self) -> list[str]:
+        """Returns the violations of accessibility rules, and whether the page is too wide."""
+        pixels = self.overflow()
+        return [*self.accessibility_violations(), *([f"{pixels} px too wide"] if pixels > 0 else [])]
+
     def overflow(self) -> int:
         """Returns by how many pixels the page, or its open dialog, is too wide."""
         excess = "(all) => Math.max(...all.map((each) => each.scrollWidth - Math.min(each.clientWidth, innerWidth)))"
@@ -120,3 +137,12 @@ class Tab:
             for violation in violations
             for node in violation["nodes"][:3]
         ]
+
+    def confirm(self, verb: str) -> None:
+        """Confirms the open dialog once its preview has arrived, and waits until it closes."""
+        self.role("dialog").get_by_role("button", name=verb, exact=True).click()
+        expect(self.role("dialog")).to_be_hidden()
+
+
+#: The fixture `sign_in`: takes a playground, and optionally a user's name or an `address`.
+SignIn = Callable[..., Tab]

@@ -62,6 +62,8 @@ def disturb(playground: Playground) -> None:
     _deploy(playground, "eve", "search", ("replicas: 1", "replicas: 2"), detach=True)
     playground.power_off(LOST)
     wait_for(lambda: playground.info().nodes_by_state["down"], "the node to be down", 120)
+    lost = playground.tasks("search_db")[0].node_id
+    wait_for(lambda: sum(task.node_id != lost for task in playground.running("billing_worker")) == 3, "moves", 300)
     _deploy(playground, "eve", "billing", ("billing-worker:1.12.4", "billing-worker:1.13.0"), detach=True)
 
     def is_paused() -> bool:
@@ -90,8 +92,8 @@ def _deploy(
     playground: Playground, user: str, stack: str, edit: tuple[str, str] = ("", ""), *, detach: bool = False
 ) -> None:
     node = playground.objects(types_pb2.OBJECT_KIND_NODE)[0].node
-    most_gib = node.description.resources.memory_bytes * 0.6 / 2**30
-    text = (DEMO / f"{stack}.yml").read_text().replace(*edit).replace("${MOST_OF_A_NODE}", f"{most_gib:.1f}G")
+    most_gib = node.description.resources.memory_bytes // 2**31 + 1
+    text = (DEMO / f"{stack}.yml").read_text().replace(*edit).replace("${MOST_OF_A_NODE}", f"{most_gib}G")
     env = environment(playground, user) | {"PAYMENT_KEY": "not a real key"}
     options = ["--detach"] if detach else ["--monitor", "2s"]
     playground.orch("deploy", "--name", stack, *options, playground.file(text), env=env, limit_s=300)

@@ -30,7 +30,7 @@ from playwright.sync_api import Error  # noqa: E402
 from cluster.playground_driver import Playground, unique_subnet  # noqa: E402
 from cluster.shared_playgrounds import build_test_image  # noqa: E402
 from web import demo_cluster  # noqa: E402
-from web.browser import DESKTOP, PHONE, THEMES, running_browser  # noqa: E402
+from web.browser import VARIANTS, running_browser  # noqa: E402
 from web.views import VIEWS, Visitor  # noqa: E402
 
 HOLD_S = 2 * 3600
@@ -42,24 +42,16 @@ def take_pictures(playground: Playground, arguments: argparse.Namespace) -> int:
     with running_browser() as browser, ExitStack() as stack:
         visitor = Visitor(playground, browser, stack, arguments.scale)
         for view in VIEWS:
-            variants = {
-                f"{view.name}-{size['width']}-{theme}": (size, theme) for size in (DESKTOP, PHONE) for theme in THEMES
-            }
-            if not (names := [name for name in variants if re.search(arguments.only, name)]):
+            if not (variants := [name for name in VARIANTS if re.search(arguments.only, f"{view.name}-{name}")]):
                 continue
             faults = []
             try:
                 with visitor.showing(view) as tab:
                     faults = tab.faults
-                    for name in names:
-                        size, theme = variants[name]
-                        tab.page.set_viewport_size(size)
-                        tab.page.emulate_media(color_scheme=theme)
-                        tab.next_frame()
-                        tab.page.screenshot(
-                            path=arguments.outdir / f"{name}.png", full_page=not tab.role("dialog").count()
-                        )
-                        faults += [f"{name} is {pixels} px too wide"] if (pixels := tab.overflow()) > 0 else []
+                    for variant in tab.variants(variants):
+                        path = arguments.outdir / f"{view.name}-{variant}.png"
+                        tab.page.screenshot(path=path, full_page=not tab.role("dialog").count())
+                        faults += [f"{variant}: {flaw}" for flaw in tab.flaws()] if arguments.check else []
             except (Error, AssertionError) as error:
                 faults.append(str(error)[:400])
             print(view.name, *faults, sep="\n  ", flush=True)
@@ -96,6 +88,7 @@ def main() -> int:
     parser.add_argument("outdir", type=lambda text: Path(text).resolve())
     parser.add_argument("--only", default="", metavar="PATTERN", help="a regular expression for the pictures' names")
     parser.add_argument("--scale", type=float, default=1, help="pixels in the picture for each pixel of the page")
+    parser.add_argument("--check", action="store_true", help="also report what axe-core finds, and overflow")
     parser.add_argument("--hold", action="store_true", help="keep the cluster for retakes")
     parser.add_argument("--stop", action="store_true", help="remove the held cluster")
     parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)

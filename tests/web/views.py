@@ -41,6 +41,28 @@ def _dialog(button: str) -> Callable[[Tab], None]:
     return steps
 
 
+def _shell(tab: Tab) -> None:
+    _dialog("Shell")(tab)
+    tab.role("button", "Open").click()
+    expect(tab.role("dialog")).to_contain_text("/ #")
+    tab.page.keyboard.type("ls -l /var/lib/postgresql/data; ps\n")
+    expect(tab.role("dialog")).to_contain_text("COMMAND")
+
+
+def _plan(old: str, new: str) -> Callable[[Tab], None]:
+    def steps(tab: Tab) -> None:
+        file = tab.role("textbox", "Stack file")
+        file.fill(file.input_value().replace(old, new, 1))
+        _dialog("Show the plan")(tab)
+
+    return steps
+
+
+def _scale(tab: Tab) -> None:
+    _dialog("Scale")(tab)
+    tab.role("spinbutton", "Replicas").fill("8")
+
+
 def _search(text: str) -> Callable[[Tab], None]:
     def steps(tab: Tab) -> None:
         tab.role("button", "Search").click()
@@ -75,7 +97,7 @@ VIEWS: Final = (
     View("events", "events"),
     View("dialog-search", steps=_search("db")),
     View("dialog-settings", steps=_dialog("dave")),
-    View("dialog-scale", "services/shop_api", _dialog("Scale")),
+    View("dialog-scale", "services/shop_api", _scale),
     View("dialog-restart", "services/shop_api", _dialog("Restart")),
     View("dialog-resume", "services/billing_worker", _dialog("Resume")),
     View("dialog-rollback-service", "services/billing_worker", _dialog("Roll back")),
@@ -84,6 +106,9 @@ VIEWS: Final = (
     View("dialog-drain", "nodes/node-4", _dialog("Drain")),
     View("dialog-promote", "nodes/node-4", _dialog("Promote")),
     View("dialog-shell", "services/shop_db", _dialog("Shell")),
+    View("dialog-terminal", "services/shop_db", _shell),
+    View("dialog-plan", "stacks/shop/file", _plan("shop-web:2.15.0", "shop-web:2.14.3")),
+    View("error-plan", "stacks/shop/file", _plan("replicas", "replica")),
     *(View(f"empty-{path or 'board'}", path, user="nina") for path in ("", "stacks", "volumes", "logs", "events")),
     View("empty-search", steps=_search("nothing")),
     View("loading-board", connection="connecting"),

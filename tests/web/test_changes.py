@@ -1,0 +1,194 @@
+"""Users watch deploys on the page, and make changes there."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Locator, expect
+
+from cluster.playground_driver import Playground, wait_for
+from web.browser import SignIn, Tab
+
+#: Version 2 becomes healthy when the test says so, and version 3 crashes.
+STACK = """\
+services:
+  web:
+    image: test:1
+    command: [sh, -c, '[ $$VERSION != 3 ] || { echo loading settings; echo no key called TOKEN >&2; exit 7; }; sleep 3600']
+    environment: {VERSION: "%d"}
+    stop_grace_period: 0s
+    healthcheck: {test: '[ $$VERSION != 2 ] || [ -e /go ]', interval: 1h, start_period: 1h, start_interval: 200ms}
+    deploy:
+      replicas: 2
+      update_config: {parallelism: 1, failure_action: pause}
+"""
+IDLE = "services:\n  web:\n    image: test:1\n    stop_grace_period: 0s\n"
+
+
+def versions(playground: Playground) -> list[str]:
+    return [task.spec.container.env[-1] for task in playground.running("shop_web")]
+
+
+def test_an_update_is_watched_and_a_broken_one_rolled_back(sign_in: SignIn, clean: Playground) -> None:
+    """Without a reload, the page shows each step of an update, why the next version fails, and the way back."""
+    clean.deploy("shop", STACK % 1, "--detach")
+    tab = sign_in(clean)
+    tab.role("link", "shop").first.click()
+    expect(tab.role("img", "2 of 2 up to date")).to_be_visible()
+    clean.wait_running("shop_web", 2)
+
+    clean.deploy("shop", STACK % 2, "--detach")
+    for done in (0, 1):
+        expect(tab.text(f"updating: {done} of 2 up to date")).to_be_visible()
+
+        def release(slot_count: int = done + 1) -> bool:
+            started = [task for task in clean.tasks("shop_web") if "VERSION=2" in task.spec.container.env]
+            pids = [task.status.container.pid for task in started if task.status.container.pid]
+            for pid in pids:
+                Path(f"/proc/{pid}/root/go").touch()
+            return len(pids) >= slot_count
+
+        wait_for(release, "a task of version 2")
+    expect(tab.text(re.compile(r"Version 2, .* succeeded"))).to_be_visible()
+
+    clean.deploy("shop", STACK % 3, "--detach")
+    expect(tab.role("group", "Last output").first).to_contain_text(
+        re.compile("(?s)(?=.*loading settings).*called TOKEN")
+    )
+    expect(tab.text("exit code 7")).to_be_visible()
+    tab.role("link", "Board").click()
+    expect(tab.role("region", "Problems")).to_contain_text(re.compile("TOKEN|loading settings"))
+    tab.role("region", "Problems").get_by_role("button", name="Roll back").first.click()
+    expect(tab.role("dialog")).to_contain_text(re.compile(r"orch (stack|service) rollback shop"))
+    tab.confirm("Roll back")
+    wait_for(lambda: clean.services()["shop_web"].spec.task.container.env == ["VERSION=2"], "the rollback")
+    expect(tab.text("no key called TOKEN").and_(tab.role("region", "Problems").locator("*"))).to_be_hidden()
+
+
+@pytest.mark.long
+def test_a_file_is_written_edited_and_deployed(sign_in: SignIn, clean: Playground) -> None:
+    """Nothing changes before the plan is confirmed. A mistake is explained, and the gateway's files stay unread."""
+    tab = sign_in(clean)
+    tab.role("link", "Deploy a stack").click()
+    tab.role("textbox", "Name").fill("shop")
+    tab.role("textbox", "Stack file").fill(IDLE)
+    tab.role("button", "Show the plan").click()
+    expect(tab.role("dialog")).to_contain_text("new service")
+    assert not clean.services()
+    tab.confirm("Deploy")
+    expect(tab.role("heading", "shop")).to_be_visible()
+    clean.wait_running("shop_web", 1)
+
+    tab.role("link", "Edit and deploy").click()
+    file = tab.role("textbox", "Stack file")
+    expect(file).to_have_value(IDLE)
+    for mistake, explanation in (("comand: x", "comand"), ("env_file: /etc/os-release", "env_file")):
+        file.fill(f"{IDLE}    {mistake}\n")
+        tab.role("button", "Show the plan").click()
+        expect(tab.role("dialog").get_by_role("alert")).to_contain_text(explanation)
+        tab.role("button", "Cancel").click()
+    file.fill(f"{IDLE}    environment: {{COLOUR: teal}}\n")
+    tab.role("button", "Show the plan").click()
+    expect(tab.role("dialog").get_by_role("table", name="Changes")).to_contain_text("COLOUR")
+    tab.confirm("Deploy")
+    expect(tab.text(re.compile(r"Version 2, .* succeeded"))).to_be_visible()
+    assert clean.orch("exec", "shop_web", "printenv", "COLOUR").stdout == "teal\n"
+
+    tab.role("link", "History").click()
+    tab.role("button", "Roll back to 1").click()
+    tab.confirm("Roll back")
+    wait_for(lambda: [task.spec.container.env for task in clean.running("shop_web")] == [[]], "the first version")
+
+    tab.role("button", "Remove").click()
+    tab.role("textbox", "Type its name").fill("shop")
+    tab.confirm("Remove")
+    expect(tab.role("heading", "There is no stack shop")).to_be_visible()
+
+
+@pytest.mark.long
+def test_a_shell_runs_in_a_task(sign_in: SignIn, clean: Playground) -> None:
+    """Keys reach the task, its output and exit code come back, and closing the dialog ends the shell."""
+    clean.deploy("shop", IDLE)
+    tab = sign_in(clean)
+    tab.go("services/shop_web")
+
+    def run(command: str) -> None:
+        tab.role("button", "Shell").click()
+        tab.role("button", "Open").click()
+        expect(tab.role("dialog")).to_contain_text("/ #")
+        tab.page.keyboard.type(f"{command}\n")
+
+    run("echo $((6 * 7))ä | tee /answer; exit 3")
+    expect(tab.role("dialog")).to_contain_text("42ä")
+    expect(tab.role("dialog")).to_contain_text("exit code 3")
+    assert clean.orch("exec", "shop_web", "cat", "/answer").stdout == "42ä\n"
+    tab.role("button", "Close").click()
+
+    run("top")
+    wait_for(lambda: "top" in clean.orch("exec", "shop_web", "ps").stdout, "the command")
+    tab.role("button", "Close").click()
+    wait_for(lambda: "top" not in clean.orch("exec", "shop_web", "ps").stdout, "the end of the shell")
+
+
+def tab_to(tab: Tab, target: Locator) -> None:
+    """Presses Tab until an element has the focus, and checks that the focus can be seen."""
+    expect(target).to_be_enabled()
+    for _ in range(100):
+        if target.evaluate("(element) => element === document.activeElement"):
+            expect(target).to_be_in_viewport()
+            expect(target).not_to_have_css("outline-style", "none")
+            return
+        tab.page.keyboard.press("Tab")
+    pytest.fail(f"Tab does not reach {target}")
+
+
+@pytest.mark.long
+def test_the_keyboard_is_enough(sign_in: SignIn, clean: Playground) -> None:
+    """A user moves between views, searches, scales, leaves a shell and turns the shortcuts off."""
+    clean.deploy("shop", IDLE)
+    tab = sign_in(clean)
+    keys = tab.page.keyboard
+    for key, title in (("s", "Stacks"), ("n", "Nodes"), ("v", "Volumes"), ("l", "Logs"), ("e", "Events")):
+        keys.press(key)
+        expect(tab.page.get_by_role("heading", level=1)).to_have_text(title)
+    keys.press("/")
+    expect(tab.role("combobox", "Search")).to_be_focused()
+    keys.type("shop web\n")
+    expect(tab.page.get_by_role("heading", level=1)).to_have_text("web")
+
+    scale = tab.role("main").get_by_role("button", name="Scale")
+    tab_to(tab, scale)
+    keys.press("Enter")
+    expect(tab.role("spinbutton", "Replicas")).to_be_focused()
+    keys.press("Escape")
+    expect(scale).to_be_focused()
+    keys.press("Enter")
+    expect(tab.role("spinbutton", "Replicas")).to_be_focused()
+    keys.press("ArrowUp")
+    expect(tab.role("dialog")).to_contain_text("orch service scale shop_web=2")
+    tab_to(tab, tab.role("dialog").get_by_role("button", name="Scale"))
+    keys.press("Enter")
+    expect(tab.text("2 of 2 running")).to_be_visible()
+
+    tab_to(tab, tab.role("button", "Shell"))
+    keys.press("Enter")
+    tab_to(tab, tab.role("button", "Open"))
+    keys.press("Enter")
+    expect(tab.role("dialog")).to_contain_text("/ #")
+    keys.press("Control+m")
+    expect(tab.role("button", "Close")).to_be_focused()
+    keys.press("Enter")
+    expect(tab.role("dialog")).to_be_hidden()
+
+    keys.press("Escape")
+    expect(tab.page.get_by_role("heading", level=1)).to_have_text("shop")
+    keys.press("?")
+    tab_to(tab, tab.role("button", "off"))
+    keys.press("Space")
+    keys.press("Escape")
+    expect(tab.role("dialog")).to_be_hidden()
+    keys.press("n")
+    tab_to(tab, tab.role("link", "web"))
+    expect(tab.page.get_by_role("heading", level=1)).to_have_text("shop")
