@@ -16,7 +16,7 @@ STACK = """\
 services:
   web:
     image: test:1
-    command: [sh, -c, '[ $$VERSION != 3 ] || { echo loading settings; echo no key called TOKEN >&2; exit 7; }; sleep 3600']
+    command: [sh, -c, '[ $$VERSION != 3 ] || { echo loading settings; echo no key called TOKEN; exit 7; }; sleep 3600']
     environment: {VERSION: "%d"}
     stop_grace_period: 0s
     healthcheck: {test: '[ $$VERSION != 2 ] || [ -e /go ]', interval: 1h, start_period: 1h, start_interval: 200ms}
@@ -25,10 +25,6 @@ services:
       update_config: {parallelism: 1, failure_action: pause}
 """
 IDLE = "services:\n  web:\n    image: test:1\n    stop_grace_period: 0s\n"
-
-
-def versions(playground: Playground) -> list[str]:
-    return [task.spec.container.env[-1] for task in playground.running("shop_web")]
 
 
 def test_an_update_is_watched_and_a_broken_one_rolled_back(sign_in: SignIn, clean: Playground) -> None:
@@ -54,17 +50,15 @@ def test_an_update_is_watched_and_a_broken_one_rolled_back(sign_in: SignIn, clea
     expect(tab.text(re.compile(r"Version 2, .* succeeded"))).to_be_visible()
 
     clean.deploy("shop", STACK % 3, "--detach")
-    expect(tab.role("group", "Last output").first).to_contain_text(
-        re.compile("(?s)(?=.*loading settings).*called TOKEN")
-    )
+    expect(tab.role("group", "Last output").first).to_contain_text("loading settings\nno key called TOKEN")
     expect(tab.text("exit code 7")).to_be_visible()
     tab.role("link", "Board").click()
-    expect(tab.role("region", "Problems")).to_contain_text(re.compile("TOKEN|loading settings"))
+    expect(tab.role("region", "Problems")).to_contain_text("no key called TOKEN")
     tab.role("region", "Problems").get_by_role("button", name="Roll back").first.click()
     expect(tab.role("dialog")).to_contain_text(re.compile(r"orch (stack|service) rollback shop"))
     tab.confirm("Roll back")
     wait_for(lambda: clean.services()["shop_web"].spec.task.container.env == ["VERSION=2"], "the rollback")
-    expect(tab.text("no key called TOKEN").and_(tab.role("region", "Problems").locator("*"))).to_be_hidden()
+    expect(tab.role("region", "Problems")).not_to_contain_text("TOKEN")
 
 
 @pytest.mark.long
