@@ -1866,6 +1866,7 @@ class LogsOptions(_message.Message):
     TAIL_LINES_FIELD_NUMBER: _builtins.int
     STDOUT_FIELD_NUMBER: _builtins.int
     STDERR_FIELD_NUMBER: _builtins.int
+    BACKLOG_LINES_FIELD_NUMBER: _builtins.int
     follow: _builtins.bool
     since_unix_ms: _builtins.int
     """Only lines at or after this time. 0 means no limit."""
@@ -1875,6 +1876,8 @@ class LogsOptions(_message.Message):
     """The number of lines to return from the end. Negative means all."""
     stdout: _builtins.bool
     stderr: _builtins.bool
+    backlog_lines: _builtins.int
+    """While following: if more lines of a task are waiting, the older ones are skipped. 0 means no limit."""
     def __init__(
         self,
         *,
@@ -1884,10 +1887,11 @@ class LogsOptions(_message.Message):
         tail_lines: _builtins.int = ...,
         stdout: _builtins.bool = ...,
         stderr: _builtins.bool = ...,
+        backlog_lines: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["follow", b"follow", "since_unix_ms", b"since_unix_ms", "stderr", b"stderr", "stdout", b"stdout", "tail_lines", b"tail_lines", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_lines", b"backlog_lines", "follow", b"follow", "since_unix_ms", b"since_unix_ms", "stderr", b"stderr", "stdout", b"stdout", "tail_lines", b"tail_lines", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1905,6 +1909,7 @@ class LogLine(_message.Message):
     TIMESTAMP_UNIX_NS_FIELD_NUMBER: _builtins.int
     STREAM_FIELD_NUMBER: _builtins.int
     LINE_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     service_name: _builtins.str
     slot: _builtins.int
@@ -1914,6 +1919,8 @@ class LogLine(_message.Message):
     stream: _builtins.str
     """"stdout", "stderr", or "orch" for a notice from orch itself, for example about an unreachable node."""
     line: _builtins.bytes
+    skipped: _builtins.int
+    """In the notice that `LogsOptions.backlog_lines` causes: the number of lines that it stands for."""
     def __init__(
         self,
         *,
@@ -1925,10 +1932,11 @@ class LogLine(_message.Message):
         timestamp_unix_ns: _builtins.int = ...,
         stream: _builtins.str = ...,
         line: _builtins.bytes = ...,
+        skipped: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["line", b"line", "node_hostname", b"node_hostname", "node_id", b"node_id", "service_name", b"service_name", "slot", b"slot", "stream", b"stream", "task_id", b"task_id", "timestamp_unix_ns", b"timestamp_unix_ns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["line", b"line", "node_hostname", b"node_hostname", "node_id", b"node_id", "service_name", b"service_name", "skipped", b"skipped", "slot", b"slot", "stream", b"stream", "task_id", b"task_id", "timestamp_unix_ns", b"timestamp_unix_ns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

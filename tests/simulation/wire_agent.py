@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import signal
 import sys
@@ -22,7 +23,7 @@ from orch_proto.dispatcher_pb2 import (
     TaskStatusUpdate,
 )
 from orch_proto.dispatcher_pb2_grpc import DispatcherStub, RelayStub
-from orch_proto.node_pb2 import LogLine, LogLines, NodeCallResult, RelayOutput, RelayResult
+from orch_proto.node_pb2 import LocalVolume, LogLine, LogLines, NodeCallResult, RelayOutput, RelayResult
 from orch_proto.objects_pb2 import ChangeAction, Cluster, Node, NodeDescription, StoreChanges, Task
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole, ServiceSpec, StackSpec
 from orch_proto.types_pb2 import Platform, Resources, TaskStatus
@@ -109,6 +110,10 @@ class WireAgent:
         self.terms: list[int] = []
         self.acknowledged = 0
         self.call_kinds: set[str] = set()
+        #: The volumes on its disk.
+        self.volumes: list[LocalVolume] = []
+        #: If set, the output of every task, one message per batch.
+        self.output: list[list[bytes]] = []
         self._channel = unix_channel(socket)
         self.control = ControlStub(self._channel)
         self._relay = RelayStub(self._channel)
@@ -130,6 +135,9 @@ class WireAgent:
                 response = NodeCallResult(call_id=message.call.call_id)
                 if message.call.image_inspect.reference.startswith("absent"):
                     response.error.code = "NOT_FOUND"
+                elif message.call.HasField("volume_list"):
+                    response.volume_list.SetInParent()
+                    response.volume_list.volumes.extend(self.volumes)
                 else:
                     response.image_inspect.image.id = "sha256:1"
                 await self._call.write(AgentMessage(call_result=response))
@@ -174,7 +182,15 @@ class WireAgent:
         stream = self._relay.Open()
         await stream.write(RelayUp(hello=RelayHello(relay_id=relay_id, node_id=NODE_ID)))
         first: RelayDown = await stream.read()
-        if first.call.HasField("logs"):
+        if first.call.HasField("logs") and self.output:
+            times = itertools.count()
+            for task_id, batch in itertools.product(first.call.logs.task_ids, self.output):
+                lines = [
+                    LogLine(task_id=task_id, timestamp_unix_ns=next(times) * 1000, stream="stdout", line=data)
+                    for data in batch
+                ]
+                await stream.write(RelayUp(output=RelayOutput(log_lines=LogLines(lines=lines))))
+        elif first.call.HasField("logs"):
             lines = [
                 LogLine(task_id=task_id, timestamp_unix_ns=number, stream="stdout", line=b"line %d" % number)
                 for number in range(2)
@@ -199,6 +215,11 @@ class WireAgent:
                     return desired
                 self.assignments_changed.clear()
                 await self.assignments_changed.wait()
+
+    async def detach(self) -> None:
+        """Ends the session, but keeps the channel."""
+        await self._call.done_writing()
+        await self._call.code()
 
     async def close(self) -> None:
         """Closes the session."""

@@ -246,6 +246,7 @@ class RelayServer:
                     timestamp_unix_ns=record.timestamp_unix_ns,
                     stream=record.stream,
                     line=record.line,
+                    skipped=record.skipped,
                 )
                 for record in records
             ]

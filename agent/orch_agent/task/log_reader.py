@@ -7,7 +7,7 @@ import json
 import os
 import re
 from collections import deque
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -20,6 +20,8 @@ from orch_proto import node_pb2 as node_calls
 from orch_support.loggers import report_damage
 
 FOLLOW_INTERVAL_S = 0.1
+#: The pause after skipping lines, which limits the cost of following a task that writes without end.
+_FLOOD_PAUSE_S = 0.5
 CHUNK_LINES = 500
 READ_BYTES = 1 << 20
 #: The approximate overhead of a record on disk. It counts towards the tail limit, so empty lines are limited too.
@@ -36,6 +38,8 @@ class LogEntry:
     timestamp_unix_ns: int
     stream: str
     line: bytes
+    #: In a notice: the number of lines that it stands for.
+    skipped: int = 0
 
 
 def parse_record(raw: bytes) -> LogEntry | None:
@@ -96,10 +100,7 @@ class LogReader:
 
     def read_existing(self) -> Iterator[LogEntry]:
         """Yields the records that exist now. Terminates even if the container writes faster than the caller reads."""
-        end = self._bytes_read
-        for file in log_files(self._path):
-            with suppress(FileNotFoundError):
-                end += file.stat().st_size
+        end = self._present_end()
         while self._bytes_read <= end and (records := self.read()) is not None:
             yield from records
 
@@ -111,6 +112,33 @@ class LogReader:
 
     def read(self) -> list[LogEntry] | None:
         """Returns the next records (up to about 1 MiB), or None if no more are available yet."""
+        lines = self._read_lines()
+        return None if lines is None else self._parse(lines)
+
+    async def read_newest(self, count: int) -> tuple[int, list[LogEntry]]:
+        """Reads to the end, but parses only the last `count` records. Returns how many it skipped, and the records."""
+        newest, total, end = deque[bytes](maxlen=count), 0, self._present_end()
+        while self._bytes_read <= end and (lines := self._read_lines()) is not None:
+            newest.extend(lines)
+            total += len(lines)
+            await asyncio.sleep(0)
+        return total - len(newest), self._parse(newest)
+
+    def _present_end(self) -> int:
+        """Returns a value that `_bytes_read` does not exceed before the records that exist now are read."""
+        end = self._bytes_read
+        for file in log_files(self._path):
+            with suppress(FileNotFoundError):
+                end += file.stat().st_size
+        return end
+
+    def _parse(self, lines: Collection[bytes]) -> list[LogEntry]:
+        records = [record for record in map(parse_record, lines) if record is not None]
+        if len(records) < len(lines):
+            report_damage(self._path, "unreadable log lines are skipped")
+        return records
+
+    def _read_lines(self) -> list[bytes] | None:
         while True:
             data = self._read_chunk()
             if not data:
@@ -129,10 +157,7 @@ class LogReader:
             self._bytes_read += len(data)
             lines = (self._partial_line + data).split(b"\n")
             self._partial_line = lines.pop()
-            records = [record for record in map(parse_record, lines) if record is not None]
-            if len(records) < len(lines):
-                report_damage(self._path, "unreadable log lines are skipped")
-            return records
+            return lines
 
     def _read_chunk(self) -> bytes:
         return self._handle.read(READ_BYTES) if self._handle is not None else b""
@@ -181,6 +206,8 @@ class LineJoiner:
     def join(self, records: Iterable[LogEntry]) -> Iterator[LogEntry]:
         """Yields the lines that these records complete, and keeps the rest for the next call."""
         for record in records:
+            if record.skipped:
+                yield from self.flush()
             start = self._unfinished.pop(record.stream, None)
             joined = replace(start, line=start.line + record.line) if start else record
             if joined.line.endswith(b"\n") or len(joined.line) >= defaults.LOG_BATCH_BYTES:
@@ -239,9 +266,24 @@ def _matches(record: LogEntry, options: node_calls.LogsOptions) -> bool:
         return False
     if options.until_unix_ms and record.timestamp_unix_ns >= options.until_unix_ms * 1_000_000:
         return False
-    if not options.stdout and not options.stderr:
+    if record.skipped or not (options.stdout or options.stderr):
         return True  # Selecting neither stream means both.
     return (options.stdout and record.stream == "stdout") or (options.stderr and record.stream == "stderr")
+
+
+async def _fresh_records(reader: LogReader, backlog_lines: int) -> AsyncIterator[list[LogEntry]]:
+    """Yields the records that were written since the last read, or a notice and the newest `backlog_lines` of them."""
+    if not backlog_lines:
+        while (records := reader.read()) is not None:
+            yield records
+            await asyncio.sleep(0)
+        return
+    skipped, records = await reader.read_newest(backlog_lines)
+    if skipped and records:
+        yield [LogEntry(records[0].timestamp_unix_ns, "orch", b"%d lines skipped\n" % skipped, skipped), *records]
+        await asyncio.sleep(_FLOOD_PAUSE_S)
+    elif records:
+        yield records
 
 
 async def stream_records(
@@ -262,11 +304,10 @@ async def stream_records(
         joiner = LineJoiner()
         while options.follow and is_finished is not None:
             finished, is_idle = is_finished.is_set(), True
-            while (fresh := reader.read()) is not None:
+            async for fresh in _fresh_records(reader, options.backlog_lines):
                 is_idle = False
                 if matching := [record for record in joiner.join(fresh) if _matches(record, options)]:
                     yield matching
-                await asyncio.sleep(0)
             if (finished or is_idle) and (
                 matching := [record for record in joiner.flush() if _matches(record, options)]
             ):

@@ -71,11 +71,13 @@ class Tasks(Objects[Task]):
         stdout: bool = True,
         stderr: bool = True,
         reconnect: bool = True,
+        backlog: int = 0,
     ) -> AsyncGenerator[list[LogLine]]:
         """Works like `logs`, but yields the lines that arrive together, which is faster for large logs.
 
         `stdout` and `stderr` select the streams. Without `reconnect`, following raises `Unavailable` instead of
-        waiting for a manager.
+        waiting for a manager. With `backlog`, following keeps up with any task: if more than this many of its lines are
+        waiting, a remark replaces the older ones, and has their number in ``skipped``.
         """
         options = calls.LogsOptions(
             follow=follow,
@@ -84,6 +86,7 @@ class Tasks(Objects[Task]):
             until_unix_ms=until_unix_ms,
             stdout=stdout,
             stderr=stderr,
+            backlog_lines=backlog,
         )
         request = LogsRequest(targets=targets, stack=stack, options=options)
         return read_logs(self._connection, request, reconnect=reconnect)

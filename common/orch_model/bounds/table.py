@@ -302,7 +302,11 @@ _CALLS: Final[_Table] = {
     "ExaminedNode": _fields(REFERENCE, "node_id hostname data_path_address manager_address"),
     "PortsTryCall": {"ports": Many(defaults.SERVICE_PORTS)},
     "LogsCall": {"task_ids": Many(defaults.LIST_ENTRIES, WORD)},
-    "LogsOptions": {**_fields(TIME, "since_unix_ms until_unix_ms"), "tail_lines": Number(-MAX_INT64 - 1, COUNT.most)},
+    "LogsOptions": {
+        **_fields(TIME, "since_unix_ms until_unix_ms"),
+        "tail_lines": Number(-MAX_INT64 - 1, COUNT.most),
+        "backlog_lines": Number(0, defaults.LOG_BACKLOG_LINES),
+    },
     "ExecCall": {
         **_fields(WORD, "task_id exec_id"),
         **_fields(VALUES, "command env"),
@@ -405,7 +409,7 @@ _RESULTS: Final[_Table] = {
     "LogLine": {
         **_fields(NAME, "task_id service_name node_id node_hostname stream"),
         "slot": COUNT,
-        "timestamp_unix_ns": MEASURED,
+        **_fields(MEASURED, "timestamp_unix_ns skipped"),
         "line": QUOTED,
     },
     "RelayResult": {**_fields(FOUND, "processes changes images"), "exit_code": Number(-(2**31), 2**31 - 1)},

@@ -9,7 +9,7 @@ from typing import Final
 from aiohttp import web
 
 from orch_docker.documents import Json
-from orch_gateway.web import actions, explain, shell, usage
+from orch_gateway.web import actions, events, explain, logs, shell, usage, volumes
 from orch_gateway.web.calls import Call, CallServer, Route, Viewer
 from orch_gateway.web.feed import Feeds
 
@@ -29,9 +29,12 @@ ROUTES: Final = {
         Route("state", _state),
         # One line for each module, in alphabetical order.
         *actions.ROUTES,
+        *events.ROUTES,
         *explain.ROUTES,
+        *logs.ROUTES,
         *shell.ROUTES,
         *usage.ROUTES,
+        *volumes.ROUTES,
     )
 }
 

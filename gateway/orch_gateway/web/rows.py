@@ -223,6 +223,7 @@ def event_row(event: ClusterEvent) -> Json:
     """Returns an event as the page shows it."""
     return _compact(
         at=event.timestamp_unix_ms,
+        position=event.position,
         level=enum_word(EventLevel, event.level),
         kind=enum_word(types.ObjectKind, event.kind),
         name=event.object_name,

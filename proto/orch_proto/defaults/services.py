@@ -149,6 +149,9 @@ LOG_LINE_BYTES: Final = _group.add(
 LOG_TAIL_BYTES: Final = _group.add(
     "output of --tail per task", 64 * MIB, "bytes", "limit", "the agent holds it in memory; older output is omitted"
 )
+LOG_BACKLOG_LINES: Final = _group.add(
+    "largest backlog of a follower that skips lines", 1000, "count", "limit", "per task; the agent holds it in memory"
+)
 LOG_BATCH_BYTES: Final = _group.add(
     "log batch", MIB, "bytes", "limit", "output is sent in batches of about this size; a line may span several"
 )

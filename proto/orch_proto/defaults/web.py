@@ -11,6 +11,14 @@ PAGE_CONFIRM_MS: Final = _group.add(
 PAGE_EVENTS: Final = _group.add("recent events that a page keeps", 500, "count", "limit", "it asks for older ones")
 PAGE_CALLS: Final = _group.add("concurrent requests of a page", 32, "count", "limit", "a view needs about five")
 PAGE_CALL_INPUTS: Final = _group.add("unread messages of a request", 64, "count", "limit", "such as a shell's input")
+PAGE_LOG_LINES: Final = _group.add("log lines that a page keeps", 2000, "count", "limit", "`orch logs` shows more")
+PAGE_LOG_LINE_BYTES: Final = _group.add("longest log line on a page", 4000, "bytes", "limit", "the rest is cut off")
+PAGE_LOG_BYTES_PER_S: Final = _group.add(
+    "log output to a page per second", 500_000, "bytes", "limit", "the page says how many lines were skipped"
+)
+PAGE_VOLUMES_MS: Final = _group.add(
+    "interval between listings of volumes", 10_000, "ms", "default", "while a page shows them; sooner after a change"
+)
 PAGE_FILE_TIMEOUT_MS: Final = _group.add(
     "loading a stack file", 20_000, "ms", "limit", "real files take under a second"
 )

@@ -129,6 +129,31 @@ def test_following_ends_with_the_container(tmp_path: Path) -> None:
     assert asyncio.run(asyncio.wait_for(scenario(), 20)) == [b"first\n", b"last\n"]
 
 
+def test_a_follower_with_a_backlog_skips_older_lines(tmp_path: Path) -> None:
+    """A burst that fits arrives whole. Of a larger one, the newest lines follow a notice that counts the others."""
+    path = tmp_path / "log"
+    path.write_text(line("first\n", 1))
+
+    async def scenario() -> list[tuple[bytes, int]]:
+        over, bursts, seen = asyncio.Event(), [50_000, 2], []
+        async for records in stream_records(path, options(follow=True, stdout=True, backlog_lines=2), over):
+            seen += [(record.line, record.skipped) for record in records]
+            if bursts:
+                with path.open("a") as handle:
+                    handle.writelines(line(f"{number}\n", 2) for number in range(bursts.pop()))
+            else:
+                over.set()
+        return seen
+
+    assert asyncio.run(asyncio.wait_for(scenario(), 20))[1:] == [
+        (b"0\n", 0),
+        (b"1\n", 0),
+        (b"49998 lines skipped\n", 49_998),
+        (b"49998\n", 0),
+        (b"49999\n", 0),
+    ]
+
+
 def test_split_lines_are_joined(tmp_path: Path) -> None:
     """The parts of a line are joined across a rotation and across output on the other stream."""
     path = tmp_path / "log"

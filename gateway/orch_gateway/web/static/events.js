@@ -1,4 +1,168 @@
-// What has happened. `EventList` takes `{events, limit}`, with the newest event first.
-export const Events = () => null;
-export const EventList = () => null;
-export const RecentEvents = () => null;
+// What has happened, newest first. Stored events come from a call, and new ones from the state that all pages share.
+import { clock, link, number } from "./format.js";
+import { At, Choice, Dot, Empty, Failure, Heading, Loading, Output, Toggle } from "./parts.js";
+import { connection, useStream } from "./socket.js";
+import { RECENT_EVENTS, events as recent, named, nodes, now, services, stacks } from "./state.js";
+import { html, useMemo, useRef, useState } from "./vendor/preact.js";
+
+const HOUR = 3_600_000;
+const RANGES = [[1, "1 h"], [12, "12 h"], [24, "24 h"], [168, "7 d"], [0, "All"]];
+/** The values of `EventLevel`. */
+const RANKS = { detail: 0, change: 1, success: 2, warning: 3, failure: 4 };
+const LOOKS = { detail: "idle", change: "change", success: "fine", warning: "wait", failure: "fail" };
+const PAGE = 500;
+const SECTION_LINES = 8;
+
+const keyOf = (event) => `${event.position} ${event.action}`;
+const dayOf = (at) => new Date(at).toDateString();
+const newestFirst = (events) => [...new Map(events.map((event) => [keyOf(event), event])).values()]
+  .sort((a, b) => b.at - a.at || b.position - a.position);
+
+/** Gathers the repetitions of an event, such as a service's crashes, until they pause for an hour. */
+function fold(events) {
+  const runs = [];
+  const latest = new Map();
+  for (const event of events) {
+    const { kind, service, name, action, text } = event;
+    const key = kind === "task" ? `${service} ${action} ${text.split(": ").slice(1)}` : `${kind} ${name} ${text}`;
+    const run = latest.get(key);
+    if (run && !event.author && event.level !== "detail" && run.at(-1).at - event.at < HOUR) run.push(event);
+    else runs.push(latest.set(key, [event]).get(key));
+  }
+  return runs;
+}
+
+/** The object's name, as a link if the object or its owner still exists. */
+function Subject({ event }) {
+  const owners = [["services", services, event.service], ["stacks", stacks, event.stack], ["nodes", nodes, event.node]];
+  const candidates = owners.filter(([view]) => (view === "nodes") === (event.kind === "node"));
+  const [view, table, name] = candidates.find(([, table, name]) => name && named(table, name)) ?? [];
+  return view ? html`<a href=${link(view, named(table, name).name)}>${event.name}</a>` : html`<b>${event.name}</b>`;
+}
+
+/** Builds its content only while it is open. */
+function More({ label, content }) {
+  const [isOpen, setOpen] = useState(false);
+  return html` <button class="plain" aria-expanded=${isOpen} onclick=${() => setOpen(!isOpen)}>${label}</button>
+    ${isOpen && content()}`;
+}
+
+function EventLine({ run, isCompact }) {
+  const [event] = run;
+  const isToday = dayOf(event.at) === dayOf(now.value);
+  const date = new Date(event.at).toLocaleDateString("en-GB", { day: "numeric", month: "short" });
+  const times = `${number(run.length)} times since ${clock(run.at(-1).at, false)}`;
+  const output = run.find((each) => each.output)?.output;
+  return html`<li>
+    ${isCompact && !isToday ? html`<time>${date}</time>` : html`<${At} at=${event.at} />`}
+    <${Dot} look=${LOOKS[event.level]} label=${event.level} />
+    <div>
+      <${Subject} event=${event} /> ${event.text}
+      ${run.length > 1 && isCompact && html` <span class="dim">×${run.length}</span>`}
+      ${run.length > 1 && !isCompact && html`<${More} label=${times}
+        content=${() => html`<${Runs} runs=${run.map((each) => [each])} />`} />`}
+      ${output && !isCompact && html`<${More} label="Last output" content=${() => html`<${Output} text=${output} />`} />`}
+    </div>
+  </li>`;
+}
+
+/** A run keeps the key of its oldest event, so that what the user has opened stays open. */
+const Runs = ({ runs, isCompact }) => html`<ul class="events ${isCompact ? "compact" : ""}">
+  ${runs.map((run) => html`<${EventLine} key=${keyOf(run.at(-1))} run=${run} isCompact=${isCompact} />`)}
+</ul>`;
+
+/** A compact list of at most `limit` lines. `events` has the newest first. */
+export function EventList({ events, limit = SECTION_LINES }) {
+  const runs = useMemo(() => fold(events).slice(0, limit), [events, limit]);
+  return runs.length ? html`<${Runs} runs=${runs} isCompact />` : html`<${Empty}>Nothing has happened yet.<//>`;
+}
+
+/**
+ * Reads stored events. They accumulate for as long as `key` stays the same.
+ * @returns `{stored, more, error}`. `more` is undefined while loading.
+ */
+function useStored(key, request) {
+  const store = useMemo(() => ({ stored: [], arrived: [] }), [key]);
+  const [, draw] = useState();
+  function flush() {
+    store.stored = newestFirst([...store.stored, ...store.arrived.splice(0)]);
+    Object.assign(store, { more: store.answer, timer: null });
+    draw({});
+  }
+  function receive({ events, more = store.answer }) {
+    store.arrived.push(...events);
+    store.answer = more;
+    store.timer ??= setTimeout(flush, 100);
+  }
+  const error = useStream("events", request, receive, [store]);
+  return { ...store, error };
+}
+
+/** The latest events of one stack, service or node. It asks the manager only if the shared ones do not reach back. */
+export function RecentEvents({ stack, service, node }) {
+  const nodeId = node && named(nodes, node)?.id;
+  const isOwn = (event) => (stack ? event.stack === stack : service ? event.service === service : event.node === nodeId);
+  const shared = useMemo(() => recent.value.filter(isOwn), [recent.value, stack, service, nodeId]);
+  const needsOlder = recent.value.length >= RECENT_EVENTS && fold(shared).length < SECTION_LINES;
+  const request = needsOlder ? { stack, service, node, level: RANKS.change, last: 100 } : null;
+  const { stored, more, error } = useStored(stack ?? service ?? node, request);
+  const all = useMemo(() => newestFirst([...stored, ...shared]), [stored, shared]);
+  const empty = needsOlder && more === undefined ? html`<${Loading} />` : html`<${Empty}>There are no events.<//>`;
+  return html`<section>
+    <div class="tools"><h2>Events</h2><a class="dim" href=${link("events", stack ?? service ?? node)}>All events</a></div>
+    ${error && html`<${Failure} error=${error} />`}
+    ${all.length ? html`<${Runs} runs=${fold(all).slice(0, SECTION_LINES)} />` : !error && empty}
+  </section>`;
+}
+
+/** All events of a time range. `name` limits them to a stack, a service or a node. */
+export function Events({ name }) {
+  const [hours, setHours] = useState(12);
+  const [level, setLevel] = useState(RANKS.change);
+  const [query, setQuery] = useState("");
+  const [older, setOlder] = useState({});
+  const [attempt, setAttempt] = useState(0);
+  const since = useMemo(() => hours && now.value - hours * HOUR, [hours]);
+  const owner = useMemo(() => (named(stacks, name) ? "stack" : named(nodes, name) ? "node" : "service"), [name]);
+  const request = { since, level, [owner]: name };
+  const opened = useRef();
+  if (connection.value.state === "open") opened.current = connection.value;
+  // After an outage it starts afresh, because the newest page may not reach back to what it had.
+  const reading = useMemo(() => ({}), [JSON.stringify(request), opened.current, attempt]);
+  const latest = useStored(reading, { ...request, follow: true });
+  const page = older.reading === reading ? { ...request, ...older.page } : null;
+  const earlier = useStored(reading, page);
+  const all = useMemo(() => newestFirst([...earlier.stored, ...latest.stored]), [earlier.stored, latest.stored]);
+  const words = query.toLowerCase().split(" ");
+  const shown = all.filter((event) => words.every((word) => `${event.name} ${event.text}`.toLowerCase().includes(word)));
+  const [more, error] = [earlier.more ?? latest.more, latest.error ?? (page && earlier.error)];
+
+  function showOlder() {
+    const until = all.at(-1).at;
+    const repeated = all.filter((event) => event.at === until).length;
+    setOlder({ reading, page: { until, last: PAGE + repeated } });
+  }
+  const toggle = (rank, text) => html`<${Toggle} value=${level === rank}
+    onChange=${(isOn) => setLevel(isOn ? rank : RANKS.change)}>${text}<//>`;
+
+  return html`<${Heading} path=${name ? [["events", link("events")]] : []} title=${name || "Events"}>
+      <input type="search" aria-label="Filter" placeholder="Filter by text" value=${query}
+        oninput=${(event) => setQuery(event.target.value)} />
+      <${Choice} label="Time range" options=${RANGES} value=${hours} onChange=${setHours} />
+      ${toggle(RANKS.warning, "Failures only")}${toggle(RANKS.detail, "Details")}
+    <//>
+    ${error && html`<${Failure} error=${error} /><button onclick=${() => setAttempt(attempt + 1)}>Try again</button>`}
+    ${more === undefined && !error && html`<${Loading} what="the events" />`}
+    ${more !== undefined && !shown.length && html`<${Empty}>
+      ${all.length ? `None of the latest ${number(all.length)} events matches.` : "There are no events in this time."}
+    <//>`}
+    ${[...Map.groupBy(shown, (event) => dayOf(event.at))].map(([day, events]) => html`<section key=${day}>
+      <h2>${dayName(events[0].at)}</h2><${Runs} runs=${fold(events)} />
+    </section>`)}
+    ${more && html`<button class="more" onclick=${showOlder}>Show older events</button>`}`;
+}
+
+function dayName(at) {
+  const date = new Date(at).toLocaleDateString("en-GB", { weekday: "long", day: "numeric", month: "long" });
+  return dayOf(at) === dayOf(now.value) ? `Today, ${date}` : date;
+}

@@ -40,3 +40,14 @@ const collator = new Intl.Collator("en", { numeric: true });
 
 /** The link to a view: `link("services", name)`. */
 export const link = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;
+
+/** A program's output without its colours. Characters that would hide or reorder text become visible. */
+export function plain(text) {
+  const visible = (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`;
+  return text.replace(ESCAPE_SEQUENCE, "").replace(/\r\n/g, "\n").replace(CONTROL_CHARACTER, visible);
+}
+const ESCAPE_SEQUENCE = /\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b\n]*(\x07|\x1b\\)|\(B)/g;
+const CONTROL_CHARACTER = /(?![\t\n])[\p{Cc}\p{Bidi_Control}\u2028\u2029]/gu;
+
+/** A count with separators: "12,000". */
+export const number = (count) => count.toLocaleString("en");

@@ -1,2 +1,169 @@
-// The logs of services.
-export const Logs = () => null;
+// The lines of any services, from all nodes, in order of time.
+import { clock, link, number, sentence } from "./format.js";
+import { KEPT, useLogLines, useMatches } from "./log-lines.js";
+import { At, Empty, Failure, Heading, Loading, Toggle, memo } from "./parts.js";
+import { named, now, services, servicesOf, shortName, sorted, stacks, taskName, tasks } from "./state.js";
+import { html, useRef, useState } from "./vendor/preact.js";
+
+const BARS = 60;
+const SHADES = 8;
+/** Nodes do not say that they have no lines, so only time tells. */
+const QUIET_MS = 2500;
+
+/** What names stand for: a title, the services, and the arguments of the call and of `orch logs`. */
+function resolve(names) {
+  const [first] = names;
+  const stack = names.length === 1 && named(stacks, first);
+  if (stack) {
+    const chosen = servicesOf(stack.name);
+    return { title: stack.name, chosen, id: stack.id, source: { stack: stack.name }, words: `--stack ${stack.name}` };
+  }
+  const chosen = sorted(services).filter((service) => names.includes(service.name));
+  const targets = chosen.length ? chosen.map((service) => service.name) : names;
+  const task = tasks.value.get(first);
+  const title = task ? taskName(task) : targets.length > 2 ? `${targets.length} services` : targets.join(" and ");
+  const id = chosen.map((service) => service.id).join();
+  return { title, chosen, id, source: first ? { targets } : null, words: targets.join(" ") };
+}
+
+/** `target` names a stack, a task, or services with commas between them. Without it, the user chooses. */
+export function Logs({ target }) {
+  const [names, setNames] = useState(target ? target.split(",") : []);
+  const [query, setQuery] = useState("");
+  const [isRegex, setRegex] = useState(false);
+  const [onlyWarnings, setOnlyWarnings] = useState(false);
+  const [frozen, setFrozen] = useState(null);
+  const box = useRef();
+  const { title, chosen, id, source, words } = resolve(names);
+  const taskCount = chosen.reduce((sum, service) => sum + service.tasks.length, 0) || 1;
+  const log = useLogLines(source, Math.max(5, Math.floor(KEPT / taskCount)), id);
+  const lines = frozen ?? log.lines;
+  const { matches, problem } = useMatches(lines, query, isRegex);
+  const shown = lines.filter((line) => line.skipped || ((!onlyWarnings || line.level) && (!matches || matches.get(line))));
+  const count = shown.filter((line) => !line.skipped).length;
+
+  function follow(isOn) {
+    setFrozen(isOn ? null : lines);
+    if (isOn && box.current) box.current.scrollTop = 0;
+  }
+  function choose(next) {
+    setNames(next);
+    follow(true);
+    history.replaceState(null, "", next.length ? link("logs", next.join()) : link("logs"));
+  }
+  function jump(at) {
+    const row = box.current.querySelector("ol").children[shown.findIndex((line) => line.at >= at)];
+    follow(false);
+    if (row) box.current.scrollTop += row.getBoundingClientRect().top - box.current.getBoundingClientRect().top;
+  }
+  // The box is laid out from the bottom, so it stays there by itself and `scrollTop` is negative further up.
+  const onScroll = (event) => setFrozen(event.target.scrollTop < -1 ? lines : null);
+
+  return html`<div class="logs">
+    <${Heading} path=${source ? [["logs", link("logs")]] : []} title=${title || "Logs"}>
+      <input type="search" aria-label="Filter" placeholder=${isRegex ? "Filter by regular expression" : "Filter by text"}
+        aria-invalid=${Boolean(problem)} value=${query} oninput=${(event) => setQuery(event.target.value)} />
+      <${Toggle} value=${isRegex} onChange=${setRegex}>Regex<//>
+      <${Toggle} value=${onlyWarnings} onChange=${setOnlyWarnings}>Warnings and errors<//>
+      <${Toggle} value=${!frozen} onChange=${follow}>Follow<//>
+    <//>
+    <${Picker} chosen=${chosen} onChange=${choose} startsOpen=${!target} />
+    ${source && log.error && html`<${Failure} error=${log.error} />`}
+    <div class="remarks warn" role="status">
+      ${[problem, ...Object.values(log.silent).map(sentence)].map((text) => text && html`<p>${text}</p>`)}
+    </div>
+    <${Density} lines=${shown} onJump=${jump} />
+    <div class="lines" ref=${box} onscroll=${onScroll} tabindex="0" role="region" aria-label="Log lines">
+      ${shown.length ? html`<${Lines} lines=${shown} matches=${matches} />` : html`<${NoLines} source=${source} log=${log} />`}
+    </div>
+    ${source && html`<p class="summary dim">
+      <span>${number(count)}${shown.length < lines.length && ` of ${number(lines.length)}`} line${lines.length !== 1 && "s"}</span>
+      ${log.skipped > 0 && html`<span class="warn">${number(log.skipped)} skipped to keep up</span>`}
+      ${frozen && html`<span class="warn">paused${frozen !== log.lines && ", new lines are waiting"}</span>`}
+      ${log.ended && html`<span>no more lines will follow</span>`}
+      ${!log.error && /^[\w. -]+$/.test(words) && html`<code>orch logs -f ${words}</code>`}
+    </p>`}
+  </div>`;
+}
+
+function NoLines({ source, log }) {
+  if (!services.value.size && !source) return html`<${Empty}>There are no services yet.<//>`;
+  if (!source) return html`<${Empty}>Choose a stack, or any services.<//>`;
+  if (log.lines.length) return html`<${Empty}>No line matches.<//>`;
+  if (log.error) return null;
+  const isQuiet = log.ended || (log.started && now.value - log.started > QUIET_MS);
+  return isQuiet ? html`<${Empty}>There is no output yet.<//>` : html`<${Loading} what="the logs" />`;
+}
+
+/** The colours of services, by name. Neighbours differ. */
+const shades = () => new Map(sorted(services).map((service, index) => [service.name, `shade s${index % SHADES}`]));
+
+/** A button for each service of the chosen stacks, or of all stacks. */
+function Picker({ chosen, onChange, startsOpen }) {
+  const [isOpen, setOpen] = useState(startsOpen);
+  const names = chosen.map((service) => service.name);
+  const looks = shades();
+  const all = [...Map.groupBy(sorted(services), (service) => service.stack)];
+  const groups = all.filter(([stack]) => isOpen || !names.length || chosen.some((service) => service.stack === stack));
+  const chip = (service) => html`<${Toggle} key=${service.id} class=${looks.get(service.name)}
+    aria-label=${service.name} value=${names.includes(service.name)}
+    onChange=${(isOn) => onChange(isOn ? [...names, service.name] : names.filter((name) => name !== service.name))}
+  >${shortName(service)}<//>`;
+  if (!names.length && !isOpen) return html`<p><button onclick=${() => setOpen(true)}>Choose services</button></p>`;
+  return html`<div class="picker" role="group" aria-label="Services">
+    ${groups.map(([stack, members]) => html`<span key=${stack}>
+      ${stack && html`<button class="plain" title="Show this stack" onclick=${() => onChange([stack])}>${stack}</button>`}
+      ${members.map(chip)}
+    </span>`)}
+    ${all.length > 1 && names.length > 0 && html`<button class="plain dim" onclick=${() => setOpen(!isOpen)}>
+      ${isOpen ? "Hide other stacks" : "Other stacks…"}
+    </button>`}
+  </div>`;
+}
+
+/** The number of lines over time, with errors in red. */
+function Density({ lines, onJump }) {
+  if (lines.length < 2) return null;
+  const [first, last] = [lines[0].at, lines.at(-1).at];
+  const step = (last - first + 1) / BARS;
+  const bars = Array.from({ length: BARS }, (_, index) => ({ at: first + index * step, all: 0, errors: 0 }));
+  for (const line of lines) {
+    const bar = bars[Math.floor((line.at - first) / step)];
+    bar.all += 1;
+    if (line.level === "fail") bar.errors += 1;
+  }
+  const most = Math.max(...bars.map((bar) => bar.all));
+  const height = (count) => ({ height: count ? `max(3px, ${(100 * count) / most}%)` : 0 });
+  return html`<div class="density" role="img" aria-label="Lines over time, from ${clock(first)} to ${clock(last)}">
+    ${bars.map(({ at, all, errors }) => html`<span title="${clock(at)}, lines: ${all}, errors: ${errors}"
+      onclick=${() => onJump(at)}><i style=${height(all)}></i><i class="errors" style=${height(errors)}></i></span>`)}
+  </div>`;
+}
+
+function Lines({ lines, matches }) {
+  const looks = shades();
+  const stacksShown = new Set(lines.map((line) => line.service?.split("_")[0]).filter(Boolean));
+  const prefix = stacksShown.size === 1 ? `${[...stacksShown][0]}_` : "";
+  const source = ({ service = "", slot }) => service.replace(prefix, "") + (slot ? `.${slot}` : "");
+  const widest = (text) => `${Math.min(28, Math.max(...lines.map((line) => text(line)?.length ?? 0)))}ch`;
+  return html`<ol style=${{ "--task": widest(source), "--node": widest((line) => line.node) }}>
+    ${lines.map((line) => html`<${Line} key=${line.key} line=${line} source=${source(line)}
+      look=${looks.get(line.service)} ranges=${matches?.get(line)} />`)}
+  </ol>`;
+}
+
+const Line = memo(({ line, source, look, ranges }) => html`<li class=${line.level}>
+  <${At} at=${line.at} /><b class=${look} title=${line.task && `task ${line.task}`}>${source}</b><small>${line.node}</small>
+  <span>
+    ${marked(line.text, ranges ?? [])}${line.cut && html`<em> … the rest of this line is not shown</em>`}
+    ${line.skipped && html`<em>${number(line.skipped)} line${line.skipped > 1 && "s"} skipped</em>`}
+  </span>
+</li>`);
+
+function marked(text, ranges) {
+  const parts = ranges.flatMap(([start, end], index) => [
+    text.slice(ranges[index - 1]?.[1] ?? 0, start),
+    end > start && html`<mark>${text.slice(start, end)}</mark>`,
+  ]);
+  return [...parts, text.slice(ranges.at(-1)?.[1] ?? 0)];
+}

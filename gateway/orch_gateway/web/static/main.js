@@ -85,7 +85,7 @@ function View() {
   if (view === "nodes") return name ? html`<${Node} key=${name} name=${name} />` : html`<${Nodes} />`;
   if (view === "volumes") return html`<${Volumes} />`;
   if (view === "logs") return html`<${Logs} key=${name} target=${name} />`;
-  if (view === "events") return html`<${Events} />`;
+  if (view === "events") return html`<${Events} name=${name} />`;
   return html`<${Heading} title="There is no such view" /><p><a href="#/">Go to the board</a></p>`;
 }
 

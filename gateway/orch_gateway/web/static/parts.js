@@ -1,5 +1,5 @@
 // Small components that all views use.
-import { clock, duration, link, percent, sentence } from "./format.js";
+import { clock, duration, link, percent, plain, sentence } from "./format.js";
 import { nodeName, nodes, now } from "./state.js";
 import { Component, html, useLayoutEffect, useRef } from "./vendor/preact.js";
 
@@ -65,6 +65,11 @@ export function Choice({ label, options, value, onChange }) {
   </span>`;
 }
 
+/** A button that is on or off. */
+export function Toggle({ value, onChange, children, ...attributes }) {
+  return html`<button aria-pressed=${value} onclick=${() => onChange(!value)} ...${attributes}>${children}</button>`;
+}
+
 /** A table that scrolls sideways on a narrow screen. A column is its heading, or `[heading, class]`. */
 export function Table({ label, columns, children, ...attributes }) {
   const heading = (column) => {
@@ -107,7 +112,7 @@ export function Command({ command, label = "The same in a shell" }) {
 
 /** The last lines that a task printed. */
 export function Output({ text }) {
-  return html`<pre tabindex="0" role="group" aria-label="Last output">${text.trimEnd()}</pre>`;
+  return html`<pre tabindex="0" role="group" aria-label="Last output">${plain(text).trimEnd()}</pre>`;
 }
 
 export function NodeLink({ id }) {

@@ -1,6 +1,6 @@
 // What needs attention: briefly on the board, and in full on the page of the object.
 import { ActionButton } from "./actions.js";
-import { link, sentence } from "./format.js";
+import { link, plain, sentence } from "./format.js";
 import { Command, Dot, Output } from "./parts.js";
 import { named, problemLevel, stacks } from "./state.js";
 import { html } from "./vendor/preact.js";
@@ -10,7 +10,7 @@ function pageOf({ kind, name }) {
   return lists[kind] ?? link(kind === "container" ? "services" : `${kind}s`, name);
 }
 
-const lastLine = (text) => text.trimEnd().split("\n").at(-1);
+const lastLine = (text) => plain(text).trimEnd().split("\n").at(-1);
 
 /** The button that returns a stack to the last earlier version that ran, if there is one. */
 export function RollBackStack({ stack }) {

@@ -4,7 +4,7 @@ import { byName } from "./format.js";
 import { connection, stream } from "./socket.js";
 import { batch, computed, effect, signal } from "./vendor/preact.js";
 
-const RECENT_EVENTS = 500;
+export const RECENT_EVENTS = 500;
 
 /** `{name, role, prefix}` of the signed-in user. */
 export const user = signal(null);

@@ -1,2 +1,78 @@
-// Volumes and their copies.
-export const Volumes = () => null;
+// Volumes, and the nodes that have a copy of each.
+import { byName, bytes, link } from "./format.js";
+import { Dot, Empty, Failure, Heading, Loading, NodeLink, Table } from "./parts.js";
+import { call, useCall } from "./socket.js";
+import { hasRole, isLive, named, nodes, services } from "./state.js";
+import { html, useState } from "./vendor/preact.js";
+
+const USERS_SHOWN = 4;
+const COLUMNS = ["Volume", "Node", "State", ["Size", "num"], "Used by", ["Advice", "sr"]];
+const LOOKS = { current: "fine", held: "change", missing: "fail", unreachable: "fail", "left-behind": "wait" };
+const keyOf = (copy) => `${copy.node}/${copy.name}`;
+
+/** Returns what a copy's state means, and the command that helps. */
+function adviceFor({ name, node, state, damage, type }) {
+  const remove = `orch volume rm --node ${node} ${name}`;
+  const advice = {
+    superseded: ["A move or an import has replaced it. To free its space:", remove],
+    "left-behind": ["Its users went on without it. To save its data:", `orch volume export --from ${node} -o ${name}.tar ${name}`],
+    missing: ["It has vanished from the disk. To restore a backup:", `orch volume import --node ${node} ${name} FILE`],
+    unreachable: ["Its data is out of reach until the node is back. To see why:", `orch explain ${node}`],
+    held: ["A move or an import is using it, and its users wait."],
+  };
+  return advice[state] ?? [damage || (type && `It mounts a file system of the type ${type}.`)];
+}
+
+function Users({ users }) {
+  const linked = users.slice(0, USERS_SHOWN).map((user, index) => {
+    const service = named(services, user) ?? named(services, user.replace(/\.[^.]*$/, ""));
+    return html`${index > 0 && ", "}${service ? html`<a href=${link("services", service.name)}>${user}</a>` : user}`;
+  });
+  if (!users.length) return html`<span class="dim">nothing</span>`;
+  return html`${linked}${users.length > USERS_SHOWN && ` and ${users.length - USERS_SHOWN} more`}`;
+}
+
+function Copy({ copy, size, isFirst }) {
+  const [advice, command] = adviceFor(copy);
+  const name = copy.name.length > 60 ? `${copy.name.slice(0, 24)}…` : copy.name;
+  return html`<tr class=${isFirst ? null : "further"}>
+    <th scope="row" title=${copy.name}><span class=${isFirst ? null : "sr"}>${name}</span></th>
+    <td><${NodeLink} id=${named(nodes, copy.node)?.id ?? copy.node} /></td>
+    <td>${copy.state !== "-" && html`<${Dot} look=${LOOKS[copy.state] ?? "idle"} label="" />${copy.state}`}</td>
+    <td class="num">${Number.isFinite(size) ? bytes(size) : html`<span class="dim">–</span>`}</td>
+    <td><${Users} users=${copy.users} /></td>
+    <td class="note">${advice}${command && (hasRole("deploy") || copy.state === "unreachable") && html` <code>${command}</code>`}</td>
+  </tr>`;
+}
+
+/** All volumes, or those of the node with the name `node` as a section. */
+export function Volumes({ node }) {
+  const { data, error } = useCall("volumes", { node }, [isLive.value]);
+  const [measured, setMeasured] = useState({});
+  async function measure() {
+    setMeasured({ ...measured, isBusy: true, error: null });
+    try {
+      const { copies } = await call("volumes.sizes", { node });
+      setMeasured({ sizes: new Map(copies.map((copy) => [keyOf(copy), copy.size])) });
+    } catch (failure) {
+      setMeasured({ error: failure });
+    }
+  }
+  const copies = (data?.copies ?? []).toSorted((a, b) => byName(a, b) || byName({ name: a.node }, { name: b.node }));
+  const button = copies.length > 0 && html`<button aria-disabled=${measured.isBusy} onclick=${!measured.isBusy && measure}>
+    ${measured.isBusy ? "Measuring…" : "Measure sizes"}
+  </button>`;
+  const failure = error ?? measured.error;
+  return html`<section class="volumes">
+    ${node ? html`<div class="tools"><h2>Volumes</h2>${button}</div>` : html`<${Heading} title="Volumes">${button}<//>`}
+    ${failure && html`<${Failure} error=${failure} />`}
+    ${copies.length > 0 && html`<${Table} label="Copies of volumes" columns=${COLUMNS}>
+      ${copies.map((copy, index) => html`<${Copy} key=${keyOf(copy)} copy=${copy}
+        size=${measured.sizes?.get(keyOf(copy))} isFirst=${copy.name !== copies[index - 1]?.name} />`)}
+    <//>`}
+    ${!data?.checked && !error && html`<${Loading} what=${data ? "what the nodes have on their disks" : "the volumes"} />`}
+    ${data?.checked && !copies.length && html`<${Empty}>
+      ${node ? "This node has no volumes." : "There are no volumes. A task creates those that its service mounts."}
+    <//>`}
+  </section>`;
+}

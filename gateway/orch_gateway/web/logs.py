@@ -1,0 +1,92 @@
+"""Follows logs for a page, at a rate that a browser can take however much the tasks write."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from operator import itemgetter
+from typing import Final
+
+from orch_docker.documents import Json
+from orch_gateway.web.calls import Call, Route
+from orch_gateway.web.feed import encode
+from orch_proto import defaults
+from orch_proto.node_pb2 import LogLine
+from orch_support.clock import now_unix_ms
+
+_LINES_PER_MESSAGE: Final = 200
+_PAUSE_S: Final = 0.1
+
+
+class _Backlog:
+    """The newest lines that the page has not received yet, oldest first."""
+
+    def __init__(self) -> None:
+        self.rows: list[Json] = []
+        #: The manager's remarks about nodes whose lines do not arrive, by node ID.
+        self.silent: dict[str, str] = {}
+        #: The tasks and streams whose current line was cut.
+        self._cut: set[tuple[str, str]] = set()
+
+    async def fill(self, batches: AsyncGenerator[list[LogLine]]) -> None:
+        async with aclosing(batches):
+            async for batch in batches:
+                for line in batch:
+                    self._add(line)
+                self.rows.sort(key=itemgetter("at"))
+                if (excess := len(self.rows) - defaults.PAGE_LOG_LINES) > 1:
+                    skipped = sum(row.get("skipped", 1) for row in self.rows[:excess])
+                    self.rows[:excess] = [{"at": self.rows[excess - 1]["at"], "skipped": skipped}]
+
+    def _add(self, line: LogLine) -> None:
+        data, source = line.line, (line.task_id, line.stream)
+        if not line.task_id:
+            self.silent[line.node_id] = data.decode(errors="replace")
+            return
+        is_rest, is_long = source in self._cut, len(data) > defaults.PAGE_LOG_LINE_BYTES
+        if data.endswith(b"\n"):
+            self._cut.discard(source)
+        elif is_long:
+            self._cut.add(source)
+        row: Json = {"at": line.timestamp_unix_ns / 1e6, "task": line.task_id}
+        row |= {"service": line.service_name, "slot": line.slot, "node": line.node_hostname}
+        if line.skipped:
+            self._cut -= {(line.task_id, "stdout"), (line.task_id, "stderr")}
+            self.rows.append(row | {"skipped": line.skipped})
+        elif not is_rest:
+            text = data[: defaults.PAGE_LOG_LINE_BYTES].decode(errors="replace").rstrip("\r\n")
+            self.rows.append(row | {"text": text, "cut": is_long})
+
+
+async def _logs(call: Call) -> AsyncGenerator[Json | str]:
+    """Yields the gateway's time, and then lines. After any outage the call fails, and the page resumes it."""
+    yield {"now": now_unix_ms()}
+    batches = call.client.tasks.log_batches(
+        *call.texts("targets"),
+        stack=call.text("stack"),
+        follow=True,
+        tail=call.integer("tail", defaults.PAGE_LOG_LINES),
+        since_unix_ms=call.integer("since"),
+        reconnect=False,
+        backlog=defaults.LOG_BACKLOG_LINES,
+    )
+    backlog = _Backlog()
+    filling = asyncio.create_task(backlog.fill(batches))
+    try:
+        while not filling.done() or backlog.rows or backlog.silent:
+            message = ""
+            if backlog.rows or backlog.silent:
+                message = encode({"lines": backlog.rows[:_LINES_PER_MESSAGE], "silent": backlog.silent})
+                del backlog.rows[:_LINES_PER_MESSAGE]
+                backlog.silent.clear()
+                yield message
+            await asyncio.sleep(len(message) / defaults.PAGE_LOG_BYTES_PER_S + (0 if backlog.rows else _PAUSE_S))
+        filling.result()
+        yield {"ended": True}
+    finally:
+        filling.cancel()
+        await asyncio.gather(filling, return_exceptions=True)
+
+
+ROUTES: Final = (Route("logs", _logs),)

@@ -1,0 +1,75 @@
+"""Lists the copies of volumes for a page. No watch covers them, so the pages of a feed share a periodic listing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from orch import Client, Unavailable
+from orch_docker.documents import Json
+from orch_gateway.web.calls import Call, Route
+from orch_gateway.web.feed import Feed
+from orch_model.status.snapshot import Snapshot
+from orch_model.volumes.copies import copy_state
+from orch_proto import defaults
+from orch_proto.node_pb2 import LocalVolume
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
+
+#: By feed and node: the latest listing, and the `_occasion` for it.
+_listings: WeakKeyDictionary[Feed, dict[str, tuple[object, asyncio.Task[list[Json]]]]] = WeakKeyDictionary()
+
+
+def _row(volume: LocalVolume, *, is_unreachable: bool) -> Json:
+    return {
+        "name": volume.name,
+        "node": volume.node_hostname or volume.node_id,
+        "state": "unreachable" if is_unreachable else copy_state(volume),
+        "users": list(volume.users or volume.used_by),
+        "damage": volume.damage,
+        "type": volume.options.get("type", ""),
+        "size": volume.size_bytes if volume.HasField("size_bytes") and not volume.options else None,
+    }
+
+
+async def _list(client: Client, node: str, *, sizes: bool = False) -> list[Json]:
+    try:
+        volumes = await client.volumes.list(node=node, sizes=sizes)
+    except Unavailable:
+        volumes = await client.volumes.recorded(node=node)
+    return [_row(volume, is_unreachable=volume.is_unseen) for volume in volumes]
+
+
+def _occasion(snapshot: Snapshot) -> object:
+    """Returns a value that changes whenever the nodes should be asked again."""
+    users = {
+        (task.id, task.status.state)
+        for service_id, service in snapshot.services.items()
+        if any(mount.type == MOUNT_TYPE_VOLUME for mount in service.spec.task.container.mounts)
+        for task in snapshot.tasks_by_service[service_id]
+    }
+    return snapshot.nodes.keys() - snapshot.down.keys(), users, snapshot.now_unix_ms // defaults.PAGE_VOLUMES_MS
+
+
+async def _volumes(call: Call) -> AsyncGenerator[Json]:
+    """Yields the record at once, and then what the nodes list whenever that changes."""
+    node, feed, sent = call.text("node"), call.feed, None
+    down = (await feed.wait_loaded()).down
+    recorded = await call.client.volumes.recorded(node=node)
+    yield {"copies": [_row(volume, is_unreachable=volume.node_id in down) for volume in recorded], "checked": False}
+    listings = _listings.setdefault(feed, {})
+    while True:
+        occasion = _occasion(feed.snapshot())
+        if node not in listings or (listings[node][1].done() and listings[node][0] != occasion):
+            listings[node] = occasion, asyncio.create_task(_list(feed.client, node))
+        if (copies := await asyncio.shield(listings[node][1])) != sent:
+            yield {"copies": (sent := copies), "checked": True}
+        await asyncio.sleep(1)
+
+
+async def _sizes(call: Call) -> AsyncGenerator[Json]:
+    yield {"copies": await _list(call.client, call.text("node"), sizes=True)}
+
+
+ROUTES: Final = (Route("volumes", _volumes), Route("volumes.sizes", _sizes))
