@@ -21,7 +21,7 @@ _SKEW_MS: Final = 60_000
 
 async def _events(call: Call) -> AsyncGenerator[Json]:
     """Yields the newest past events and whether there are more. With ``follow``, new ones follow and may repeat one."""
-    where = {key: value for key in ("stack", "service", "node") if (value := call.text(key))}
+    where: Json = {key: value for key in ("stack", "service", "node") if (value := call.text(key))}
     level = EventLevel.ValueType(call.integer("level", EVENT_LEVEL_FAILURE))
     read = partial(call.client.cluster.events, min_level=level, **where)
     last, started_ms = call.integer("last", 10 * defaults.PAGE_EVENTS) or defaults.PAGE_EVENTS, now_unix_ms()

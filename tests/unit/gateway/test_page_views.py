@@ -90,7 +90,7 @@ def test_logs_are_cut_and_counted(tmp_path: Path) -> None:
 
 
 def test_volumes_come_from_the_record_first_and_outlast_their_node(tmp_path: Path) -> None:
-    """The nodes' answers replace the record. A node that has gone leaves its copies unreachable, and says so in logs."""
+    """The nodes' answers replace the record. A node that has gone has unreachable copies, and missing logs."""
 
     async def states(pages: Pages, **arguments: object) -> list[list[tuple[str, str]]]:
         async with pages.call("volumes", **arguments) as answers:
