@@ -28,9 +28,8 @@ _ADMIN = Principal("ann", UserRole.ADMIN)
 
 
 async def _create(manager: ManagerNode, name: str) -> None:
-    request = ApplyStackRequest(spec=StackSpec(name=name), resolve_image="never")
-    spec = request.spec.services.add()
-    spec.annotations.name, spec.task.container.image = f"{name}_web", "test:1"
+    request = ApplyStackRequest(spec=StackSpec(name=name))
+    request.spec.networks.add().annotations.name = f"{name}_default"
     async with manager.control() as stub:
         await stub.ApplyStack(request, timeout=WAIT_S)
 
@@ -57,9 +56,9 @@ async def _receive(page: ClientWebSocketResponse, is_wanted: Callable[[Any], obj
     return message
 
 
-async def _service_names(page: ClientWebSocketResponse) -> set[str]:
-    message = await _receive(page, lambda message: message.get("data", {}).get("services"))
-    return {row["name"] for row in message["data"]["services"].values()}
+async def _stack_names(page: ClientWebSocketResponse) -> set[str]:
+    message = await _receive(page, lambda message: message.get("data", {}).get("stacks"))
+    return {row["name"] for row in message["data"]["stacks"].values()}
 
 
 def test_pages_see_only_the_stacks_of_their_users(tmp_path: Path) -> None:
@@ -71,10 +70,10 @@ def test_pages_see_only_the_stacks_of_their_users(tmp_path: Path) -> None:
             await _create(manager, "bank")
             limited = Principal("sam", UserRole.DEPLOY, "shop")
             async with _page(manager, _ADMIN, feeds) as everything, _page(manager, limited, feeds) as own:
-                assert await _service_names(everything) == {"bank_web"}
+                assert await _stack_names(everything) == {"bank"}
                 await _create(manager, "vault")
                 await _create(manager, "shop")
-                assert await _service_names(own) == {"shop_web"}
+                assert await _stack_names(own) == {"shop"}
 
     asyncio.run(scenario())
 
@@ -94,10 +93,10 @@ def test_a_slow_reader_gets_the_state_again_instead_of_a_queue(tmp_path: Path) -
                 await anext(updates)
                 for count, name in enumerate(("one", "two"), start=1):
                     await _create(cluster.nodes[0], name)
-                    while len(feed.snapshot().services) < count:
+                    while len(feed.snapshot().stacks) < count:
                         await feed.next_snapshot()
                 message = json.loads(await anext(updates))
-                assert (message["reset"], len(message["services"])) == (True, 2)
+                assert (message["reset"], len(message["stacks"])) == (True, 2)
 
     asyncio.run(scenario())
 
@@ -141,7 +140,7 @@ def test_a_page_is_told_when_its_manager_has_no_quorum(tmp_path: Path) -> None:
                 second.process.send_signal(signal.SIGSTOP)
                 await _receive(page, lambda message: message["data"].get("stale"))
                 async with _page(first, _ADMIN, Feeds()) as late:
-                    state = (await _receive(late, lambda message: message["data"].get("services")))["data"]
+                    state = (await _receive(late, lambda message: message["data"].get("stacks")))["data"]
                     assert state["stale"]
                 second.process.send_signal(signal.SIGCONT)
                 await _receive(page, lambda message: message["data"].get("stale") == "")
