@@ -66,7 +66,7 @@ def stack(number: int) -> specs.StackSpec:
     for index in range(SERVICES_PER_STACK):
         service = spec.services.add()
         service.annotations.name, service.mode.replicated.replicas = f"{spec.name}_web{index}", REPLICAS
-        service.task.container.image, service.task.resources.limits.memory_bytes = f"web:1.{index}", 384 * MIB
+        service.task.container.image, service.task.resources.limits.memory_bytes = f"web:1.{number}", 384 * MIB
         service.task.container.env.extend(f"SETTING_{count:04}={'x' * 35}" for count in range(20))
         service.task.networks.add(target=f"{spec.name}_default")
     spec.services[0].endpoint.ports.add(target_port=80, published_port=8000 + number)
@@ -210,7 +210,7 @@ async def main(options: argparse.Namespace, directory: Path) -> None:
     host = f"unix://{cluster.socket}"
     async with AsyncExitStack() as resources:
         await resources.enter_async_context(cluster.running())
-        async with orch.connect_control(host) as control, asyncio.timeout(180):
+        async with orch.connect_control(host) as control, asyncio.timeout(600):
             for number in range(options.tasks // (REPLICAS * SERVICES_PER_STACK)):
                 await control.ApplyStack(ApplyStackRequest(spec=stack(number)))
             while sum(len(node.running()) for node in cluster.nodes) < options.tasks:  # noqa: ASYNC110

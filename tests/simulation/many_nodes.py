@@ -137,8 +137,9 @@ class SimulatedNode:
                 self.tasks.pop(assigned.id, None)
                 continue
             task = self.tasks.setdefault(assigned.id, assigned)
-            if task.status.state < (goal := min(assigned.desired_state, types.TASK_STATE_SHUTDOWN)):
-                changes += [(task, goal)] if task.status.state <= RUNNING else []
+            goal = min(assigned.desired_state, types.TASK_STATE_SHUTDOWN)
+            if task.status.state <= RUNNING and assigned.status.state < goal:  # the last report may have been lost
+                changes.append((task, max(goal, task.status.state)))
         if changes:
             self._report(changes)
         if assignments.confirm and not assignments.more:
