@@ -210,6 +210,15 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "rm": Subcommand("quota:RM", "Remove a quota", aliases=("remove",)),
         },
     ),
+    "notify": CommandGroup(
+        "Manage notifications about problems",
+        {
+            "add": Subcommand("notify:ADD", "Send a message to a URL when a problem appears and when it clears"),
+            "ls": Subcommand("notify:LS", "List destinations and their last delivery", aliases=("list",)),
+            "rm": Subcommand("notify:RM", "Remove destinations", aliases=("remove",)),
+            "test": Subcommand("notify:TEST", "Send a test message"),
+        },
+    ),
     "cluster": CommandGroup(
         "Manage the cluster (alias: swarm)",
         {

@@ -27,6 +27,7 @@ from orch._local_sockets import LocalSockets
 from orch._networks import Networks
 from orch._node_calls import NodeResult
 from orch._nodes import Nodes
+from orch._notifications import Notifications
 from orch._objects import Objects, WriteResult, repeat_if_out_of_date
 from orch._page import Page
 from orch._registries import Registries
@@ -106,6 +107,7 @@ __all__ = [
     "NotFound",
     "Notice",
     "NoticeHandler",
+    "Notifications",
     "Objects",
     "OrchError",
     "OutOfDate",

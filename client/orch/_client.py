@@ -23,6 +23,7 @@ from orch._daemon import connect_daemon
 from orch._images.handle import Images
 from orch._networks import Networks
 from orch._nodes import Nodes
+from orch._notifications import Notifications
 from orch._page import Page
 from orch._registries import Registries
 from orch._secrets_configs import Configs, Secrets
@@ -51,8 +52,8 @@ class Client:
     """A cluster, as one user may see and change it. Get one from `connect`.
 
     It has a handle for each kind of object: `stacks`, `services`, `tasks`, `containers`, `nodes`, `networks`,
-    `volumes`, `images`, `registries`, `secrets`, `configs`, `cluster` and `page`. Several asyncio tasks may share
-    a client.
+    `volumes`, `images`, `registries`, `secrets`, `configs`, `notifications`, `cluster` and `page`. Several asyncio
+    tasks may share a client.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -68,6 +69,7 @@ class Client:
         self.registries: Registries = Registries(connection)
         self.secrets: Secrets = Secrets(connection)
         self.configs: Configs = Configs(connection)
+        self.notifications: Notifications = Notifications(connection)
         self.cluster: ClusterHandle = ClusterHandle(connection)
         self.page: Page = Page(connection)
 

@@ -207,6 +207,10 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
     "Backup": _write(Callers.ADMINS),
     "UnlockKey": _write(Callers.ADMINS),
     "Migrate": _write(Callers.ADMINS),
+    "AddDestination": _write(Callers.ADMINS),
+    "ListDestinations": _read(Callers.ADMINS),
+    "RemoveDestination": _write(Callers.ADMINS),
+    "TestDestinations": _write(Callers.ADMINS),
     "CallNodes": _write(
         Callers.READERS,
         variants=Variants(lambda request: request.call.WhichOneof("call") or "", _NODE_CALLS),

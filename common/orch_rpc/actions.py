@@ -331,6 +331,15 @@ def _migrate(request: control.MigrateRequest, _find: Finder) -> AuditAction:
     return AuditAction(f"migrate the state to {endpoints or 'the embedded engine'}")
 
 
+def _on_destination(verb: str, unnamed: str) -> _Describer:
+    def describer(request: Any, _find: Finder) -> AuditAction:
+        is_name = request.name and "/" not in request.name  # users also give the URL here, which is a secret
+        subject = f"notification destination {request.name}" if is_name else ""
+        return AuditAction(f"{verb} {subject or unnamed}", subject)
+
+    return describer
+
+
 #: Every method of the access table. A text is a template for the request, with the object in square brackets.
 ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Control/ApplyStack": _apply,
@@ -355,6 +364,10 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Control/Backup": "back up the cluster, keys and secrets included",
     "Control/UnlockKey": lambda request, _: AuditAction(_UNLOCK_KEY_ACTIONS.get(request.action, "show the unlock key")),
     "Control/Migrate": _migrate,
+    "Control/AddDestination": _on_destination("add", "a notification destination"),
+    "Control/ListDestinations": "list the notification destinations",
+    "Control/RemoveDestination": _on_destination("remove", "a notification destination"),
+    "Control/TestDestinations": _on_destination("test", "the notification destinations"),
     "Control/CallNodes": lambda request, find: _on_node(request.call, request.node, find, "all nodes"),
     "Control/Logs": _logs,
     "Control/Exec": lambda request, _: task_action(request.start),

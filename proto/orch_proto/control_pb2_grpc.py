@@ -145,6 +145,26 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.MigrateRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.MigrateResponse.FromString,
                 _registered_method=True)
+        self.AddDestination = channel.unary_unary(
+                '/orch.v1.Control/AddDestination',
+                request_serializer=orch__proto_dot_control__pb2.AddDestinationRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+                _registered_method=True)
+        self.ListDestinations = channel.unary_unary(
+                '/orch.v1.Control/ListDestinations',
+                request_serializer=orch__proto_dot_control__pb2.ListDestinationsRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+                _registered_method=True)
+        self.RemoveDestination = channel.unary_unary(
+                '/orch.v1.Control/RemoveDestination',
+                request_serializer=orch__proto_dot_control__pb2.DestinationRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+                _registered_method=True)
+        self.TestDestinations = channel.unary_unary(
+                '/orch.v1.Control/TestDestinations',
+                request_serializer=orch__proto_dot_control__pb2.DestinationRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+                _registered_method=True)
         self.CallNodes = channel.unary_unary(
                 '/orch.v1.Control/CallNodes',
                 request_serializer=orch__proto_dot_control__pb2.CallNodesRequest.SerializeToString,
@@ -321,6 +341,32 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AddDestination(self, request, context):
+        """Adds a destination for notifications. Adding a URL again changes nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListDestinations(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveDestination(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def TestDestinations(self, request, context):
+        """Sends a test message to one destination, or without a name to all, and returns the results.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CallNodes(self, request, context):
         """Sends a short request to one node or to all ready nodes.
         """
@@ -467,6 +513,26 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.Migrate,
                     request_deserializer=orch__proto_dot_control__pb2.MigrateRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.MigrateResponse.SerializeToString,
+            ),
+            'AddDestination': grpc.unary_unary_rpc_method_handler(
+                    servicer.AddDestination,
+                    request_deserializer=orch__proto_dot_control__pb2.AddDestinationRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.DestinationsResponse.SerializeToString,
+            ),
+            'ListDestinations': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListDestinations,
+                    request_deserializer=orch__proto_dot_control__pb2.ListDestinationsRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.DestinationsResponse.SerializeToString,
+            ),
+            'RemoveDestination': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveDestination,
+                    request_deserializer=orch__proto_dot_control__pb2.DestinationRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.DestinationsResponse.SerializeToString,
+            ),
+            'TestDestinations': grpc.unary_unary_rpc_method_handler(
+                    servicer.TestDestinations,
+                    request_deserializer=orch__proto_dot_control__pb2.DestinationRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.DestinationsResponse.SerializeToString,
             ),
             'CallNodes': grpc.unary_unary_rpc_method_handler(
                     servicer.CallNodes,
@@ -1088,6 +1154,114 @@ class Control:
             '/orch.v1.Control/Migrate',
             orch__proto_dot_control__pb2.MigrateRequest.SerializeToString,
             orch__proto_dot_control__pb2.MigrateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AddDestination(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/AddDestination',
+            orch__proto_dot_control__pb2.AddDestinationRequest.SerializeToString,
+            orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListDestinations(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/ListDestinations',
+            orch__proto_dot_control__pb2.ListDestinationsRequest.SerializeToString,
+            orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveDestination(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/RemoveDestination',
+            orch__proto_dot_control__pb2.DestinationRequest.SerializeToString,
+            orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def TestDestinations(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/TestDestinations',
+            orch__proto_dot_control__pb2.DestinationRequest.SerializeToString,
+            orch__proto_dot_control__pb2.DestinationsResponse.FromString,
             options,
             channel_credentials,
             insecure,

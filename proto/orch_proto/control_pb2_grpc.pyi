@@ -72,6 +72,12 @@ class ControlStub:
     """Manages autolock, which encrypts each manager's data key with a key held by the operator."""
     Migrate: _grpc.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]
     """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
+    AddDestination: _grpc.UnaryUnaryMultiCallable[_control_pb2.AddDestinationRequest, _control_pb2.DestinationsResponse]
+    """Adds a destination for notifications. Adding a URL again changes nothing."""
+    ListDestinations: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListDestinationsRequest, _control_pb2.DestinationsResponse]
+    RemoveDestination: _grpc.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]
+    TestDestinations: _grpc.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]
+    """Sends a test message to one destination, or without a name to all, and returns the results."""
     CallNodes: _grpc.UnaryUnaryMultiCallable[_control_pb2.CallNodesRequest, _control_pb2.CallNodesResponse]
     """Sends a short request to one node or to all ready nodes."""
     Logs: _grpc.UnaryStreamMultiCallable[_control_pb2.LogsRequest, _node_pb2.LogLines]
@@ -121,6 +127,12 @@ class ControlAsyncStub(ControlStub):
     """Manages autolock, which encrypts each manager's data key with a key held by the operator."""
     Migrate: _aio.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]  # type: ignore[assignment]
     """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
+    AddDestination: _aio.UnaryUnaryMultiCallable[_control_pb2.AddDestinationRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
+    """Adds a destination for notifications. Adding a URL again changes nothing."""
+    ListDestinations: _aio.UnaryUnaryMultiCallable[_control_pb2.ListDestinationsRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
+    RemoveDestination: _aio.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
+    TestDestinations: _aio.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
+    """Sends a test message to one destination, or without a name to all, and returns the results."""
     CallNodes: _aio.UnaryUnaryMultiCallable[_control_pb2.CallNodesRequest, _control_pb2.CallNodesResponse]  # type: ignore[assignment]
     """Sends a short request to one node or to all ready nodes."""
     Logs: _aio.UnaryStreamMultiCallable[_control_pb2.LogsRequest, _node_pb2.LogLines]  # type: ignore[assignment]
@@ -299,6 +311,36 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.MigrateResponse, _abc.Awaitable[_control_pb2.MigrateResponse]]:
         """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
+
+    @_abc_1.abstractmethod
+    def AddDestination(
+        self,
+        request: _control_pb2.AddDestinationRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.DestinationsResponse, _abc.Awaitable[_control_pb2.DestinationsResponse]]:
+        """Adds a destination for notifications. Adding a URL again changes nothing."""
+
+    @_abc_1.abstractmethod
+    def ListDestinations(
+        self,
+        request: _control_pb2.ListDestinationsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.DestinationsResponse, _abc.Awaitable[_control_pb2.DestinationsResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RemoveDestination(
+        self,
+        request: _control_pb2.DestinationRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.DestinationsResponse, _abc.Awaitable[_control_pb2.DestinationsResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def TestDestinations(
+        self,
+        request: _control_pb2.DestinationRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.DestinationsResponse, _abc.Awaitable[_control_pb2.DestinationsResponse]]:
+        """Sends a test message to one destination, or without a name to all, and returns the results."""
 
     @_abc_1.abstractmethod
     def CallNodes(

@@ -1608,6 +1608,271 @@ class VolumeHold(_message.Message):
 Global___VolumeHold: _TypeAlias = VolumeHold  # noqa: Y015
 
 @_typing.final
+class Notifications(_message.Message):
+    """---- notifications ---------------------------------------------------------------------------------
+
+    Exists once, while there are destinations. No call but Backup returns it, because the URLs are secrets.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class UrlsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ID_FIELD_NUMBER: _builtins.int
+    META_FIELD_NUMBER: _builtins.int
+    DESTINATIONS_FIELD_NUMBER: _builtins.int
+    URLS_FIELD_NUMBER: _builtins.int
+    RECORD_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    @_builtins.property
+    def meta(self) -> _types_pb2.Meta: ...
+    @_builtins.property
+    def destinations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Destination]: ...
+    @_builtins.property
+    def urls(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """By the ID of the destination."""
+
+    @_builtins.property
+    def record(self) -> Global___NotificationRecord: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        meta: _types_pb2.Meta | None = ...,
+        destinations: _abc.Iterable[Global___Destination] | None = ...,
+        urls: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        record: Global___NotificationRecord | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "record", b"record"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations", "id", b"id", "meta", b"meta", "record", b"record", "urls", b"urls"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Notifications: _TypeAlias = Notifications  # noqa: Y015
+
+@_typing.final
+class Destination(_message.Message):
+    """Where notifications or heartbeats go."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    MASKED_URL_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_FIELD_NUMBER: _builtins.int
+    ADDED_BY_FIELD_NUMBER: _builtins.int
+    LAST_DELIVERY_FIELD_NUMBER: _builtins.int
+    QUEUED_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    name: _builtins.str
+    masked_url: _builtins.str
+    """The URL without the parts that may be secret."""
+    heartbeat: _builtins.bool
+    """It gets a request every minute instead of messages."""
+    added_by: _builtins.str
+    queued: _builtins.int
+    @_builtins.property
+    def last_delivery(self) -> Global___Delivery:
+        """Only in responses: the last attempt, and the number of messages that wait."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        masked_url: _builtins.str = ...,
+        heartbeat: _builtins.bool = ...,
+        added_by: _builtins.str = ...,
+        last_delivery: Global___Delivery | None = ...,
+        queued: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last_delivery", b"last_delivery"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_by", b"added_by", "heartbeat", b"heartbeat", "id", b"id", "last_delivery", b"last_delivery", "masked_url", b"masked_url", "name", b"name", "queued", b"queued"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Destination: _TypeAlias = Destination  # noqa: Y015
+
+@_typing.final
+class Delivery(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    at_unix_ms: _builtins.int
+    error: _builtins.str
+    """Why it failed, or empty. It never quotes the URL."""
+    def __init__(
+        self,
+        *,
+        at_unix_ms: _builtins.int = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "error", b"error"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Delivery: _TypeAlias = Delivery  # noqa: Y015
+
+@_typing.final
+class NotificationRecord(_message.Message):
+    """What the next leader needs in order to neither repeat nor forget a message."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class DeliveriesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Delivery: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Delivery | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    OPEN_FIELD_NUMBER: _builtins.int
+    CLEARED_FIELD_NUMBER: _builtins.int
+    OUTBOX_FIELD_NUMBER: _builtins.int
+    DELIVERIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def open(self) -> _containers.RepeatedCompositeFieldContainer[Global___Announcement]:
+        """The problems that have been announced and not yet cleared."""
+
+    @_builtins.property
+    def cleared(self) -> _containers.RepeatedCompositeFieldContainer[Global___Announcement]:
+        """The problems that were cleared recently. They show which ones keep coming back."""
+
+    @_builtins.property
+    def outbox(self) -> _containers.RepeatedCompositeFieldContainer[Global___Notification]:
+        """Oldest first."""
+
+    @_builtins.property
+    def deliveries(self) -> _containers.MessageMap[_builtins.str, Global___Delivery]:
+        """By the ID of the destination."""
+
+    def __init__(
+        self,
+        *,
+        open: _abc.Iterable[Global___Announcement] | None = ...,
+        cleared: _abc.Iterable[Global___Announcement] | None = ...,
+        outbox: _abc.Iterable[Global___Notification] | None = ...,
+        deliveries: _abc.Mapping[_builtins.str, Global___Delivery] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleared", b"cleared", "deliveries", b"deliveries", "open", b"open", "outbox", b"outbox"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NotificationRecord: _TypeAlias = NotificationRecord  # noqa: Y015
+
+@_typing.final
+class Announcement(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    SEVERITY_FIELD_NUMBER: _builtins.int
+    AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IS_CONSEQUENCE_FIELD_NUMBER: _builtins.int
+    IS_FLAPPING_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """ClusterProblem.key"""
+    subject: _builtins.str
+    """Such as "node node-2"."""
+    severity: _builtins.int
+    at_unix_ms: _builtins.int
+    """The problems of one message have the same time."""
+    is_consequence: _builtins.bool
+    """It follows from another announced problem."""
+    is_flapping: _builtins.bool
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        subject: _builtins.str = ...,
+        severity: _builtins.int = ...,
+        at_unix_ms: _builtins.int = ...,
+        is_consequence: _builtins.bool = ...,
+        is_flapping: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "is_consequence", b"is_consequence", "is_flapping", b"is_flapping", "key", b"key", "severity", b"severity", "subject", b"subject"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Announcement: _TypeAlias = Announcement  # noqa: Y015
+
+@_typing.final
+class Notification(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TITLE_FIELD_NUMBER: _builtins.int
+    BODY_FIELD_NUMBER: _builtins.int
+    TYPE_FIELD_NUMBER: _builtins.int
+    CREATED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    DESTINATION_IDS_FIELD_NUMBER: _builtins.int
+    title: _builtins.str
+    body: _builtins.str
+    type: _builtins.str
+    """"failure", "warning", "success" or "info" """
+    created_at_unix_ms: _builtins.int
+    @_builtins.property
+    def destination_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The destinations that have not received it yet."""
+
+    def __init__(
+        self,
+        *,
+        title: _builtins.str = ...,
+        body: _builtins.str = ...,
+        type: _builtins.str = ...,
+        created_at_unix_ms: _builtins.int = ...,
+        destination_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "created_at_unix_ms", b"created_at_unix_ms", "destination_ids", b"destination_ids", "title", b"title", "type", b"type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Notification: _TypeAlias = Notification  # noqa: Y015
+
+@_typing.final
 class Object(_message.Message):
     """---- any object ------------------------------------------------------------------------------------"""
 
@@ -1623,6 +1888,7 @@ class Object(_message.Message):
     CONFIG_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
     VOLUME_COPY_FIELD_NUMBER: _builtins.int
+    NOTIFICATIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def cluster(self) -> Global___Cluster: ...
     @_builtins.property
@@ -1643,6 +1909,8 @@ class Object(_message.Message):
     def volume(self) -> Global___Volume: ...
     @_builtins.property
     def volume_copy(self) -> Global___VolumeCopy: ...
+    @_builtins.property
+    def notifications(self) -> Global___Notifications: ...
     def __init__(
         self,
         *,
@@ -1656,12 +1924,13 @@ class Object(_message.Message):
         config: Global___Config | None = ...,
         volume: Global___Volume | None = ...,
         volume_copy: Global___VolumeCopy | None = ...,
+        notifications: Global___Notifications | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "network", b"network", "node", b"node", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "network", b"network", "node", b"node", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "stack", "service", "task", "network", "secret", "config", "volume", "volume_copy"]  # noqa: Y015
+    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "stack", "service", "task", "network", "secret", "config", "volume", "volume_copy", "notifications"]  # noqa: Y015
     _WhichOneofArgType_object: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_object) -> _WhichOneofReturnType_object | None: ...
 

@@ -44,6 +44,8 @@ class _ObjectKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ObjectKind
     OBJECT_KIND_VOLUME: _ObjectKind.ValueType  # 9
     OBJECT_KIND_VOLUME_COPY: _ObjectKind.ValueType  # 200
     """Only in the store. The API does not serve this kind."""
+    OBJECT_KIND_NOTIFICATIONS: _ObjectKind.ValueType  # 360
+    """Only in the store, too."""
 
 class ObjectKind(_ObjectKind, metaclass=_ObjectKindEnumTypeWrapper): ...
 
@@ -59,6 +61,8 @@ OBJECT_KIND_CONFIG: ObjectKind.ValueType  # 8
 OBJECT_KIND_VOLUME: ObjectKind.ValueType  # 9
 OBJECT_KIND_VOLUME_COPY: ObjectKind.ValueType  # 200
 """Only in the store. The API does not serve this kind."""
+OBJECT_KIND_NOTIFICATIONS: ObjectKind.ValueType  # 360
+"""Only in the store, too."""
 Global___ObjectKind: _TypeAlias = ObjectKind  # noqa: Y015
 
 class _VolumeCopyState:

@@ -245,6 +245,8 @@ _CONTROL: Final[_Table] = {
     "Filter": {"key": WORD, "values": Many(defaults.FILTER_VALUES, PATH)},
     "UpdateRequest": {"id": REFERENCE, "version_index": UINT64},
     "RemoveRequest": {"reference": REFERENCE},
+    "AddDestinationRequest": {"url": PATH, "name": WORD},
+    "DestinationRequest": {"name": PATH},
     "ShareNetworkRequest": {"network": REFERENCE, "stack_prefix": WORD},
     "ScaleServicesRequest": {"scales": Many(1000)},
     "ServiceScale": {"service": REFERENCE, "replicas": REPLICAS, "version_index": UINT64},

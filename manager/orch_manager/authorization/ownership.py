@@ -18,7 +18,18 @@ from orch_model.network.ingress import INGRESS_NAME
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX
 from orch_proto.control_pb2 import Filter
 from orch_proto.node_pb2 import NodeCallResult
-from orch_proto.objects_pb2 import Cluster, Network, Node, Secret, Service, Stack, Task, Volume, VolumeCopy
+from orch_proto.objects_pb2 import (
+    Cluster,
+    Network,
+    Node,
+    Notifications,
+    Secret,
+    Service,
+    Stack,
+    Task,
+    Volume,
+    VolumeCopy,
+)
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial, PermissionDenied
 
@@ -35,7 +46,7 @@ def out_of_scope(prefix: str, what: str) -> PermissionDenied:
 
 def owns(reader: StoreReader, prefix: str, item: StoreObject) -> bool:
     """Returns whether an object is within a prefix."""
-    if isinstance(item, Cluster | Node | VolumeCopy):
+    if isinstance(item, Cluster | Node | VolumeCopy | Notifications):
         return False
     stack = item if isinstance(item, Stack) else reader.get(Stack, item.stack_id)
     if stack is not None:

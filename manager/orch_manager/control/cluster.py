@@ -25,9 +25,11 @@ from orch_manager.state import task_states
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
 from orch_manager.state.volume_copies import LEFT_BEHIND
+from orch_manager.store.schema import T
 from orch_manager.store.store import Store
 from orch_model.nodes import node_problems, node_status
 from orch_model.services.modes import is_standalone
+from orch_model.status.snapshot import Snapshot
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task, Volume, VolumeCopy
 from orch_rpc.authorization import current_call
@@ -97,6 +99,20 @@ class ClusterApi:
             )
         return response
 
+    async def snapshot(self) -> Snapshot:
+        """Returns the whole cluster as this manager, the leader, sees it."""
+        status, now_ms = self._store.engine.status(), self._clock.unix_ms()
+        info = self._managers_view()
+        if status.datastore is not None:
+            info.datastore.CopyFrom(datastore_health.describe(status.datastore, status.problem, now_ms))
+
+        def by_id(kind: type[T]) -> dict[str, T]:
+            return {item.id: item for item in self._store.all(kind)}
+
+        return await self._store.read_in_thread(
+            "", lambda: Snapshot(now_ms, info, by_id(Node), by_id(Stack), by_id(Service), by_id(Task))
+        )
+
     async def _gather_findings(self, response: control.ClusterInfoResponse, peers: Peers | None) -> None:
         """Adds the other managers' findings about etcd, and notes on each finding who has it."""
         findings = response.datastore.findings
@@ -147,18 +163,15 @@ class ClusterApi:
 
         return self._own_view(await asyncio.gather(*map(probe, members_of(self._store.engine))))
 
-    def _own_view(self, probed: Sequence[MemberView] = ()) -> control.ClusterInfoResponse:
+    def _managers_view(self, probed: Sequence[MemberView] = ()) -> control.ClusterInfoResponse:
+        """Returns the part of the local view that does not grow with the cluster."""
         status = self._store.engine.status()
         members = probed or members_of(self._store.engine)
-        nodes = {node.id: node for node in self._store.all(Node)}
         response = control.ClusterInfoResponse(
             version=self._version,
             raft_term=status.term,
             raft_index=status.applied_index,
             tolerates=self._store.engine.quorum.failure_tolerance(member.quorum_status for member in members),
-            quota_usage=quota_usage(self._store, current_call().caller.stack_prefix),
-            stacks=len(self._store.all(Stack)),
-            services=sum(not is_standalone(service) for service in self._store.all(Service)),
             node_id=self._node_id,
             managers_needed=self._store.engine.quorum.needed(sum(member.votes for member in members)),
         )
@@ -166,7 +179,7 @@ class ClusterApi:
             response.cluster.CopyFrom(redacted(cluster).cluster)
         for item in members:
             member = item.member
-            node = nodes.get(member.node_id)
+            node = self._store.get(Node, member.node_id)
             response.members.add(
                 raft_id=member.raft_id,
                 node_id=member.node_id,
@@ -184,6 +197,13 @@ class ClusterApi:
             response.no_leader_reason, response.no_leader_advice = self._leader.no_leader_reason(current_call().caller)
             response.tolerates = 0
         response.warnings.extend(self._warnings(response))
+        return response
+
+    def _own_view(self, probed: Sequence[MemberView] = ()) -> control.ClusterInfoResponse:
+        response, nodes = self._managers_view(probed), self._store.all(Node)
+        response.quota_usage.extend(quota_usage(self._store, current_call().caller.stack_prefix))
+        response.stacks = len(self._store.all(Stack))
+        response.services = sum(not is_standalone(service) for service in self._store.all(Service))
         faulted = [item for item in faulted_objects(self._store) if is_visible(self._store, item)]
         response.warnings.extend(
             f"{label_of(type(item))} {name_of(item)} is faulted: {item.fault}" for item in faulted[:_FAULT_WARNINGS]
@@ -192,10 +212,10 @@ class ClusterApi:
         response.left_behind_volumes.extend(self._left_behind()[:_LEFT_BEHIND_VOLUMES])
         response.warnings.extend(
             f"{node.description.hostname} cannot start tasks: {problems}"
-            for node in nodes.values()
+            for node in nodes
             if (problems := node_problems(node))
         )
-        response.nodes_by_state.update(Counter(node_status(node) for node in nodes.values()))
+        response.nodes_by_state.update(Counter(node_status(node) for node in nodes))
         response.tasks_by_state.update(
             Counter(task_states.state_name(task.status.state) for task in self._store.all(Task))
         )

@@ -14,6 +14,7 @@ from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import hide_other_stacks
 from orch_manager.authorization.protection import Protection
 from orch_manager.control.cluster import ClusterApi
+from orch_manager.control.destinations import DestinationApi
 from orch_manager.control.listing import list_objects
 from orch_manager.control.objects import ObjectApi
 from orch_manager.control.sharing import share_network
@@ -46,6 +47,7 @@ from orch_rpc.channels import STALE_METADATA
 from orch_rpc.errors import Denial
 
 _Context = Any
+_Destinations = control.DestinationsResponse
 
 
 class ControlService(ControlServicer):
@@ -63,6 +65,7 @@ class ControlService(ControlServicer):
         audit: reads the audit log.
         events: reads the events.
         migration: moves the state to another engine.
+        destinations: handles the destinations of notifications.
     """
 
     def __init__(
@@ -79,6 +82,7 @@ class ControlService(ControlServicer):
         audit: AuditReader,
         events: EventReader,
         migration: Migrator,
+        destinations: DestinationApi,
     ) -> None:
         self._store = store
         self._stacks = stacks
@@ -91,6 +95,7 @@ class ControlService(ControlServicer):
         self._audit = audit
         self._migration = migration
         self._events = events
+        self._destinations = destinations
 
     async def _barrier(self, *, stale: bool) -> None:
         """Makes subsequent reads linearizable, unless the client accepts stale data."""
@@ -240,6 +245,29 @@ class ControlService(ControlServicer):
         """Moves the state to another engine."""
         del context
         return await self._migration.migrate(request)
+
+    # ---- notifications -------------------------------------------------------------------------------
+
+    async def AddDestination(self, request: control.AddDestinationRequest, context: _Context) -> _Destinations:
+        """Adds a destination."""
+        del context
+        return _Destinations(destinations=[await self._destinations.add(request)])
+
+    async def ListDestinations(self, request: control.ListDestinationsRequest, context: _Context) -> _Destinations:
+        """Lists the destinations."""
+        del request
+        await self._barrier(stale=is_stale(context))
+        return _Destinations(destinations=self._destinations.described())
+
+    async def RemoveDestination(self, request: control.DestinationRequest, context: _Context) -> _Destinations:
+        """Removes a destination."""
+        del context
+        return _Destinations(destinations=[await self._destinations.remove(request.name)])
+
+    async def TestDestinations(self, request: control.DestinationRequest, context: _Context) -> _Destinations:
+        """Sends a test message."""
+        await self._barrier(stale=is_stale(context))
+        return _Destinations(destinations=await self._destinations.test(request.name))
 
     # ---- nodes ---------------------------------------------------------------------------------------
 

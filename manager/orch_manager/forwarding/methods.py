@@ -80,6 +80,7 @@ _LEADER_READS: Final = (
     "Control/PlanUpdate",
     "Control/DiffStack",
     "Control/Logs",
+    "Control/ListDestinations",
     "CA/NodeCertificateStatus",
     "CA/RootStatus",
     "CA/ListUsers",
@@ -93,6 +94,9 @@ _LEADER_WRITES: Final = (
     "Control/ScaleServices",
     "Control/ShareNetwork",
     "Control/UnlockKey",
+    "Control/AddDestination",
+    "Control/RemoveDestination",
+    "Control/TestDestinations",
     "Control/Migrate",
     # These need the leader's agent sessions, and some of them remove images or volumes.
     "Control/CallNodes",
@@ -121,6 +125,7 @@ _NO_LEADER_CHECK: Final = frozenset(
         "Control/SendToNode",
         "Control/TransferVolume",
         "Control/Migrate",
+        "Control/TestDestinations",
         "Raft/Join",
         "Raft/Leave",
     )

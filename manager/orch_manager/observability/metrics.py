@@ -49,6 +49,12 @@ class ManagerMetrics:
         self.faults = CounterMetric(
             "orch_faults_total", "Failed attempts to process an object.", ["stage"], registry=self.registry
         )
+        self.notifications = CounterMetric(
+            "orch_notifications_total",
+            "Attempts to deliver a message or heartbeat.",
+            ["destination", "result"],
+            registry=self.registry,
+        )
         self.filtered = CounterMetric(
             "orch_scheduler_filtered_total", "Nodes rejected by each filter.", ["filter"], registry=self.registry
         )

@@ -27,6 +27,7 @@ from orch_manager.ca.service import CAService
 from orch_manager.clock import Clock, IdSource, SystemClock
 from orch_manager.control.autolock import UnlockKeys, current_key
 from orch_manager.control.cluster import ClusterApi
+from orch_manager.control.destinations import DestinationApi
 from orch_manager.control.nodes import NodeRules
 from orch_manager.control.objects import ObjectApi
 from orch_manager.control.service import ControlService
@@ -56,6 +57,7 @@ from orch_manager.members.roles import Roles
 from orch_manager.members.view import is_leader
 from orch_manager.migration.migrator import Migrator
 from orch_manager.migration.participant import Participant
+from orch_manager.notifications.notifier import Notifier
 from orch_manager.observability.health import Health
 from orch_manager.observability.metrics import ManagerMetrics, RaftObserver, StateCollector
 from orch_manager.relay.broker import RelayBroker
@@ -172,6 +174,18 @@ class Manager:
         broker = RelayBroker(self.registry, self._certificates.is_revoked_user)
         transfers = VolumeTransferApi(self.registry, broker, calls, options.node_id)
         inventory = VolumeInventory(self.registry, calls)
+        self._channels = ManagerChannels(options.identity) if options.identity is not None else None
+        peers = Peers(self._channels.get) if self._channels is not None else None
+        cluster = ClusterApi(
+            self.store,
+            self.leader,
+            UnlockKeys(self.store),
+            clock=self._clock,
+            node_id=options.node_id,
+            version=options.version,
+            peers=peers,
+        )
+        self.notifier = Notifier(self.store, cluster.snapshot, self.metrics, self._clock)
         self.leader_services = LeaderServices(
             self.store,
             self.registry,
@@ -182,10 +196,9 @@ class Manager:
                 "managers": reconciler.run,
                 "volume-holds": transfers.holds.release_abandoned,
                 "volume-inventory": inventory.run,
+                "notifications": self.notifier.run,
             },
         )
-        self._channels = ManagerChannels(options.identity) if options.identity is not None else None
-        peers = Peers(self._channels.get) if self._channels is not None else None
         audit_files = AuditFiles(options.audit_dir)
         self._audit = AuditLog(audit_files, options.node_id, self._clock.unix_ms)
         self.events = EventRecorder(self.store, options.state_dir / "events", self._clock, peers)
@@ -203,18 +216,11 @@ class Manager:
             ),
             streams=StreamApi(self.store, broker, permits, options.node_id),
             calls=calls,
-            cluster=ClusterApi(
-                self.store,
-                self.leader,
-                UnlockKeys(self.store),
-                clock=self._clock,
-                node_id=options.node_id,
-                version=options.version,
-                peers=peers,
-            ),
+            cluster=cluster,
             audit=AuditReader(self.store, audit_files, options.node_id, peers),
             events=EventReader(self.store, self.events, self._clock, options.node_id),
             migration=Migrator(self.store, self._migration),
+            destinations=DestinationApi(self.store, self.notifier, self._ids),
         )
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids, run_dir=options.run_dir)
         self._dispatcher = DispatcherService(self.registry, self.leader, version=options.version)

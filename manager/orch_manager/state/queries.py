@@ -15,7 +15,19 @@ from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import slot_name
 from orch_proto import defaults
 from orch_proto.control_pb2 import Filter
-from orch_proto.objects_pb2 import Cluster, Network, Node, Object, RootCa, Secret, Service, Stack, Task, VolumeCopy
+from orch_proto.objects_pb2 import (
+    Cluster,
+    Network,
+    Node,
+    Notifications,
+    Object,
+    RootCa,
+    Secret,
+    Service,
+    Stack,
+    Task,
+    VolumeCopy,
+)
 from orch_proto.specs_pb2 import NodeRole
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.authorization import current_call
@@ -48,6 +60,8 @@ def name_of(item: StoreObject) -> str:
         return item.annotations.name
     if isinstance(item, Node):
         return item.spec.annotations.name or item.description.hostname
+    if isinstance(item, Notifications):
+        return item.id
     return item.volume if isinstance(item, VolumeCopy) else item.spec.annotations.name
 
 
@@ -55,7 +69,7 @@ def labels_of(item: StoreObject) -> Mapping[str, str]:
     """Returns an object's labels. A task has the labels of its service."""
     if isinstance(item, Task):
         return item.service_labels
-    if isinstance(item, VolumeCopy):
+    if isinstance(item, VolumeCopy | Notifications):
         return {}
     return item.annotations.labels if isinstance(item, Stack) else item.spec.annotations.labels
 

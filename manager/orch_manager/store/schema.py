@@ -11,6 +11,7 @@ from orch_proto.objects_pb2 import (
     Config,
     Network,
     Node,
+    Notifications,
     Object,
     Secret,
     Service,
@@ -21,7 +22,7 @@ from orch_proto.objects_pb2 import (
 )
 from orch_proto.types_pb2 import ObjectKind
 
-StoreObject = Cluster | Node | Stack | Service | Task | Network | Secret | Config | Volume | VolumeCopy
+StoreObject = Cluster | Node | Stack | Service | Task | Network | Secret | Config | Volume | VolumeCopy | Notifications
 #: A kind is named by its message class, one of those in `SCHEMA`: `store.get(Task, task_id)`.
 Kind = type[StoreObject]
 #: A kind used as a mapping key. mypy does not accept `type[T]` where `Kind` is expected.
@@ -122,11 +123,12 @@ SCHEMA: dict[AnyKind, KindSchema] = {
             "held": lambda copy: (True,) if copy.HasField("hold") else (),
         },
     ),
+    Notifications: KindSchema(ObjectKind.OBJECT_KIND_NOTIFICATIONS, "notifications"),
 }
 
 #: The kinds that clients can get, list and watch.
 API_KINDS: tuple[Kind, ...] = (Cluster, Node, Stack, Service, Task, Network, Secret, Config, Volume)
-KINDS: tuple[Kind, ...] = (*API_KINDS, VolumeCopy)
+KINDS: tuple[Kind, ...] = (*API_KINDS, VolumeCopy, Notifications)
 assert tuple(SCHEMA) == KINDS
 _BY_NUMBER: dict[int, Kind] = {SCHEMA[kind].number: kind for kind in KINDS}
 

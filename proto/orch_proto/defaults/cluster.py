@@ -205,3 +205,38 @@ DATASTORE_SLOW_MS: Final = _group.add(
 DATASTORE_CERTIFICATE_WARNING_MS: Final = _group.add(
     "warning before etcd's client certificate expires", 864_000_000, "ms", "default", "time to issue a new one"
 )
+
+_group = SettingGroup("Notifications")
+NOTIFY_ANNOUNCE_MS: Final = _group.add(
+    "how long a problem lasts before it is announced", 40_000, "ms", "default", "a dead node is reported in a minute"
+)
+NOTIFY_CLEAR_MS: Final = _group.add(
+    "how long it stays away before it is cleared", 60_000, "ms", "default", "a short recovery is not reported"
+)
+NOTIFY_GATHER_MS: Final = _group.add(
+    "how much earlier a problem joins another one's message", 30_000, "ms", "default", "nodes are found down in turn"
+)
+NOTIFY_STRAGGLER_MS: Final = _group.add(
+    "wait for the other problems of a message to clear", 300_000, "ms", "default", "tasks start after their node"
+)
+NOTIFY_FLAPPING_COUNT: Final = _group.add(
+    "announcements of a problem that count as flapping", 3, "count", "default", "twice can be chance"
+)
+NOTIFY_FLAPPING_WINDOW_MS: Final = _group.add(
+    "window of those announcements", 3_600_000, "ms", "default", "a daily problem is reported daily"
+)
+NOTIFY_FLAPPING_CLEAR_MS: Final = _group.add(
+    "how long a flapping problem stays away before it is cleared", 900_000, "ms", "default", "bounds the messages"
+)
+NOTIFY_SEND_TIMEOUT_MS: Final = _group.add(
+    "one attempt to deliver", 20_000, "ms", "limit", "`orch notify test` waits for it"
+)
+NOTIFY_RETRY_MS: Final = _group.add("retries of a message", 3_600_000, "ms", "limit", "outlasts most outages")
+NOTIFY_RETRY_DELAY_MS: Final = _group.add(
+    "longest delay between retries", 120_000, "ms", "default", "the delay starts at 5 s and doubles"
+)
+NOTIFY_OUTBOX_MESSAGES: Final = _group.add("undelivered messages", 50, "count", "limit", "the oldest are dropped")
+NOTIFY_DESTINATIONS: Final = _group.add("destinations", 16, "count", "limit", "each needs a process to send")
+NOTIFY_HEARTBEAT_MS: Final = _group.add(
+    "heartbeat URL", 60_000, "ms", "default", "the shortest period of most monitors"
+)

@@ -21,6 +21,7 @@ def _duration_ms(text: str) -> int:
 
 
 def _configure_update(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--name", help="name of the cluster, which notifications show")
     add_policy_flags(parser)
     parser.add_argument(
         "--strict-policy",
@@ -55,6 +56,7 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
 
 async def _run_update(arguments: argparse.Namespace) -> int:
     settings = (
+        arguments.name,
         arguments.strict_policy,
         arguments.cert_expiry,
         arguments.dispatcher_heartbeat,
@@ -66,6 +68,8 @@ async def _run_update(arguments: argparse.Namespace) -> int:
 
     def edit(spec: ClusterSpec) -> None:
         apply_policy_flags(arguments, spec.policy)
+        if arguments.name is not None:
+            spec.annotations.name = arguments.name
         if arguments.strict_policy is not None:
             spec.policy.strict = arguments.strict_policy
         if arguments.cert_expiry is not None:

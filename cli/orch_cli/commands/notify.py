@@ -1,0 +1,102 @@
+"""``orch notify``: where the cluster sends a message when a problem appears and when it clears."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from typing import Final
+
+from orch_cli.connection import connect, for_each
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, note
+from orch_cli.handler import CommandHandler
+from orch_cli.output.listing import Listing, add_list_options, print_listing
+from orch_cli.output.units import format_ago
+from orch_proto.objects_pb2 import Destination
+
+_DESTINATIONS: Final = Listing(
+    columns=(
+        ("Name", "NAME"),
+        ("URL", "URL"),
+        ("Receives", "RECEIVES"),
+        ("LastDelivery", "LAST DELIVERY"),
+        ("Result", "RESULT"),
+    ),
+    quiet="Name",
+)
+
+
+def _configure_add(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "url",
+        metavar="URL",
+        help="a webhook's https:// URL, or one of Apprise such as mailtos://, slack:// or ntfys://; - reads it from "
+        "standard input",
+    )
+    parser.add_argument("--name", default="", help="name of the destination (default: its kind)")
+    parser.add_argument(
+        "--heartbeat", action="store_true", help="send no messages, but request the URL every minute for a monitor"
+    )
+
+
+async def _run_add(arguments: argparse.Namespace) -> int:
+    url = sys.stdin.readline() if arguments.url == "-" else arguments.url
+    async with connect(arguments) as cluster:
+        added = await cluster.notifications.add(url, name=arguments.name, heartbeat=arguments.heartbeat)
+    print(added.name, flush=True)
+    note(f"to try it, run: orch notify test {added.name}")
+    return EXIT_OK
+
+
+def _result(destination: Destination) -> str:
+    last = destination.last_delivery
+    result = f"failed: {last.error}" if last.error else "ok" if last.at_unix_ms else ""
+    return f"{result} ({destination.queued} queued)".strip() if destination.queued else result
+
+
+async def _run_ls(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+        destinations = await cluster.notifications.list()
+    rows = [
+        {
+            "Name": each.name,
+            "URL": each.masked_url,
+            "Receives": "heartbeats" if each.heartbeat else "messages",
+            "LastDelivery": format_ago(each.last_delivery.at_unix_ms) or "never",
+            "Result": _result(each),
+            "AddedBy": each.added_by,
+        }
+        for each in destinations
+    ]
+    print_listing(_DESTINATIONS, rows, arguments)
+    return EXIT_OK
+
+
+def _configure_rm(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("names", nargs="+", metavar="DESTINATION", help="name or URL")
+
+
+async def _run_rm(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+
+        async def remove(name: str) -> None:
+            print((await cluster.notifications.remove(name)).name, flush=True)
+
+        return await for_each(arguments.names, remove)
+
+
+def _configure_test(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", nargs="?", default="", metavar="DESTINATION", help="name or URL (default: all)")
+
+
+async def _run_test(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+        tested = await cluster.notifications.test(arguments.name)
+    for each in tested:
+        print(f"{each.name}: {_result(each)}")
+    return EXIT_ERROR if any(each.last_delivery.error for each in tested) else EXIT_OK
+
+
+ADD: Final = CommandHandler(_configure_add, _run_add)
+LS: Final = CommandHandler(add_list_options, _run_ls)
+RM: Final = CommandHandler(_configure_rm, _run_rm)
+TEST: Final = CommandHandler(_configure_test, _run_test)

@@ -1,0 +1,187 @@
+"""The leader service that looks for problems, and delivers messages and heartbeats."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import closing
+from functools import partial
+from typing import Final
+
+from orch_consensus.errors import ProposalError
+from orch_manager.clock import Clock
+from orch_manager.notifications.decisions import Timers, decide
+from orch_manager.notifications.delivery import run_sender
+from orch_manager.notifications.messages import messages_for, trial_message
+from orch_manager.observability.metrics import ManagerMetrics
+from orch_manager.store.errors import StoreError
+from orch_manager.store.store import Store
+from orch_manager.store.transaction import Transaction
+from orch_model.status.problems import find_problems
+from orch_model.status.snapshot import Snapshot
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Cluster, Delivery, Destination, Notification, NotificationRecord, Notifications
+from orch_support import loggers
+
+_log = loggers.get("notify")
+#: The ID of the only `Notifications` object.
+NOTIFICATIONS_ID: Final = "notifications"
+_PERIOD_S: Final = 2.0
+#: How often to look at a state that has not changed. Some problems arise only because time passes.
+_IDLE_PERIOD_S: Final = 10.0
+_FIRST_RETRY_S: Final = 5.0
+
+
+class Notifier:
+    """Announces problems while this manager leads.
+
+    The record in memory is ahead of the stored one. It is saved before and after each delivery, but a write that fails
+    holds up no message: a full datastore is a problem that people must hear about.
+    """
+
+    def __init__(
+        self, store: Store, snapshot: Callable[[], Awaitable[Snapshot]], metrics: ManagerMetrics, clock: Clock
+    ) -> None:
+        self._store, self._snapshot, self._metrics, self._clock = store, snapshot, metrics, clock
+        self.run_sender = run_sender
+        self.record = NotificationRecord()
+        self._timers: Timers = {}
+
+    def stored(self) -> Notifications:
+        """Returns the stored object, or an empty one."""
+        return self._store.get(Notifications, NOTIFICATIONS_ID) or Notifications()
+
+    async def run(self) -> None:
+        """Runs until cancelled. Without destinations, it only waits for one."""
+        with closing(self._store.signal(Notifications)) as signal:
+            while True:
+                if self.stored().destinations and await self._is_current():
+                    self.record.CopyFrom(self.stored().record)
+                    await self._serve()
+                else:
+                    await signal.wait(_PERIOD_S if self.stored().destinations else None)
+
+    async def test(self, destination: Destination, author: str) -> None:
+        """Sends a test message or a heartbeat now, and records the result."""
+        await self._attempt(destination, trial_message(self._store.all(Cluster)[0], author, self._clock.unix_ms()))
+
+    async def _serve(self) -> None:
+        """Returns when the last destination has been removed."""
+        self._timers = {}
+        senders: dict[str, asyncio.Task[None]] = {}
+        seen_index, seen_s = -1, 0.0
+        async with asyncio.TaskGroup() as group:
+            while destinations := self.stored().destinations:
+                now_s = self._clock.monotonic_s()
+                if self._store.index != seen_index or self._timers or now_s - seen_s >= _IDLE_PERIOD_S:
+                    seen_index, seen_s = self._store.index, now_s
+                    try:
+                        await self._look()
+                    except Exception as error:  # the next leader would fail on the same state
+                        _log.exception("notify.check_failed", error)
+                self._prune()
+                await self._save()
+                senders = {key: task for key, task in senders.items() if not task.done()}
+                for each in destinations:
+                    if each.id not in senders and (each.heartbeat or self.queued(each)):
+                        senders[each.id] = group.create_task((self._beat if each.heartbeat else self._drain)(each))
+                await asyncio.sleep(_PERIOD_S)
+            for task in senders.values():
+                task.cancel()
+
+    async def _look(self) -> None:
+        receivers = [each.id for each in self.stored().destinations if not each.heartbeat]
+        if not receivers:  # whoever is added next hears about the problems that exist then
+            self._timers = {}
+            del self.record.open[:]
+            return
+        snapshot = await self._snapshot()
+        problems = await self._store.read_in_thread("", partial(find_problems, snapshot))
+        decision = decide(self.record, self._timers, problems, snapshot.now_unix_ms)
+        messages = messages_for(decision, snapshot.info.cluster, snapshot.now_unix_ms)
+        for message in messages:
+            message.destination_ids.extend(receivers)
+            _log.info("notify.queued", title=message.title)
+        self._timers = decision.timers
+        self.record = NotificationRecord(
+            open=decision.open,
+            cleared=decision.cleared,
+            outbox=[*self.record.outbox, *messages],
+            deliveries=self.record.deliveries,
+        )
+
+    def queued(self, destination: Destination) -> list[Notification]:
+        """Returns the messages that a destination has yet to receive, oldest first."""
+        return [message for message in self.record.outbox if destination.id in message.destination_ids]
+
+    def _prune(self) -> None:
+        """Drops the messages that are delivered, too old or too many, and the results of removed destinations."""
+        names = {each.id: each.name for each in self.stored().destinations}
+        for key in self.record.deliveries.keys() - names.keys():
+            del self.record.deliveries[key]
+        outbox = self.record.outbox
+        for index, message in reversed(list(enumerate(outbox))):
+            waiting = [names[key] for key in message.destination_ids if key in names]
+            is_old = self._clock.unix_ms() - message.created_at_unix_ms > defaults.NOTIFY_RETRY_MS
+            if not waiting or is_old or len(outbox) - index > defaults.NOTIFY_OUTBOX_MESSAGES:
+                for name in waiting:
+                    _log.error("notify.dropped", destination=name, title=message.title)
+                    self._metrics.notifications.labels(name, "dropped").inc()
+                del outbox[index]
+
+    async def _drain(self, destination: Destination) -> None:
+        """Delivers a destination's messages in order."""
+        delay_s = _FIRST_RETRY_S
+        while queued := self.queued(destination):
+            await self._save()
+            if await self._is_current() and await self._attempt(destination, queued[0]):
+                # The record may have been replaced meanwhile, and other destinations may have got the message.
+                for message in self.queued(destination)[:1]:
+                    if (message.created_at_unix_ms, message.title) == (queued[0].created_at_unix_ms, queued[0].title):
+                        message.destination_ids.remove(destination.id)
+                await self._save()
+            else:
+                await asyncio.sleep(delay_s)
+                delay_s = min(2 * delay_s, defaults.NOTIFY_RETRY_DELAY_MS / 1000)
+
+    async def _beat(self, destination: Destination) -> None:
+        """Sends one heartbeat if the cluster works, and returns when the next one is due."""
+        due_s = self._clock.monotonic_s() + defaults.NOTIFY_HEARTBEAT_MS / 1000 - _PERIOD_S
+        works = await self._is_current() and self._store.engine.status().problem is None
+        if works and not await self._attempt(destination, Notification()):
+            await asyncio.sleep(_FIRST_RETRY_S)
+            await self._attempt(destination, Notification())
+        await asyncio.sleep(due_s - self._clock.monotonic_s() if works else _FIRST_RETRY_S)
+
+    async def _attempt(self, destination: Destination, message: Notification) -> bool:
+        if (url := self.stored().urls.get(destination.id)) is None:
+            return False
+        error = await self.run_sender("heartbeat" if destination.heartbeat else "send", url, message)
+        self.record.deliveries[destination.id].CopyFrom(Delivery(at_unix_ms=self._clock.unix_ms(), error=error))
+        self._metrics.notifications.labels(destination.name, "failed" if error else "ok").inc()
+        if error:
+            _log.warning("notify.failed", destination=destination.name, reason=error)
+        elif not destination.heartbeat:
+            _log.info("notify.sent", destination=destination.name, title=message.title)
+        return not error
+
+    async def _is_current(self) -> bool:
+        """Returns whether a quorum answers. A leader that is cut off must leave the messages to its successor."""
+        try:
+            await self._store.read_barrier()
+        except ProposalError:
+            return False
+        return True
+
+    async def _save(self) -> None:
+        def write(transaction: Transaction) -> None:
+            if transaction.get(Notifications, NOTIFICATIONS_ID) is not None:
+                edited = transaction.edit(Notifications, NOTIFICATIONS_ID)
+                edited.record.CopyFrom(self.record)
+                transaction.update(edited)
+
+        if self.record != self.stored().record:
+            try:
+                await self._store.update(write, reason="notifications")
+            except (StoreError, ProposalError) as error:  # `_serve` tries again
+                _log.debug("notify.save_failed", reason=error)

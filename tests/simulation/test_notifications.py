@@ -1,0 +1,192 @@
+"""The leader's notifications, in virtual time. Only the sending process is replaced."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from orch_consensus.errors import DatastoreFull
+from orch_proto import control_pb2 as control
+from orch_proto.objects_pb2 import Destination, Notification, Notifications
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NOTIFICATIONS
+from orch_rpc.actions import describe
+from orch_rpc.errors import AlreadyExists, InvalidArgument, NotFound
+from simulation.cluster import SimulatedCluster, service, stack
+from simulation.test_node_failure import running_cluster
+from simulation.virtual_time import run
+
+GOOD, BAD = "https://good.example/secret", "https://bad.example/secret"
+
+
+class Outside:
+    """The destinations of a cluster."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self.cluster = cluster
+        self.received: dict[str, list[Notification]] = {GOOD: [], BAD: []}
+        self.down: set[str] = set()
+        cluster.manager.notifier.run_sender = self.send
+
+    async def send(self, action: str, url: str, message: Notification) -> str:
+        await asyncio.sleep(20 if url in self.down else 1)
+        if action != "check" and url not in self.down:
+            self.received[url].append(message)
+        return "it did not answer in time" if url in self.down else ""
+
+    def types(self, url: str = GOOD) -> list[str]:
+        return [message.type for message in self.received[url]]
+
+    async def add(self, url: str, name: str = "", *, heartbeat: bool = False) -> Destination:
+        request = control.AddDestinationRequest(url=url, name=name, heartbeat=heartbeat)
+        return await self.cluster.manager.control._destinations.add(request)
+
+    def listed(self) -> list[Destination]:
+        return self.cluster.manager.control._destinations.described()
+
+    async def power(self, *, on: bool, for_s: float) -> None:
+        self.cluster.agents[0].connected = on
+        await asyncio.sleep(for_s)
+
+    async def change_leader(self) -> None:
+        await self.cluster.stop()
+        await self.cluster.start()
+        self.cluster.manager.notifier.run_sender = self.send
+
+
+@asynccontextmanager
+async def outside_of_cluster() -> AsyncIterator[Outside]:
+    db, agent = service("db", 2), service("agent", 1)
+    db.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="data", target="/data")
+    getattr(agent.mode, "global").SetInParent()
+    cluster = await running_cluster(1, stack(service("web", 4), db, agent))
+    try:
+        yield Outside(cluster)
+    finally:
+        await cluster.finish()
+
+
+@pytest.mark.parametrize("changes_leader", [False, True])
+def test_a_power_cut_and_the_return_are_two_messages(*, changes_leader: bool) -> None:
+    async def scenario() -> None:
+        async with outside_of_cluster() as outside:
+            await outside.add(GOOD)
+            await outside.power(on=False, for_s=62)
+            assert outside.types() == ["failure"]
+            if changes_leader:
+                await outside.change_leader()
+            await outside.power(on=False, for_s=400)
+            await outside.power(on=True, for_s=30)
+            if changes_leader:
+                await outside.change_leader()
+            await asyncio.sleep(100)
+            assert outside.types() == ["failure", "success"]
+            index = outside.cluster.store.index
+            await asyncio.sleep(350)
+            assert (len(outside.types()), outside.cluster.store.index) == (2, index)
+
+    run(scenario())
+
+
+def test_a_destination_that_is_down_delays_no_other_and_gets_its_messages_from_the_next_leader() -> None:
+    async def scenario() -> None:
+        async with outside_of_cluster() as outside:
+            outside.down.add(BAD)
+            await outside.add(BAD)
+            await outside.add(GOOD)
+            await outside.power(on=False, for_s=62)
+            assert outside.types() == ["failure"]
+            await outside.power(on=True, for_s=100)
+            assert [(bool(each.last_delivery.error), each.queued) for each in outside.listed()] == [
+                (True, 2),
+                (False, 0),
+            ]
+            await outside.change_leader()
+            outside.down.clear()
+            await asyncio.sleep(10)
+            assert outside.types(BAD) == outside.types(GOOD) == ["failure", "success"]
+
+    run(scenario())
+
+
+def test_retries_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("orch_proto.defaults.NOTIFY_RETRY_MS", 60_000)
+
+    async def scenario() -> None:
+        async with outside_of_cluster() as outside:
+            outside.down.add(BAD)
+            await outside.add(BAD)
+            await outside.power(on=False, for_s=130)
+            assert not outside.cluster.store.all(Notifications)[0].record.outbox
+            labels = {"destination": "webhook", "result": "dropped"}
+            assert outside.cluster.manager.metrics.registry.get_sample_value("orch_notifications_total", labels) == 1
+
+    run(scenario())
+
+
+def test_a_full_datastore_stops_the_heartbeats_but_no_message() -> None:
+    async def scenario() -> None:
+        async with outside_of_cluster() as outside:
+            await outside.add(GOOD)
+            await outside.add(BAD, heartbeat=True)
+            await asyncio.sleep(170)
+            await outside.power(on=False, for_s=30)
+            assert len(outside.types(BAD)) == 4
+            assert outside.cluster.engine is not None
+            outside.cluster.engine.problem = DatastoreFull("etcd is full", "")
+            await asyncio.sleep(150)
+            assert (outside.types(), len(outside.types(BAD))) == (["failure"], 4)
+            outside.cluster.engine.problem = None
+            await asyncio.sleep(10)
+            await outside.change_leader()
+            await asyncio.sleep(100)
+            assert outside.types() == ["failure"]
+            assert len(outside.types(BAD)) > 4
+
+    run(scenario())
+
+
+def test_urls_are_masked_and_no_call_returns_them() -> None:
+    masks = {
+        GOOD: "https://good.example/***",
+        "http://ann:secret@10.0.0.1:81/?secret": "http://10.0.0.1/***",
+        "https://secret.m.relay.example": "https://***.relay.example/***",
+        "ntfy://secret": "ntfy://***",
+        "tgram://123:secret/4": "tgram://***",
+        "mailtos://ann:secret@example.com?to=ops@example.com": "mailtos://example.com/***",
+        "mailtos://secret:12/3@example.com": "mailtos://***",
+    }
+
+    async def scenario() -> None:
+        async with outside_of_cluster() as outside:
+            api = outside.cluster.manager.control._destinations
+            for url, masked in (*masks.items(), *masks.items()):
+                assert (await outside.add(url)).masked_url == masked
+            assert [each.name for each in outside.listed()][:4] == ["webhook", "webhook-2", "webhook-3", "ntfy"]
+            said = [str(outside.listed()), str(await api.test(GOOD))]
+            for refused in (
+                outside.add("secret"),
+                outside.add("https://a:secret/"),
+                outside.add("https:///secret"),
+                outside.add("ntfy://secret", heartbeat=True),
+                outside.add(BAD, GOOD),
+                outside.add(BAD, "ntfy"),
+                outside.add(GOOD, "other"),
+                api.remove(BAD),
+                outside.cluster.manager.control.List(
+                    control.ListRequest(kind=OBJECT_KIND_NOTIFICATIONS, stale=True), None
+                ),
+            ):
+                with pytest.raises((InvalidArgument, AlreadyExists, NotFound)) as caught:
+                    await refused
+                said.append(str(caught.value))
+            said.append(str(describe("Control/AddDestination", control.AddDestinationRequest(url=GOOD))))
+            said.append(str(describe("Control/RemoveDestination", control.DestinationRequest(name=GOOD))))
+            assert "secret" not in "".join(said)
+            for url in masks:
+                await api.remove(url)
+            assert not outside.cluster.store.all(Notifications)
+
+    run(scenario())

@@ -1,0 +1,128 @@
+"""When problems are announced and cleared, and what the messages say."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from orch_manager.notifications.decisions import Timers, decide
+from orch_manager.notifications.messages import messages_for
+from orch_model.status.problems import ClusterProblem, Severity
+from orch_proto.objects_pb2 import Cluster, Notification, NotificationRecord
+
+NODE = ClusterProblem("node/2", Severity.CRITICAL, "node", "node-2", "is down", "no heartbeat", command="orch node ls")
+OTHER = replace(NODE, key="node/3", name="node-3")
+WEB = ClusterProblem("service/web", Severity.WARNING, "service", "web", "has 2 of 3 replicas", "exit code 1")
+DB = ClusterProblem("service/db", Severity.CRITICAL, "service", "db", "waits", "its volume", caused_by=NODE.key)
+
+
+class Timeline:
+    """Looks at the given problems every two seconds."""
+
+    def __init__(self) -> None:
+        self.record = NotificationRecord()
+        self.timers: Timers = {}
+        self.now_ms = 1_000_000
+        self.sent: list[Notification] = []
+
+    def lasts(self, seconds: int, *problems: ClusterProblem) -> list[str]:
+        """Returns the titles of the messages of that time."""
+        before = len(self.sent)
+        for _ in range(seconds // 2):
+            decision = decide(self.record, self.timers, problems, self.now_ms)
+            self.record, self.timers = NotificationRecord(open=decision.open, cleared=decision.cleared), decision.timers
+            self.sent += messages_for(decision, Cluster(id="c1"), self.now_ms)
+            self.now_ms += 2000
+        return [message.title.removeprefix("[orch c1] ") for message in self.sent[before:]]
+
+
+def test_a_problem_is_announced_once_it_has_lasted_and_cleared_once_it_has_stayed_away() -> None:
+    time = Timeline()
+    assert time.lasts(40, NODE) == []
+    assert time.lasts(2, NODE) == ["node-2 is down"]
+    assert time.lasts(4000, NODE) + time.lasts(60) == []
+    assert time.lasts(2) == ["resolved: node node-2"]
+    assert time.lasts(4000) == []
+    assert time.record == NotificationRecord()
+    assert [message.type for message in time.sent] == ["failure", "success"]
+    assert "Cause: no heartbeat\nRun: orch node ls" in time.sent[0].body
+
+
+def test_short_problems_and_short_recoveries_are_not_reported() -> None:
+    time = Timeline()
+    for _ in range(20):
+        assert time.lasts(30, NODE) + time.lasts(10) == []
+    for _ in range(20):
+        time.lasts(50, NODE)
+        time.lasts(50)
+    assert len(time.sent) == 1
+
+
+def test_slow_flapping_ends_in_silence_until_the_problem_stays_away() -> None:
+    time = Timeline()
+    for _ in range(50):
+        time.lasts(120, DB, NODE)
+        time.lasts(400)
+    assert len(time.sent) == 5
+    assert "keeps coming back" in time.sent[-1].body
+    assert time.lasts(900) == ["resolved: node node-2"]
+
+
+def test_problems_that_appear_together_share_a_message_and_so_does_their_end() -> None:
+    time = Timeline()
+    assert time.lasts(20, NODE) + time.lasts(200, NODE, OTHER) == ["node-2 is down (and 1 more)"]
+    assert time.lasts(100, OTHER) + time.lasts(100) == ["resolved: node node-2 (and 1 more)"]
+
+
+def test_a_consequence_follows_its_cause_and_gets_no_message_of_its_own() -> None:
+    time, late = Timeline(), replace(WEB, caused_by=DB.key)
+    assert time.lasts(38, NODE) + time.lasts(100, DB, NODE) == ["node-2 is down (and 1 more)"]
+    assert time.lasts(1000, DB, NODE, late) + time.lasts(1000, DB, NODE) == []
+    assert time.lasts(120, replace(DB, caused_by="")) == [], "it takes a while to start after the node's return"
+    assert time.lasts(100) == ["resolved: node node-2 (and 1 more)"]
+
+
+def test_a_consequence_that_outlasts_its_cause_is_announced_by_itself() -> None:
+    time = Timeline()
+    time.lasts(100, NODE, DB)
+    assert time.lasts(1000, replace(DB, caused_by="")) == ["resolved: node node-2", "db waits"]
+    assert "Other problems remain" in time.sent[1].body
+    assert time.lasts(100) == ["resolved: service db"]
+
+
+def test_a_lasting_problem_does_not_hide_the_end_of_another() -> None:
+    time = Timeline()
+    time.lasts(100, NODE, WEB)
+    assert time.lasts(1000, WEB) == ["resolved: node node-2"]
+
+
+def test_a_problem_that_gets_worse_is_announced_again() -> None:
+    time, worse = Timeline(), replace(WEB, severity=Severity.CRITICAL, summary="has 0 of 3 replicas")
+    for _ in range(3):
+        time.lasts(100, WEB)
+        time.lasts(100, worse)
+    assert [message.type for message in time.sent] == ["warning", "failure"]
+
+
+def test_a_new_leader_neither_repeats_nor_forgets() -> None:
+    time = Timeline()
+    time.lasts(100, NODE)
+    time.timers = {}
+    assert time.lasts(20) + time.lasts(100, NODE) == []
+    time.timers = {}
+    assert time.lasts(100) == ["resolved: node node-2"]
+
+
+def test_messages_are_short_and_carry_neither_output_nor_markup() -> None:
+    cause = "<!channel> @everyone [click](http://evil) a@sha256:1\r\nBcc: eve \x1b[0m" + "x " * 5000
+    problems = [
+        replace(WEB, key=str(number), summary=cause, cause=cause, output="password=1") for number in range(2000)
+    ]
+    time = Timeline()
+    time.lasts(42, *problems)
+    (message,) = time.sent
+    text = message.title + message.body
+    assert "\n" not in message.title
+    assert not [part for part in ("<", "@everyone", "](", "\r", "\nBcc", "\x1b", "password") if part in text]
+    assert "a@sha256:1" in text
+    assert "and 1992 more" in text
+    assert len(text) < 8000
