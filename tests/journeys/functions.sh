@@ -61,3 +61,17 @@ END
   registry_pid=$!
   curl --silent --insecure --retry 8 --retry-connrefused https://registry.example.com/
 }
+
+# Serves a webhook on port 8099 for two minutes, and writes its requests to ~/webhook.log.
+start_webhook() {
+    timeout 120 python3 -u -c '
+import http.server
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        print(self.rfile.read(int(self.headers.get("Content-Length", 0))).decode())
+        self.send_response(200)
+        self.end_headers()
+    do_GET = do_POST
+http.server.HTTPServer(("172.31.250.1", 8099), Handler).serve_forever()' >~/webhook.log 2>&1 </dev/null &
+    eventually curl -s http://172.31.250.1:8099/
+}

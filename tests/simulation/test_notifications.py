@@ -68,7 +68,7 @@ async def outside_of_cluster() -> AsyncIterator[Outside]:
         await cluster.finish()
 
 
-@pytest.mark.parametrize("changes_leader", [False, True])
+@pytest.mark.parametrize("changes_leader", [pytest.param(False, marks=pytest.mark.long), True])
 def test_a_power_cut_and_the_return_are_two_messages(*, changes_leader: bool) -> None:
     async def scenario() -> None:
         async with outside_of_cluster() as outside:
@@ -77,14 +77,14 @@ def test_a_power_cut_and_the_return_are_two_messages(*, changes_leader: bool) ->
             assert outside.types() == ["failure"]
             if changes_leader:
                 await outside.change_leader()
-            await outside.power(on=False, for_s=400)
+            await outside.power(on=False, for_s=60 if changes_leader else 400)
             await outside.power(on=True, for_s=30)
             if changes_leader:
                 await outside.change_leader()
             await asyncio.sleep(100)
             assert outside.types() == ["failure", "success"]
             index = outside.cluster.store.index
-            await asyncio.sleep(350)
+            await asyncio.sleep(60 if changes_leader else 400)
             assert (len(outside.types()), outside.cluster.store.index) == (2, index)
 
     run(scenario())

@@ -109,9 +109,10 @@ class ClusterApi:
         def by_id(kind: type[T]) -> dict[str, T]:
             return {item.id: item for item in self._store.all(kind)}
 
-        return await self._store.read_in_thread(
-            "", lambda: Snapshot(now_ms, info, by_id(Node), by_id(Stack), by_id(Service), by_id(Task))
-        )
+        def read() -> Snapshot:
+            return Snapshot(now_ms, self._with_objects(info), by_id(Node), by_id(Stack), by_id(Service), by_id(Task))
+
+        return await self._store.read_in_thread("", read)
 
     async def _gather_findings(self, response: control.ClusterInfoResponse, peers: Peers | None) -> None:
         """Adds the other managers' findings about etcd, and notes on each finding who has it."""
@@ -200,7 +201,10 @@ class ClusterApi:
         return response
 
     def _own_view(self, probed: Sequence[MemberView] = ()) -> control.ClusterInfoResponse:
-        response, nodes = self._managers_view(probed), self._store.all(Node)
+        return self._with_objects(self._managers_view(probed))
+
+    def _with_objects(self, response: control.ClusterInfoResponse) -> control.ClusterInfoResponse:
+        nodes = self._store.all(Node)
         response.quota_usage.extend(quota_usage(self._store, current_call().caller.stack_prefix))
         response.stacks = len(self._store.all(Stack))
         response.services = sum(not is_standalone(service) for service in self._store.all(Service))

@@ -10,7 +10,8 @@ from orch_model.status.problems import ClusterProblem
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Announcement, NotificationRecord
 
-#: Since when a problem, by key, has been present (True) or absent (False) contrary to what was announced.
+#: Since when an object has had a problem that is news (True), or has been free of its announced ones (False).
+#: They are kept by object, because the cause of a service's trouble can change while the trouble lasts.
 Timers = Mapping[tuple[str, bool], int]
 
 
@@ -44,11 +45,13 @@ def decide(record: NotificationRecord, timers: Timers, problems: Sequence[Cluste
         if roots[problem.key] == problem.key or problem.key not in known
         if (wait_ms := _wait_ms(problem, known.get(problem.key)))
     }
-    states = [*((key, True) for key in waits), *((key, False) for key in known if key not in present)]
+    subjects = {problem.key: _subject(problem) for problem in problems}
+    recovered = {each.subject for each in known.values()}.difference(subjects.values())
+    states = [*((subjects[key], True) for key in waits), *((subject, False) for subject in recovered)]
     timers = {state: min(timers.get(state, now_ms), now_ms) for state in states}
 
     def due_roots(early_ms: int) -> set[str]:
-        return {roots[key] for key, wait_ms in waits.items() if now_ms - timers[key, True] >= wait_ms - early_ms}
+        return {roots[key] for key, ms in waits.items() if now_ms - timers[subjects[key], True] >= ms - early_ms}
 
     due = due_roots(0) and due_roots(defaults.NOTIFY_GATHER_MS)
     rank = {root: index for index, root in enumerate(dict.fromkeys(roots.values()))}
@@ -59,11 +62,11 @@ def decide(record: NotificationRecord, timers: Timers, problems: Sequence[Cluste
     for problem in announce:
         known[problem.key] = new = _announcement(problem, now_ms, is_consequence=problem.key not in due)
         new.is_flapping = not new.is_consequence and earlier[problem.key] + 1 >= defaults.NOTIFY_FLAPPING_COUNT
-        timers.pop((problem.key, True), None)
+        timers.pop((new.subject, True), None)
 
     def is_gone(each: Announcement, for_ms: int) -> bool:
         for_ms = defaults.NOTIFY_FLAPPING_CLEAR_MS if each.is_flapping else for_ms
-        return now_ms - timers.get((each.key, False), now_ms) >= for_ms
+        return now_ms - timers.get((each.subject, False), now_ms) >= for_ms
 
     clear = _over(known.values(), is_gone, 0) and _over(known.values(), is_gone, defaults.NOTIFY_GATHER_MS)
     cleared += [Announcement(key=each.key, at_unix_ms=now_ms) for each in clear if not each.is_consequence]
@@ -89,10 +92,14 @@ def _wait_ms(problem: ClusterProblem, announced: Announcement | None) -> int:
     return defaults.NOTIFY_ANNOUNCE_MS if announced is None or problem.severity > announced.severity else 0
 
 
+def _subject(problem: ClusterProblem) -> str:
+    return problem.name if problem.kind == "cluster" else f"{problem.kind} {problem.name}"
+
+
 def _announcement(problem: ClusterProblem, at_unix_ms: int, *, is_consequence: bool) -> Announcement:
     return Announcement(
         key=problem.key,
-        subject="the cluster" if problem.kind == "cluster" else f"{problem.kind} {problem.name}",
+        subject=_subject(problem),
         severity=problem.severity,
         at_unix_ms=at_unix_ms,
         is_consequence=is_consequence,

@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import closing
-from functools import partial
 from typing import Final
 
 from orch_consensus.errors import ProposalError
 from orch_manager.clock import Clock
 from orch_manager.notifications.decisions import Timers, decide
 from orch_manager.notifications.delivery import run_sender
-from orch_manager.notifications.messages import messages_for, trial_message
+from orch_manager.notifications.messages import messages_for, trial_message, without_output
 from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.store.errors import StoreError
 from orch_manager.store.store import Store
@@ -96,7 +95,7 @@ class Notifier:
             del self.record.open[:]
             return
         snapshot = await self._snapshot()
-        problems = await self._store.read_in_thread("", partial(find_problems, snapshot))
+        problems = await self._store.read_in_thread("", lambda: find_problems(without_output(snapshot)))
         decision = decide(self.record, self._timers, problems, snapshot.now_unix_ms)
         messages = messages_for(decision, snapshot.info.cluster, snapshot.now_unix_ms)
         for message in messages:

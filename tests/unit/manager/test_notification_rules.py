@@ -4,10 +4,21 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from orch_manager.notifications.decisions import Timers, decide
-from orch_manager.notifications.messages import messages_for
-from orch_model.status.problems import ClusterProblem, Severity
-from orch_proto.objects_pb2 import Cluster, Notification, NotificationRecord
+from orch_manager.notifications.messages import messages_for, without_output
+from orch_model.status.problems import ClusterProblem, Severity, find_problems
+from orch_model.status.snapshot import Snapshot
+from orch_proto.objects_pb2 import Cluster, Notification, NotificationRecord, Service, Task
+from orch_proto.types_pb2 import (
+    FAILURE_REASON_HOOK,
+    FAILURE_REASON_UNHEALTHY,
+    TASK_STATE_FAILED,
+    TASK_STATE_RUNNING,
+    TASK_STATE_STARTING,
+    FailureReason,
+)
 
 NODE = ClusterProblem("node/2", Severity.CRITICAL, "node", "node-2", "is down", "no heartbeat", command="orch node ls")
 OTHER = replace(NODE, key="node/3", name="node-3")
@@ -103,6 +114,15 @@ def test_a_problem_that_gets_worse_is_announced_again() -> None:
     assert [message.type for message in time.sent] == ["warning", "failure"]
 
 
+def test_a_service_whose_cause_keeps_changing_is_announced_and_not_cleared() -> None:
+    time, unhealthy = Timeline(), replace(WEB, key="service/web/health", summary="fails its health check")
+    for seconds in (20, 20, 100, 100, 100):
+        time.lasts(seconds, WEB)
+        time.lasts(seconds, unhealthy)
+    assert [message.type for message in time.sent] == ["warning", "warning"]
+    assert time.lasts(100) == ["resolved: service web"]
+
+
 def test_a_new_leader_neither_repeats_nor_forgets() -> None:
     time = Timeline()
     time.lasts(100, NODE)
@@ -126,3 +146,18 @@ def test_messages_are_short_and_carry_neither_output_nor_markup() -> None:
     assert "a@sha256:1" in text
     assert "and 1992 more" in text
     assert len(text) < 8000
+
+
+@pytest.mark.parametrize("reason", [None, FAILURE_REASON_UNHEALTHY, FAILURE_REASON_HOOK])
+def test_the_output_of_health_checks_and_hooks_stays_in_the_cluster(reason: FailureReason.ValueType | None) -> None:
+    service, task = Service(id="s"), Task(id="t", service_id="s", slot=1, desired_state=TASK_STATE_RUNNING)
+    service.spec.annotations.name, service.spec.mode.replicated.replicas = "web", 1
+    if reason is None:
+        task.status.state = TASK_STATE_STARTING
+        task.status.health.failing_streak, task.status.health.last_output = 2, "password=1"
+    else:
+        task.status.state, task.status.reason, task.status.error = TASK_STATE_FAILED, reason, "it said: password=1"
+    snapshot = Snapshot(1_000_000, services={"s": service}, tasks={"t": task})
+    (problem,) = find_problems(without_output(snapshot))
+    assert "password" not in str(problem)
+    assert "password" in str(find_problems(snapshot))
