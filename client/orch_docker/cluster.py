@@ -62,7 +62,7 @@ def read_cluster_spec(document: Document, stored: ClusterSpec) -> ClusterSpec:
     Raises:
         InvalidDocumentError: A setting is not valid or not supported.
     """
-    _refuse_unsupported(document)
+    _refuse_unsupported(document, stored.annotations.name)
     spec = ClusterSpec()
     spec.CopyFrom(stored)
     if "Labels" in document:
@@ -83,9 +83,9 @@ def _duration_ms(document: Document, key: str) -> int:
     return -(-document.integer(key) // NS_PER_MS)  # rounded up, because 0 means no change
 
 
-def _refuse_unsupported(document: Document) -> None:
-    if document.text("Name") not in {"", "default"}:
-        raise document.error("Name", 'the cluster must be named "default"')
+def _refuse_unsupported(document: Document, name: str) -> None:
+    if document.text("Name") not in {"", "default", name}:
+        raise document.error("Name", "the cluster can be renamed only with `orch cluster update --name`")
     raft, ca = document.child("Raft"), document.child("CAConfig")
     for key, fixed in _RAFT.items():
         if raft.integer(key) not in {0, fixed}:

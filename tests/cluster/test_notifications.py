@@ -69,7 +69,11 @@ def test_a_power_cut_and_the_return_are_exactly_two_messages(healthy_cluster: Pl
             assert name in messages()[1]["title"]
             assert [each["Subject"] for each in mail.mails] == [each["title"] for each in messages()]
             assert sum(request.method == "GET" for request in hook.requests) >= 2
-            assert "t0ps3cret" not in notify("ls", "--format", "json") + cluster.orch("events", "--audit", "--since", "1h").stdout
+            assert (
+                "t0ps3cret"
+                not in notify("ls", "--format", "json")
+                + cluster.orch("events", "--audit", "--since", "1h", "--no-follow").stdout
+            )
             for node in cluster.nodes:
                 files = [path for path in node.state_dir.rglob("*") if _is_plain_file(path)]
                 assert not [path for path in files if b"t0ps3cret" in path.read_bytes()]

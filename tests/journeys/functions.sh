@@ -73,5 +73,4 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.end_headers()
     do_GET = do_POST
 http.server.HTTPServer(("172.31.250.1", 8099), Handler).serve_forever()' >~/webhook.log 2>&1 </dev/null &
-    eventually curl -s http://172.31.250.1:8099/
 }

@@ -185,6 +185,11 @@ def test_urls_are_masked_and_no_call_returns_them() -> None:
             said.append(str(describe("Control/AddDestination", control.AddDestinationRequest(url=GOOD))))
             said.append(str(describe("Control/RemoveDestination", control.DestinationRequest(name=GOOD))))
             assert "secret" not in "".join(said)
+            kinds = {
+                event.kind async for event in outside.cluster.manager.control._events.events(control.EventsRequest())
+            }
+            assert kinds
+            assert OBJECT_KIND_NOTIFICATIONS not in kinds
             for url in masks:
                 await api.remove(url)
             assert not outside.cluster.store.all(Notifications)

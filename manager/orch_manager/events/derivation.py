@@ -16,7 +16,7 @@ from orch_proto import control_pb2 as control
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, EventLevel
-from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, StoreChanges, Task, Volume, VolumeCopy
+from orch_proto.objects_pb2 import Cluster, Node, Notifications, Service, Stack, StoreChanges, Task, Volume, VolumeCopy
 from orch_support import loggers
 
 _log = loggers.get("events")
@@ -91,7 +91,7 @@ class EventDeriver:
 
     def _events_of(self, transaction: StoreChanges, change: Event) -> list[ClusterEvent]:
         item = change.new or change.old
-        if item is None or isinstance(item, VolumeCopy):
+        if item is None or isinstance(item, VolumeCopy | Notifications):
             return []
         facts = list(self._facts(change.old, change.new, by_user=bool(transaction.author)))
         swarm = swarm_events(change, transaction.proposed_at_unix_ms)

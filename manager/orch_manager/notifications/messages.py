@@ -48,7 +48,7 @@ def messages_for(decision: Decision, cluster: Cluster, now_ms: int) -> list[Noti
         lines = []
         for problem in problems[:_MOST]:
             lines.append(f"{problem.name} {problem.summary}")
-            details = (("Cause", problem.cause), ("Advice", problem.advice), ("Run", problem.command))
+            details = (("Cause", problem.cause), ("Advice", problem.advice), ("Command", problem.command))
             lines += [f"{label}: {text}" for label, text in details if text]
             if problem.key in flapping:
                 lines.append("This keeps coming back. The next message about it follows once it has stayed away.")

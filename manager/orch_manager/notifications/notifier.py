@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, suppress
+from dataclasses import replace
 from typing import Final
 
 from orch_consensus.errors import ProposalError
 from orch_manager.clock import Clock
+from orch_manager.events.reader import EventReader
 from orch_manager.notifications.decisions import Timers, decide
 from orch_manager.notifications.delivery import run_sender
 from orch_manager.notifications.messages import messages_for, trial_message, without_output
@@ -19,7 +21,9 @@ from orch_manager.store.transaction import Transaction
 from orch_model.status.problems import find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
+from orch_proto.control_pb2 import EVENT_LEVEL_WARNING, ClusterEvent, EventsRequest
 from orch_proto.objects_pb2 import Cluster, Delivery, Destination, Notification, NotificationRecord, Notifications
+from orch_rpc.errors import Unavailable
 from orch_support import loggers
 
 _log = loggers.get("notify")
@@ -29,6 +33,8 @@ _PERIOD_S: Final = 2.0
 #: How often to look at a state that has not changed. Some problems arise only because time passes.
 _IDLE_PERIOD_S: Final = 10.0
 _FIRST_RETRY_S: Final = 5.0
+#: How many events to look at.
+_FAILURES: Final = 1000
 
 
 class Notifier:
@@ -39,9 +45,17 @@ class Notifier:
     """
 
     def __init__(
-        self, store: Store, snapshot: Callable[[], Awaitable[Snapshot]], metrics: ManagerMetrics, clock: Clock
+        self,
+        store: Store,
+        snapshot: Callable[[], Awaitable[Snapshot]],
+        events: EventReader,
+        metrics: ManagerMetrics,
+        clock: Clock,
     ) -> None:
         self._store, self._snapshot, self._metrics, self._clock = store, snapshot, metrics, clock
+        self._event_reader = events
+        self._events: list[ClusterEvent] = []
+        self._events_due_s = 0.0
         self.run_sender = run_sender
         self.record = NotificationRecord()
         self._timers: Timers = {}
@@ -94,7 +108,8 @@ class Notifier:
             self._timers = {}
             del self.record.open[:]
             return
-        snapshot = await self._snapshot()
+        events = await self._recent_failures()
+        snapshot = replace(await self._snapshot(), events=events)
         problems = await self._store.read_in_thread("", lambda: find_problems(without_output(snapshot)))
         decision = decide(self.record, self._timers, problems, snapshot.now_unix_ms)
         messages = messages_for(decision, snapshot.info.cluster, snapshot.now_unix_ms)
@@ -108,6 +123,15 @@ class Notifier:
             outbox=[*self.record.outbox, *messages],
             deliveries=self.record.deliveries,
         )
+
+    async def _recent_failures(self) -> list[ClusterEvent]:
+        if self._clock.monotonic_s() >= self._events_due_s:
+            self._events_due_s = self._clock.monotonic_s() + _IDLE_PERIOD_S
+            since_ms = self._clock.unix_ms() - defaults.STATUS_RECENT_MS
+            request = EventsRequest(since_unix_ms=since_ms, last=_FAILURES, min_level=EVENT_LEVEL_WARNING)
+            with suppress(Unavailable):  # the tasks show most of it
+                self._events = [event async for event in self._event_reader.events(request)]
+        return self._events
 
     def queued(self, destination: Destination) -> list[Notification]:
         """Returns the messages that a destination has yet to receive, oldest first."""

@@ -185,7 +185,9 @@ class Manager:
             version=options.version,
             peers=peers,
         )
-        self.notifier = Notifier(self.store, cluster.snapshot, self.metrics, self._clock)
+        self.events = EventRecorder(self.store, options.state_dir / "events", self._clock, peers)
+        events = EventReader(self.store, self.events, self._clock, options.node_id)
+        self.notifier = Notifier(self.store, cluster.snapshot, events, self.metrics, self._clock)
         self.leader_services = LeaderServices(
             self.store,
             self.registry,
@@ -201,7 +203,6 @@ class Manager:
         )
         audit_files = AuditFiles(options.audit_dir)
         self._audit = AuditLog(audit_files, options.node_id, self._clock.unix_ms)
-        self.events = EventRecorder(self.store, options.state_dir / "events", self._clock, peers)
         permits = NodePermits()
         delivery = ImageDelivery(self.store, broker, calls, permits)
         self._relays = RelayService(self.store, broker, delivery, permits)
@@ -218,7 +219,7 @@ class Manager:
             calls=calls,
             cluster=cluster,
             audit=AuditReader(self.store, audit_files, options.node_id, peers),
-            events=EventReader(self.store, self.events, self._clock, options.node_id),
+            events=events,
             migration=Migrator(self.store, self._migration),
             destinations=DestinationApi(self.store, self.notifier, self._ids),
         )

@@ -55,7 +55,7 @@ def test_a_problem_is_announced_once_it_has_lasted_and_cleared_once_it_has_staye
     assert time.lasts(4000) == []
     assert time.record == NotificationRecord()
     assert [message.type for message in time.sent] == ["failure", "success"]
-    assert "Cause: no heartbeat\nRun: orch node ls" in time.sent[0].body
+    assert "Cause: no heartbeat\nCommand: orch node ls" in time.sent[0].body
 
 
 def test_short_problems_and_short_recoveries_are_not_reported() -> None:

@@ -28,14 +28,14 @@ def without_tunables(spec: ClusterSpec) -> ClusterSpec:
     stripped = ClusterSpec()
     stripped.CopyFrom(spec)
     stripped.ClearField("policy")
-    stripped.annotations.ClearField("labels")
+    stripped.ClearField("annotations")
     stripped.ClearField("ca")
     stripped.dispatcher.ClearField("heartbeat_period_ms")
     stripped.orchestration.ClearField("task_history_limit")
     stripped.network.ClearField("data_path_port")
     stripped.ClearField("quotas")
     # An empty submessage is equivalent to an absent one.
-    for part in ("annotations", "dispatcher", "orchestration", "network"):
+    for part in ("dispatcher", "orchestration", "network"):
         if not getattr(stripped, part).ByteSize():
             stripped.ClearField(part)
     return stripped
