@@ -27,6 +27,7 @@ from playwright.async_api import Browser, CDPSession, Page, async_playwright
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 import orch
+from orch_model.labels import NAMESPACE_LABEL
 from orch_playground.page import page_command
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import ApplyStackRequest
@@ -68,6 +69,7 @@ def stack(number: int) -> specs.StackSpec:
         service.annotations.name, service.mode.replicated.replicas = f"{spec.name}_web{index}", REPLICAS
         service.task.container.image, service.task.resources.limits.memory_bytes = f"web:1.{number}", 384 * MIB
         service.task.container.env.extend(f"SETTING_{count:04}={'x' * 35}" for count in range(20))
+        service.annotations.labels[NAMESPACE_LABEL] = spec.name
         service.task.networks.add(target=f"{spec.name}_default")
     spec.services[0].endpoint.ports.add(target_port=80, published_port=8000 + number)
     return spec

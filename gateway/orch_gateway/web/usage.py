@@ -15,7 +15,7 @@ from orch_gateway.web.calls import Call, Route
 from orch_gateway.web.feed import Feed, encode
 from orch_model.enums import enum_word
 from orch_proto import defaults
-from orch_proto.types_pb2 import FailureReason
+from orch_proto.types_pb2 import FAILURE_REASON_OOM, FailureReason
 from orch_support.clock import now_unix_ms
 
 _PERIOD_MS: Final = defaults.USAGE_FINE_STEP_MS
@@ -152,12 +152,15 @@ async def _read_service(feed: Feed, service_id: str, span_ms: int, wait_ms: int)
 
 
 def _task_line(curve: UsageCurve) -> Json:
-    about = curve.about
-    return _line(about.first_step, curve.cpu_peak, curve.memory, task=about.task_id, slot=about.slot) | {
+    about, cpu = curve.about, curve.cpu_peak
+    if about.failure and cpu and not cpu[-1]:
+        cpu = cpu[:-1]  # the step of its end may have no reading
+    failure = "out of memory" if about.failure == FAILURE_REASON_OOM else enum_word(FailureReason, about.failure)
+    return _line(about.first_step, cpu, curve.memory, task=about.task_id, slot=about.slot) | {
         "node": curve.node_id,
         "started": about.since_unix_ms,
         "ended": about.until_unix_ms,
-        "failure": enum_word(FailureReason, about.failure) if about.failure else "",
+        "failure": failure.replace("_", " ") if about.failure else "",
     }
 
 

@@ -81,7 +81,7 @@ def test_pages_share_their_figures(tmp_path: Path, monkeypatch: pytest.MonkeyPat
             charts = [await pages.first("usage.chart", kind="service", id=service, hours=1) for _ in range(5)]
             assert node.usage_calls == 3
             assert (charts[0]["lanes"], charts[0]["hidden"]) == ([12, *range(1, 10)], 2)
-            assert [line["task"] for line in charts[0]["lines"] if line["failure"] == "oom"] == [victim.id]
+            assert [line["task"] for line in charts[0]["lines"] if line["failure"] == "out of memory"] == [victim.id]
             (line,) = (await pages.first("usage.chart", kind="stack", id=stack, hours=24))["lines"]
             assert max(line["memory"]) > 10 * min(task["memory"] for task in tasks.values())
             with pytest.raises(orch.NotFound):

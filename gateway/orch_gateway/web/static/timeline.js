@@ -13,7 +13,7 @@ const KEYS = { ...ARROWS, PageDown: -10, PageUp: 10, Home: -Infinity, End: Infin
  * The pointer or the arrow keys select a step, whose values are shown and announced.
  * @param period `{since, step, steps}` in milliseconds.
  * @param plots `{label, format, base, limit, limitName, lines: [{name, first, values}]}`. A value may be null.
- * @param lanes `{name, bars: [{id, started, ended, state, text, reason}]}`.
+ * @param lanes `{name, bars: [{id, started, ended, state, text, reason, title}]}`.
  * @param marks `{at, text}`, newest first.
  */
 export function Timeline({ period, plots, lanes, marks }) {
@@ -109,6 +109,7 @@ function Lane({ lane, axis: { since, left, right, x }, y }) {
   function life(bar) {
     const length = x(bar.ended || now.value) - x(bar.started);
     return html`<g class="life ${bar.state}" key=${bar.id} data-task=${bar.id}>
+      ${bar.title && html`<title>${bar.title}</title>`}
       <rect x=${Math.min(x(bar.started), right - 2)} y=${y + 3} width=${Math.max(2, length - 1)} height="14" rx="2" />
       ${length > bar.text.length * CHARACTER + 12 && html`<text x=${x(bar.started) + 7} y=${y + 14}>${bar.text}</text>`}
     </g>`;
@@ -130,8 +131,8 @@ function readings(plot, index) {
 function readout(plot, index, hasRoom) {
   const found = readings(plot, index);
   const text = ({ name, value }) => `${name && `${name}: `}${plot.format(value)}`;
-  if (found.length > (hasRoom ? 4 : 1)) return `highest is ${text(found[0])}`;
-  return found.map(text).sort().join(" · ");
+  if (found.length <= (hasRoom ? 4 : 1)) return found.map(text).sort().join(" · ");
+  return `highest: ${plot.format(found[0].value)} (${found[0].name.replace(/^\d+$/, "replica $&")})`;
 }
 
 function Plot({ plot, axis, y, index }) {
@@ -150,12 +151,14 @@ function Plot({ plot, axis, y, index }) {
   const unit = plot.base ** Math.floor(Math.log(most * 0.8) / Math.log(plot.base));
   const level = limit || unit * [5, 2, 1].find((factor) => factor * unit <= most * 0.8 || factor === 1);
   const leader = readings(plot, index)[0]?.name ?? plot.lines.at(-1)?.name;
+  const isLimit = limit && plot.limitName === "limit";
   const limitText = `${plot.limitName} ${plot.format(plot.limit || 0)}`;
   return html`<g class="plot">
     <path d="M${left} ${y + PLOT}H${right}" class="grid" />
-    <path d="M${left} ${height(level)}H${right}" class=${limit ? "limit" : "grid"} />
-    ${plot.lines.map(({ name }, row) => html`<path d=${paths[row]} class="curve ${name === leader ? "most" : ""}" />`)}
-    <text x=${left + 4} y=${height(level)} dy="12" class=${limit ? "warning" : null}>
+    <path d="M${left} ${height(level)}H${right}" class=${isLimit ? "limit" : "grid"} />
+    <path d=${paths.filter((_, row) => plot.lines[row].name !== leader).join("")} class="curve" />
+    <path d=${paths.filter((_, row) => plot.lines[row].name === leader).join("")} class="curve most" />
+    <text x=${left + 4} y=${height(level)} dy="12" class=${isLimit ? "warning" : null}>
       ${limit ? limitText : plot.format(level)}
     </text>
     <text x=${left} y=${y - 8}>

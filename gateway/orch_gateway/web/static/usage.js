@@ -1,5 +1,5 @@
 // What nodes, services and tasks use. The gateway asks the nodes only while a page is visible.
-import { bytes, cores, plural } from "./format.js";
+import { bytes, clock, cores, plural } from "./format.js";
 import { Choice, Empty, Failure, Loading } from "./parts.js";
 import { useStream } from "./socket.js";
 import { hasEnded, nodeName, nodes, services, shortName, sorted, stacks } from "./state.js";
@@ -85,7 +85,8 @@ function Chart({ kind, id, data }) {
   const plots = useMemo(() => plotsOf(kind, data, limits), [data, ...limits]);
   const lanes = service ? lanesOf(service, data) : [];
   if (!data.lines.length && !lanes.some((lane) => lane.bars.length)) {
-    return html`<${Empty}>No usage was recorded in this period. Nodes take a reading every 10 seconds.<//>`;
+    const text = data.silent.length ? "No figures have arrived." : "No usage was recorded in this period.";
+    return html`<${Empty}>${text} Nodes take a reading every 10 seconds.<//>`;
   }
   const marks = (stack?.versions ?? []).map(({ at, number }) => ({ at, text: `version ${number}` }));
   return html`<${Timeline} period=${data} plots=${plots} lanes=${lanes} marks=${marks} />`;
@@ -115,7 +116,8 @@ function plotsOf(kind, data, [cpuLimit, memoryLimit]) {
 /** The tasks that the cluster knows are live. The nodes also remember older ones, but know less about them. */
 function lanesOf(service, data) {
   const remembered = data.lines.map(({ task, failure, ...line }) => {
-    return [task, { ...line, id: task, state: failure ? "failed" : "finished", reason: failure }];
+    const title = `${failure ? `Failed (${failure})` : "Finished"} at about ${clock(line.ended, false)}`;
+    return [task, { ...line, id: task, state: failure ? "failed" : "finished", reason: failure, title }];
   });
   const known = service.tasks.filter((task) => task.started).map((task) => [task.id, task]);
   const byLane = Map.groupBy(new Map([...remembered, ...known]).values(), (task) => task.slot || task.node);
