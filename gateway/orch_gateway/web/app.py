@@ -5,19 +5,21 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import math
 import re
 import socket
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import Final
+from typing import Final, cast
 
 from aiohttp import WSCloseCode, web
 from aiohttp.typedefs import Handler
 
 from orch import InvalidArgument, OrchError, ResourceExhausted, Unauthenticated
 from orch_gateway.web.certificate import PageCertificate
+from orch_gateway.web.connection import PageConnection
 from orch_gateway.web.feed import Feeds
 from orch_gateway.web.files import serve_file
 from orch_gateway.web.origins import SECURITY_HEADERS, Origins
@@ -27,8 +29,7 @@ from orch_proto import defaults
 from orch_rpc.addresses import Address
 from orch_rpc.rate_limit import RateLimit
 
-_REQUEST_S: Final = defaults.PAGE_REQUEST_MS / 1000
-_SWEEP_INTERVAL_S: Final = 1.0
+_HEARTBEAT_S: Final = 30.0
 _SHUTDOWN_GRACE_S: Final = 0.5
 _SECRET: Final = re.compile(r"[0-9a-f]{1,64}")
 _SIGN_IN_BYTES: Final = 1024
@@ -47,8 +48,8 @@ class PageServer:
         self._origins = origins
         self._feeds = Feeds()
         self._guesses = RateLimit(1, defaults.SIGN_IN_ATTEMPTS)
-        #: The address and the deadline of each connection that is not signed in, oldest first.
-        self._anonymous: dict[asyncio.BaseProtocol, tuple[str, asyncio.Timeout]] = {}
+        #: The connections that are not signed in, oldest first.
+        self._anonymous: dict[PageConnection, None] = {}
         #: If it is a set, it collects the tokens of the sessions that begin here.
         self.tokens: set[str] | None = None
         app = web.Application(middlewares=[self._guard], client_max_size=_SIGN_IN_BYTES)
@@ -57,9 +58,7 @@ class PageServer:
         app.router.add_get("/socket", self._socket, allow_head=False)
         app.router.add_get("/{path:.*}", serve_file)
         app.on_response_prepare.append(_add_headers)
-        self._runner = web.AppRunner(
-            app, access_log=None, shutdown_timeout=_SHUTDOWN_GRACE_S, handler_cancellation=True, auto_decompress=False
-        )
+        self._runner = web.AppRunner(app, shutdown_timeout=_SHUTDOWN_GRACE_S, handler_cancellation=True)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -77,33 +76,33 @@ class PageServer:
     async def serve(self, client: socket.socket, *, is_tls: bool = False) -> None:
         """Serves a connection until it closes or the task is cancelled. Raises `OrchError` without a certificate."""
         assert self._runner.server is not None
-        protocol, loop = self._runner.server(), asyncio.get_running_loop()
         with client, suppress(OSError):
-            async with asyncio.timeout(_REQUEST_S) as deadline:
-                self._anonymous[protocol] = client.getpeername()[0], deadline
-                transport = None
+            async with asyncio.timeout(None) as deadline:
+                connection = PageConnection(self._runner.server, client.getpeername()[0], deadline)
+                self._anonymous[connection] = None
                 try:
                     self._make_room()
                     tls = await self._certificate.context(client) if is_tls and self._certificate else None
-                    transport, _ = await loop.connect_accepted_socket(lambda: protocol, client.dup(), ssl=tls)
-                    while protocol.connected:  # noqa: ASYNC110 - aiohttp offers no event
-                        await asyncio.sleep(_SWEEP_INTERVAL_S)
+                    await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, client.dup(), ssl=tls)
+                    await connection.closed.wait()
                 finally:
-                    self._anonymous.pop(protocol, None)
-                    if transport is not None and protocol.connected:
-                        transport.abort()
+                    self._anonymous.pop(connection, None)
+                    connection.closed.set()
+                    if connection.transport is not None:
+                        connection.transport.abort()
 
     def _make_room(self) -> None:
         """Drops old connections instead of refusing new ones, so that idle connections cannot lock anyone out."""
         if len(self._anonymous) > defaults.PAGE_ANONYMOUS_CONNECTIONS:
-            ((busiest, _),) = Counter(host for host, _ in self._anonymous.values()).most_common(1)
-            oldest = next(protocol for protocol, (host, _) in self._anonymous.items() if host == busiest)
-            _move(self._anonymous.pop(oldest)[1], 0)
+            ((busiest, _),) = Counter(each.host for each in self._anonymous).most_common(1)
+            oldest = next(each for each in self._anonymous if each.host == busiest)
+            del self._anonymous[oldest]
+            oldest.allow(0, 0)
+            oldest.closed.set()
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        if request.protocol in self._anonymous:
-            _move(self._anonymous[request.protocol][1], _REQUEST_S)
+        cast("PageConnection", request.protocol).allow()
         self._origins.check_host(request)
         if request.match_info.handler is not serve_file:
             self._origins.check_origin(request)
@@ -136,14 +135,16 @@ class PageServer:
 
     async def _socket(self, request: web.Request) -> web.WebSocketResponse:
         """Serves a page whose first message holds its token. No cookie is involved, since ports share cookies."""
-        page = web.WebSocketResponse(max_msg_size=defaults.GATEWAY_BODY_BYTES, heartbeat=_REQUEST_S, timeout=1)
+        page = web.WebSocketResponse(max_msg_size=defaults.GATEWAY_BODY_BYTES, heartbeat=_HEARTBEAT_S, timeout=1)
+        connection = cast("PageConnection", request.protocol)
+        connection.allow(_SIGN_IN_BYTES)
         await page.prepare(request)
         try:
             token = _secret((await page.receive()).data, "token")
             viewer = await self._sessions.viewer(token, _address(request))
             with self._sessions.watching(token, viewer.principal.name) as ended:
-                if anonymous := self._anonymous.pop(request.protocol, None):
-                    _move(anonymous[1], None)
+                self._anonymous.pop(connection, None)
+                connection.allow(math.inf, math.inf)
                 await page.send_json({"user": viewer.principal.name})
                 serving = asyncio.create_task(serve_calls(page, viewer, self._feeds))
                 try:
@@ -169,11 +170,6 @@ def _secret(message: object, name: str) -> str:
             if _SECRET.fullmatch(secret := json.loads(message)[name]):
                 return str(secret)
     raise InvalidArgument(f"this is not a valid {name}", "", "run `orch ui`, and use the address that it prints")
-
-
-def _move(deadline: asyncio.Timeout, delay_s: float | None) -> None:
-    if not deadline.expired():
-        deadline.reschedule(None if delay_s is None else asyncio.get_running_loop().time() + delay_s)
 
 
 def _address(request: web.Request) -> str:

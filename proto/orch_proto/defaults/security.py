@@ -143,6 +143,7 @@ PAGE_ANONYMOUS_CONNECTIONS: Final = _group.add(
     "connections that are not signed in", 256, "count", "limit", "the busiest address loses its oldest"
 )
 PAGE_REQUEST_MS: Final = _group.add("time for a request to the page", 30_000, "ms", "limit", "includes the wait for it")
+PAGE_REQUEST_BYTES: Final = _group.add("size of a request to the page", 32 * KIB, "bytes", "limit", "until it signs in")
 PAGE_USER_SOCKETS: Final = _group.add("open pages per user", 64, "count", "limit", "on each manager")
 PAGE_CERTIFICATE_MS: Final = _group.add(
     "lifetime of the page's certificate", 30 * 86_400_000, "ms", "default", "from the cluster's CA; replaced halfway"

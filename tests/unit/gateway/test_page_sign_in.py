@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import socket
 import ssl
@@ -32,6 +33,7 @@ from orch import (
 from orch_agent.gateway.activation import GatewayActivator, gateway_command
 from orch_agent.gateway.node_sockets import open_node_sockets
 from orch_agent.gateway.page_socket import PageOptions, PageSocket
+from orch_gateway.web.routes import ROUTES
 from orch_proto import defaults
 from orch_rpc.addresses import Address
 from orch_rpc.certificates import new_key, new_request
@@ -132,6 +134,7 @@ def test_every_role_signs_in_once_and_out_for_good(tmp_path: Path) -> None:
             assert (await browser.open(code))[1] == SIGNED_OUT, "a code is not a token"
             pages[name], user = await browser.open(tokens[name])
             assert user == {"name": name, "role": role, "prefix": prefix}
+            await is_kept_to_its_role(pages[name], UserRole(role))
             async with connect(context) as client:
                 assert not (await client.cluster.get()).page_sessions
                 if role != "admin":
@@ -159,12 +162,22 @@ def test_every_role_signs_in_once_and_out_for_good(tmp_path: Path) -> None:
             ("user lena (deploy, stacks shop*)", "sign in", "OK"),
             ("user rita (read)", "sign in", "UNAUTHENTICATED"),
             ("user rita (read)", "sign out", "OK"),
+            ("user rita (read)", "request shell on the page", "REJECTED"),
             (f"user {local['name']} (admin)", "sign in", "OK"),
             ("anonymous", "sign in", "UNAUTHENTICATED"),
         }
         await refuses_hostile_requests(site, tokens["anna"])
 
     with_site(tmp_path, scenario)
+
+
+async def is_kept_to_its_role(page: Any, role: UserRole) -> None:
+    denied = [name for name, route in ROUTES.items() if route.role in list(UserRole)[list(UserRole).index(role) + 1 :]]
+    for number, name in enumerate(denied, 2):
+        await page.send_json({"id": number, "call": name})
+        while (answer := await page.receive_json())["id"] != number:
+            pass
+        assert answer["error"]["kind"] == "PermissionDenied"
 
 
 async def refuses_hostile_requests(site: Site, token: str) -> None:
@@ -179,7 +192,7 @@ async def refuses_hostile_requests(site: Site, token: str) -> None:
         assert (await browser.post("/sign-in", {"code": code}, Host=host, Origin=f"http://{host}"))[0] in (400, 421)
     for hostile in (None, [], 7, "code", {"code": 7}, {"code": "\ud800"}, {"code": "a" * 200}, {"token": token}):
         assert (await browser.post("/sign-in", hostile))[0] == 400
-    assert (await browser.post("/sign-in", {"code": "a" * 100_000}))[0] == 413
+    assert (await browser.post("/sign-in", {"code": "a" * 2000}))[0] == 413
     tunnel = {"Host": "localhost:9999", "Origin": "http://localhost:9999"}
     assert (await browser.post("/sign-in", {"code": code}, **tunnel))[0] == 200, "no refusal has used up the code"
 
@@ -187,6 +200,13 @@ async def refuses_hostile_requests(site: Site, token: str) -> None:
         async with http.ws_connect(f"{browser.url}/socket", origin=browser.url) as page:
             await page.send_str(first)
             assert (await page.receive()).type is aiohttp.WSMsgType.CLOSE
+    async with http.ws_connect(f"{browser.url}/socket", origin=browser.url) as page:
+        await page.send_str("a" * 10_000)
+        assert await close_code(page) == aiohttp.WSCloseCode.ABNORMAL_CLOSURE, "it is cut off, not read"
+    page, _ = await browser.open(token)
+    await page.send_json({"id": 2, "call": "unknown", "arguments": {"text": "a" * 500_000}})
+    while (await page.receive_json())["id"] != 2:
+        pass
     for path in ("/_ping", "/v1.44/services", "/%2e%2e/app.py", "/..%2fapp.py", "//etc/passwd", "/session.js%00"):
         async with http.get(browser.url + path) as response:
             assert response.status == 404
@@ -349,5 +369,18 @@ def test_a_busy_port_gets_no_code(tmp_path: Path) -> None:
             shown = await orch("--host", host, "ui", "--no-browser")
             assert shown.out.startswith(f"http://127.0.0.1:{port}/#code=")
             assert f"ssh -N -L {port}:127.0.0.1:{port} " in shown.err
+
+            environment = {
+                "HOME": str(tmp_path),
+                "PATH": os.defpath,
+                "BROWSER": f"sh -c 'echo $0 >{tmp_path}/opened' %s",
+            }
+            command = (sys.executable, "-m", "orch_cli.main", "--host", host, "ui")
+            process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, env=environment)
+            link = (await process.communicate())[0].decode().strip()
+            await until(lambda: (tmp_path / "opened").exists() and "\n" in (tmp_path / "opened").read_text())
+            (file,) = await asyncio.to_thread(lambda: list(tmp_path.glob("orch-ui-*.html")))
+            assert (tmp_path / "opened").read_text() == f"{file.as_uri()}\n", "the code is in no argument"
+            assert (link in file.read_text(), file.stat().st_mode & 0o777) == (True, 0o600)
 
         with_site(tmp_path, scenario, PageOptions(Address("127.0.0.1", port)))
