@@ -6,6 +6,7 @@ on the host serves the page through the sockets of all managers. It survives the
 
 from __future__ import annotations
 
+import os
 import socket
 import subprocess
 import sys
@@ -25,7 +26,8 @@ def page_command(*arguments: str) -> list[str]:
 
 def playground_of(manager_socket: str) -> Layout | None:
     """Returns the playground that a manager belongs to, unless this process runs on one of its nodes."""
-    if (run_root := Path(manager_socket).parent.parent).parent == Path("/run") and run_root.name.startswith("orch-"):
+    run_root = Path(os.path.realpath(manager_socket)).parent.parent
+    if run_root.parent == Path("/run") and run_root.name.startswith("orch-"):
         with suppress(NotFound, OSError):
             layout = record.load(run_root.name.removeprefix("orch-")).layout
             socket.if_nametoindex(layout.host_link)

@@ -19,7 +19,8 @@ class PageConnection(web.RequestHandler):
     """
 
     def __init__(self, server: web.Server, host: str, deadline: asyncio.Timeout) -> None:
-        super().__init__(server, loop=asyncio.get_running_loop(), access_log=None, auto_decompress=False)
+        loop = asyncio.get_running_loop()
+        super().__init__(server, loop=loop, access_log=None, auto_decompress=False)  # type: ignore[arg-type]
         self.host = host
         self.closed = asyncio.Event()
         self._deadline = deadline
