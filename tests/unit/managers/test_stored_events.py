@@ -80,6 +80,7 @@ def test_a_follower_resumes_and_a_restore_is_a_gap(tmp_path: Path) -> None:
                 assert (await anext(events)).object_name == "c1"
                 await node.stop(signal.SIGKILL)
                 await node.start()
+                await cluster.leader()
                 await node.write("c2")
                 await node.write("c3")
                 assert [(await anext(events)).object_name for _ in range(2)] == ["c2", "c3"]
