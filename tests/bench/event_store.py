@@ -1,6 +1,6 @@
 """Measures what recording events adds to a deploy in a real manager process, and how fast a full store is read.
 
-Usage: python tests/bench/event_store.py [--replicas 100 1000] [--rounds 7]
+Usage: python tests/bench/event_store.py [--replicas 100 1000] [--rounds 5]
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _RUN = "import runpy; runpy.run_module('orch_manager', run_name='__main__')"
 _DISABLE = "from orch_manager.events.recorder import EventRecorder as R; R._queue_entry = lambda *_: None; "
 PROGRAMS = {"without": ("-c", _DISABLE + _RUN), "with": ("-c", _RUN)}
 #: Longer than the delay before events are saved.
-SETTLE_S = 1.3
+SETTLE_S = 2.2
 STORED_EVENTS = 120_000
 
 
@@ -105,7 +105,7 @@ async def main() -> None:
     """Alternates between managers with and without recording, and prints the medians."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--replicas", type=int, nargs="+", default=[100, 1000])
-    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--rounds", type=int, default=5)
     arguments = parser.parse_args()
     for replicas in arguments.replicas:
         results: dict[str, list[tuple[float, float]]] = {name: [] for name in PROGRAMS}

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import time
 
-from cluster.playground_driver import Playground
+import pytest
+
+from cluster.playground_driver import Playground, wait_for
 from gateway.clients import ApiClient, DockerCli
 
 
@@ -55,3 +57,23 @@ def test_past_events_outlive_the_gateway(playground: Playground, docker: DockerC
     assert list(dict.fromkeys(actions))[:5] == ["create", "start", "kill", "die", "stop"]
     standalone = past("container=lone", "{{.Type}} {{.Actor.Attributes.name}} {{.Action}}")
     assert standalone == [f"container lone {action}" for action in ("create", "start", "die", "destroy")]
+
+
+@pytest.mark.long
+def test_past_events_outlive_orchd_and_their_tasks(playground: Playground, docker: DockerCli) -> None:
+    """After a restart, both commands tell of a crash once, and `orch events` has its output."""
+    since = str(time.time())
+    service = "{image: 'test:1', command: [sh, -c, 'seq 60; exit 3'], deploy: {restart_policy: {condition: none}}}"
+    playground.deploy("crashed", f"services: {{web: {service}}}", "--detach")
+    story = ("events", "--since", "10m", "--no-follow", "--filter", "stack=crashed")
+    wait_for(lambda: "exit code 3" in playground.orch(*story).stdout, "the failure")
+    playground.orch("stack", "rm", "crashed")
+    playground.kill("orchd")
+    playground.playground("start", "node-1", ok=False)
+    told = wait_for(lambda: playground.orch(*story, ok=False).stdout, "the manager")
+    assert told.count("version 1 deployed by") == 1
+    assert "failed on node-1: exit code 3\n" + "".join(f"    {number}\n" for number in range(11, 61)) in told
+    window = ("events", "--since", since, "--until", str(time.time()), "--format", "{{.Type}} {{.Action}}")
+    lines = wait_for(lambda: docker(*window, ok=False).stdout, "the gateway").splitlines()
+    wanted = ["service create", "container start", "container die", "service remove"]
+    assert [line for line in lines if line in wanted] == wanted

@@ -20,7 +20,7 @@ SOURCE_ROOTS = (
 #: A relative path that is not part of a URL, a variable or a pattern, with an optional ``:name``.
 REFERENCE = re.compile(r"(?<![^\s`(\[])(\w[\w./-]*[\w/])(?:::?([A-Za-z_][\w.]*\w))?(?=[.,:;]?(?:[\s`)\]]|$))")
 #: Placeholders and runtime paths that look like paths in the repository.
-EXTERNAL = frozenset({"manager/audit/", "tests/bench/NAME.py"})
+EXTERNAL = frozenset({"manager/audit/", "manager/events/", "tests/bench/NAME.py"})
 
 
 @cache

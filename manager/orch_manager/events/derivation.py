@@ -44,6 +44,8 @@ _OUTCOMES: Final = {
     objects.RELEASE_OUTCOME_PAUSED: (WARNING, "paused"),
     objects.RELEASE_OUTCOME_ROLLED_BACK: (FAILURE, "rolled back"),
 }
+#: These say nothing that the next state does not.
+_PASSING_STATES: Final = (types.TASK_STATE_ACCEPTED, task_states.READY)
 _AVAILABILITIES: Final = {"active": "activated", "pause": "paused", "drain": "drained"}
 _REACHABILITIES: Final = {objects.REACHABILITY_REACHABLE, objects.REACHABILITY_UNREACHABLE}
 
@@ -124,9 +126,12 @@ class EventDeriver:
         stack = item if isinstance(item, Stack) else self._known.get(getattr(item, "stack_id", ""))
         if isinstance(stack, Stack):
             attributes = {"stack": stack.annotations.name, "version": str(stack.current.number)}
-        if isinstance(item, Service | Task):
-            attributes["service"] = item.service_name if isinstance(item, Task) else name_of(item)
-        if node_id := item.id if isinstance(item, Node) else item.node_id if isinstance(item, Task) else "":
+        node_id = item.id if isinstance(item, Node) else ""
+        if isinstance(item, Task):
+            attributes["service"], node_id = item.service_name, item.node_id
+        elif isinstance(item, Service):
+            attributes["service"] = name_of(item)
+        if node_id:
             node = self._known.get(node_id)
             attributes |= {"node": node_id, "node_name": (node and name_of(node)) or node_id}
         return attributes
@@ -230,7 +235,8 @@ def _task_facts(old: Task, new: Task) -> Iterator[_Fact]:
     elif before.state != after.state or not old.id:
         action = task_states.state_name(after.state)
         has_failed = task_states.has_failed(new) and after.reason != types.FAILURE_REASON_NODE_DOWN
-        yield FAILURE if has_failed else DETAIL, action, after.error or after.message
+        if after.state not in _PASSING_STATES:
+            yield FAILURE if has_failed else DETAIL, action, after.error or after.message
     elif old.desired_state != new.desired_state:
         yield DETAIL, f"desired {task_states.state_name(new.desired_state)}", after.message
     elif before.health.state != after.health.state:

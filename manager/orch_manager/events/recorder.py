@@ -1,6 +1,6 @@
 """Records the events of the log entries that this manager applies, and copies missed ones from the other managers.
 
-Applying an entry only queues it. Its events are derived in a thread, a second later or when somebody reads them.
+Applying an entry only queues it. Its events are derived in a thread, once the log is quiet or when somebody reads them.
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ from orch_support import loggers
 
 _log = loggers.get("events")
 _T = TypeVar("_T")
-_SAVE_DELAY_S: Final = 1.0
+#: Events are saved when the log has been quiet for one pause, or after several.
+_PAUSE_S: Final = 1.0
+_PAUSES: Final = 5
 _EXPIRY_PERIOD_S: Final = 600.0
 _COPY_PERIOD_S: Final = 5.0
 #: The changes that may wait for the thread. Beyond this, their events become a gap.
@@ -145,7 +147,10 @@ class EventRecorder:
             while True:
                 await self._save()
                 await signal.wait(_EXPIRY_PERIOD_S)
-                await asyncio.sleep(_SAVE_DELAY_S)
+                for _ in range(_PAUSES):
+                    await asyncio.sleep(_PAUSE_S)
+                    if not signal.take():
+                        break
         finally:
             signal.close()
             copying.cancel()
