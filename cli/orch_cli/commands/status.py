@@ -10,7 +10,7 @@ from typing import Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, print_error
+from orch_cli.errors import EXIT_OK, note
 from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import escape_line, strip_sequences
 from orch_cli.output.units import format_time
@@ -43,8 +43,8 @@ async def _run_status(arguments: argparse.Namespace) -> int:
         if arguments.format == "json":
             print(json.dumps({"status": _STATUSES[_UNKNOWN], "error": str(error), "problems": []}))
         else:
-            print(f"The status is unknown: {escape_line(error.what)}.", flush=True)
-        print_error(error)
+            print(escape_line(f"The status is unknown: {error.what}: {error.why}"), flush=True)
+            note(error.advice)
         return _UNKNOWN
     status = max((int(each.severity) for each in problems), default=0)
     if arguments.format == "json":
@@ -76,7 +76,7 @@ async def _run_explain(arguments: argparse.Namespace) -> int:
     shown = {each.output for each in explanation.problems}
     for step in explanation.steps:
         left_ms = step.until_unix_ms - now_unix_ms()
-        until = f"; until {format_time(step.until_unix_ms)}, in {duration(left_ms)}" if step.until_unix_ms else ""
+        until = f" until {format_time(step.until_unix_ms)} (in {duration(left_ms)})" if step.until_unix_ms else ""
         lines.append(f"{format_time(step.time_unix_ms) or 'now':<22}{step.text}{until}")
         lines += [" " * 22 + line for line in _last_lines(step.output) if step.output not in shown]
     print(*map(escape_line, lines if explanation.steps else lines[:1]), sep="\n")

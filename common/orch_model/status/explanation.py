@@ -44,7 +44,7 @@ class Step:
     text: str
     #: The last output of a task that failed.
     output: str = ""
-    #: When the wait that `text` describes ends, or 0.
+    #: When the wait ends, or 0. `text` can be continued with "until".
     until_unix_ms: int = 0
 
 
@@ -112,6 +112,13 @@ def explain(snapshot: Snapshot, kind: Kind, object_id: str) -> Explanation:
         or (event.level and kind in ("service", "stack") and event.attributes.get(kind) == name)
         or (event.level and event.object_id in related and event.timestamp_unix_ms >= since_ms)
     ]
+    if kind in ("service", "task"):  # of what happened to the stack, only the deploys that changed the service matter
+        changes = {event.index for event in events if event.kind == types.OBJECT_KIND_SERVICE}
+        events = [
+            event
+            for event in events
+            if event.kind != types.OBJECT_KIND_STACK or (event.action == "deployed" and event.index in changes)
+        ]
     problems = with_causes(
         find_problems(snapshot),
         lambda each: (
@@ -193,7 +200,7 @@ def _service_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) 
     for until_ms, text in (
         (up_ms and up_ms + config.delay_ms, f"the {noun} waits for its delay"),
         (up_ms and up_ms + monitor_ms(config), "the newest task is monitored for failure"),
-        (starting_ms and min(starting_ms) + progress_deadline_ms(config), f"the {noun} waits for new tasks to run"),
+        (starting_ms and min(starting_ms) + progress_deadline_ms(config), "the new tasks have time to start"),
     ):
         if until_ms and until_ms > snapshot.now_unix_ms:
             yield Step(0, DETAIL, text, until_unix_ms=until_ms)
@@ -214,13 +221,14 @@ def _waits(snapshot: Snapshot, tasks: Sequence[Task]) -> Iterator[Step]:
             continue
         elif task.not_before_unix_ms > snapshot.now_unix_ms:
             delay = as_duration(backoff_ms(task.spec.restart, task.restart_count))
-            text = f"{name} waits for its restart delay of {delay}{_restart(task, before)}"
+            text = f"{name}{_restart(task, before)} waits for a restart delay of {delay}"
             yield Step(0, WARNING, text, until_unix_ms=task.not_before_unix_ms)
         elif task.refusals:
             is_same = task.refusals in told
             yield Step(0, WARNING, f"{name} has no node" + ", for the same reasons" * is_same)
             for each in () if is_same else task.refusals:
-                yield Step(0, WARNING, f"the {each.filter} filter refuses: {refusal_text(snapshot, task, each)}")
+                source = "" if each.volume or not each.node_ids else f"the {each.filter} filter refuses "
+                yield Step(0, WARNING, source + refusal_text(snapshot, task, each))
             told.append(task.refusals)
         elif status.state != TASK_STATE_RUNNING:
             why = status.error or status.health.last_output.strip() or status.message
@@ -241,7 +249,7 @@ def _unreachable(snapshot: Snapshot, task: Task) -> Step:
     if task.desired_state <= TASK_STATE_RUNNING:
         return Step(0, WARNING, f"{text}, and keeps its slot", until_unix_ms=snapshot.replaced_at_unix_ms(task))
     until_ms = snapshot.down[task.node_id].status.since_unix_ms + defaults.ORPHANED_AFTER_MS
-    return Step(0, DETAIL, f"the old task {text}, and is orphaned unless the node returns", until_unix_ms=until_ms)
+    return Step(0, DETAIL, f"the old task {text}; in case the node returns, it is not orphaned", until_unix_ms=until_ms)
 
 
 def _node_steps(snapshot: Snapshot, node: Node) -> Iterator[Step]:

@@ -181,7 +181,7 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     stacks = {each.spec.annotations.name: snapshot.stack_name(each) for each in snapshot.services.values()}
     for copy in snapshot.info.left_behind_volumes:
         node = snapshot.node_name(copy.node_id)
-        target = f"--node {quote(node)} {quote(copy.volume)}"
+        target = f"{quote(node)} {quote(copy.volume)}"
         yield ClusterProblem(
             f"volume/{copy.id}",
             _WARNING,
@@ -189,8 +189,8 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             copy.volume,
             f"was left behind on {node}",
             "a forced drain let its users start elsewhere without this data",
-            f"Save it with `orch volume export {target}` if you need it, then run `orch volume rm {target}`.",
-            f"orch volume inspect {quote(copy.volume)}",
+            f"When the node is up, save the data if you need it. Then run `orch volume rm --node {target}`.",
+            f"orch volume export --from {target} {quote(copy.volume)}.tar",
             since_unix_ms=copy.meta.updated_at_unix_ms,
             stack=next((stacks.get(each.service_name, "") for each in copy.replicas), ""),
         )

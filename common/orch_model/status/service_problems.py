@@ -50,6 +50,8 @@ def failure_text(task: Task) -> str:
             f"exit code {status.container.exit_code}"
             + " after a process ran out of memory" * status.container.oom_killed
         )
+    if status.reason == types.FAILURE_REASON_SIGNAL:
+        return f"exit code {status.container.exit_code} (signal {status.container.exit_code - 128})"
     return status.error or status.message
 
 
@@ -97,8 +99,7 @@ class _Check:
         if self.service.pending_delete:
             return []
         found: dict[str, ClusterProblem] = {}
-        troubled = (task for task in self._live if task.id not in self._up or task.id in self._unsteady)
-        for problem in (*self._given_up(), *map(self._task_problem, troubled), self._memory_kills()):
+        for problem in (*self._given_up(), *map(self._task_problem, self._suspects()), self._memory_kills()):
             if problem:
                 found.setdefault(problem.key, problem)
         if not found and (problem := self._without_tasks()):
@@ -130,11 +131,13 @@ class _Check:
 
     def _exits(self, live: Task) -> list[Task]:
         """Returns the consecutive exits in a live task's slot, as far as they are known, newest first."""
+        if not (count := live.restart_count + (live.status.state in _EXITS)):
+            return []
         if not self._by_slot:
             for task in sorted(self._tasks, key=lambda task: -task.meta.created_at_unix_ms):
                 if task.status.state in _EXITS:
                     self._by_slot.setdefault(slot_of(task), []).append(task)
-        return self._by_slot.get(slot_of(live), [])[: live.restart_count + (live.status.state in _EXITS)]
+        return self._by_slot.get(slot_of(live), [])[:count]
 
     def _is_unsteady(self, task: Task) -> bool:
         """Returns whether a restarted task has yet to run for clearly longer than its predecessors did."""
@@ -157,7 +160,7 @@ class _Check:
         elif status.reason == types.FAILURE_REASON_UNHEALTHY:
             words = ("health", "fails its health check", "Check the program and its healthcheck.", self._logs)
         elif status.reason == types.FAILURE_REASON_IMAGE:
-            advice = "Check the name and the tag. If the registry needs a login, run `orch login`. Then try the pull."
+            advice = "Check its name and tag, and run `orch login` if it is private. Build or load a local image again."
             words = ("image", f"cannot get its image {image}", advice, f"orch pull {quote(image)}")
         elif status.state == TASK_STATE_REJECTED or not status.container.started_at_unix_ms:
             command = "orch cluster policy" if status.reason == types.FAILURE_REASON_POLICY else f"orch explain {name}"
@@ -168,7 +171,12 @@ class _Check:
             )
             words = ("crash", "keeps exiting" if times > 1 else "has exited", advice, self._logs)
         else:
-            words = ("crash", "keeps crashing" if times > 1 else "has crashed", "Read its output.", self._logs)
+            words = (
+                "crash",
+                "keeps crashing" if times > 1 else "has just crashed",
+                "Find the error in its output. It is restarted meanwhile.",
+                self._logs,
+            )
         output = self._snapshot.last_output(task)
         return self._problem(*words[:2], cause + failure_text(task), *words[2:], output=output, task_id=task.id)
 
@@ -223,6 +231,25 @@ class _Check:
 
     # ---- tasks that should run -------------------------------------------------------------------
 
+    def _suspects(self) -> Iterator[Task]:
+        """Yields the live tasks that are worth a closer look. That look is too slow for all tasks of a large deploy."""
+        if len(self._up) == len(self._live) and not self._unsteady:
+            return
+        recent_ms, down = self._now_ms - defaults.STATUS_UNASSIGNED_MS, self._snapshot.down
+        reasons: set[str] = set()
+        for task in self._live:
+            state = task.status.state
+            if task.id in self._up:
+                is_suspect = task.id in self._unsteady
+            elif state <= types.TASK_STATE_PENDING and not task.restart_count:
+                is_suspect = task.status.message not in reasons
+                reasons.add(task.status.message)
+            else:
+                is_old = task.meta.created_at_unix_ms <= recent_ms
+                is_suspect = is_old or task.restart_count > 0 or state > TASK_STATE_RUNNING or task.node_id in down
+            if is_suspect:
+                yield task
+
     def _task_problem(self, task: Task) -> ClusterProblem | None:
         status, name = task.status, self._snapshot.task_name(task)
         if status.state <= types.TASK_STATE_PENDING and (problem := self._unplaced(task)):
@@ -241,14 +268,17 @@ class _Check:
                 return self._failure(exits[0], task.restart_count + (status.state in _EXITS))
         elif task.restart_count:
             cause = f"{name} has ended {counted(task.restart_count, 'time')} in a row"
-            return self._problem("crash", "keeps crashing", cause, "Read its output.", self._logs)
+            return self._problem("crash", "keeps crashing", cause, "Find the error in its output.", self._logs)
         return self._slow(task)
 
     def _first_cause(self, node_ids: Sequence[str]) -> str:
         return next((self._nodes[each].key for each in node_ids if each in self._nodes), "")
 
     def _unplaced(self, task: Task) -> ClusterProblem | None:
-        refusals, name = task.refusals, self._snapshot.task_name(task)
+        refusals, name = (
+            sorted(task.refusals, key=lambda each: each.filter != "resource"),
+            self._snapshot.task_name(task),
+        )
         unready = [key for each in refusals if each.filter == "ready" for key in each.node_ids]
         volume = next((each.volume for each in refusals if each.volume), "")
         # A node in trouble is the cause only if it is known to suit the service.
@@ -279,6 +309,8 @@ class _Check:
         else:
             words = "placement", "has no suitable node"
             advice = "Change what the service asks for, or change or add a node."
+        if caused_by and not volume:
+            advice = f"It starts when the node works again. Otherwise: {advice[0].lower()}{advice[1:]}"
         cause = f"{name} cannot be placed: {reasons or task.status.error or task.status.message}"
         since_ms = task.meta.created_at_unix_ms
         return self._problem(*words, cause, advice, command, since_unix_ms=since_ms, caused_by=caused_by)

@@ -46,7 +46,8 @@ class Snapshot:
     def containers(self) -> Sequence[tuple[Service, Sequence[Task]]]:
         """The standalone containers that should run, with their tasks. Lists omit their services, so these stand in."""
         grouped: dict[str, list[Task]] = {}
-        for task in self.tasks.values():
+        has_others = len(self.tasks) > sum(map(len, self.tasks_by_service.values()))
+        for task in self.tasks.values() if has_others else ():
             if task.service_id not in self.services and is_standalone(task):
                 grouped.setdefault(task.service_id, []).append(task)
         found = []
