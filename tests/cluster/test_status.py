@@ -119,7 +119,7 @@ def test_a_limited_user_sees_only_the_own_stacks(healthy_cluster: Playground, tm
     task_id = problem(healthy_cluster, "crash")["task_id"]
     results = {}
     for prefix in ("shop", "blog"):
-        file, env = str(tmp_path / prefix), {"ORCH_HOST": prefix, "ORCH_CONFIG_DIR": str(tmp_path / "config")}
+        file, env = str(tmp_path / prefix), {"ORCH_HOST": prefix, "ORCH_CONFIG": str(tmp_path / "config")}
         healthy_cluster.orch("cluster", "user", "add", prefix, "--role=deploy", f"--stack-prefix={prefix}", "-o", file)
         healthy_cluster.orch("context", "import", prefix, file, env=env)
         commands = (["status"], ["status", "shop"], ["explain", "shop_web"], ["explain", task_id])

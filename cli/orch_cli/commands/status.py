@@ -53,7 +53,7 @@ async def _run_status(arguments: argparse.Namespace) -> int:
         roots = [each for each in problems if not each.caused_by]
         need = "needs" if len(roots) == 1 else "need"
         print(f"{counted(len(roots), 'problem')} {need} attention.")
-        _print_problems(problems)
+        print_problems(problems)
     else:
         print(f"All is well{f' with {arguments.stack}' if arguments.stack else ''}.")
     return status
@@ -80,7 +80,7 @@ async def _run_explain(arguments: argparse.Namespace) -> int:
         lines.append(f"{format_time(step.time_unix_ms) or 'now':<22}{step.text}{until}")
         lines += [" " * 22 + line for line in _last_lines(step.output) if step.output not in shown]
     print(*map(escape_line, lines if explanation.steps else lines[:1]), sep="\n")
-    _print_problems(explanation.problems)
+    print_problems(explanation.problems)
     return EXIT_OK
 
 
@@ -88,7 +88,7 @@ def _as_json(problem: orch.ClusterProblem) -> dict[str, object]:
     return asdict(problem) | {"severity": _STATUSES[problem.severity]}
 
 
-def _print_problems(problems: Sequence[orch.ClusterProblem]) -> None:
+def print_problems(problems: Sequence[orch.ClusterProblem]) -> None:
     """Prints consequences under their cause. A cause ranks as high as its worst consequence."""
     effects: dict[str, list[orch.ClusterProblem]] = {}
     for each in problems:

@@ -45,7 +45,7 @@ class Snapshot:
     @cached_property
     def containers(self) -> Sequence[tuple[Service, Sequence[Task]]]:
         """The standalone containers that should run, with their tasks. Lists omit their services, so these stand in."""
-        grouped: dict[str, list[Task]] = {}
+        grouped = {key: [*self.tasks_by_service[key]] for key, each in self.services.items() if is_standalone(each)}
         has_others = len(self.tasks) > sum(map(len, self.tasks_by_service.values()))
         for task in self.tasks.values() if has_others else ():
             if task.service_id not in self.services and is_standalone(task):

@@ -162,6 +162,19 @@ def test_the_remaining_rules() -> None:
     assert only(replace(healthy(), tasks={})).severity is Severity.CRITICAL
 
 
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_a_container_is_a_problem_only_while_it_should_run(*, is_listed: bool) -> None:
+    """Its service is usually not in the snapshot."""
+    snapshot = restarting(types.FAILURE_REASON_EXIT_CODE, types.TASK_STATE_FAILED)
+    tasks = {key: snapshot.tasks[key] for key in ("t2", "t4")}
+    for spec in (snapshot.services["s"].spec.task, *(task.spec for task in tasks.values())):
+        spec.standalone.SetInParent()
+    snapshot = replace(snapshot, tasks=tasks, services=snapshot.services if is_listed else {})
+    assert only(snapshot).key == "container/web/crash"
+    tasks["t4"].desired_state = types.TASK_STATE_SHUTDOWN
+    assert find_problems(replace(snapshot)) == []
+
+
 def test_an_object_that_is_gone_is_explained_from_its_events() -> None:
     """The last output is still there."""
     event = ClusterEvent(object_id="gone", object_name="web.1", action="failed", output="last words")

@@ -1,0 +1,32 @@
+"""How `orch status` prints problems, and its exit status."""
+
+import asyncio
+import json
+from pathlib import Path
+
+import pytest
+
+from orch import ClusterProblem, Severity
+from orch_cli.commands.status import print_problems
+from unit.cli.fake_control import orch
+
+
+def test_consequences_follow_their_cause_and_foreign_text_forges_no_line(capsys: pytest.CaptureFixture[str]) -> None:
+    """A cause ranks as high as its worst consequence."""
+    print_problems(
+        [
+            ClusterProblem("db", Severity.CRITICAL, "service", "db", "waits", "", caused_by="node"),
+            ClusterProblem("job", Severity.WARNING, "service", "job", "failed", "x\nCRITICAL", output="a\rb\nCRITICAL"),
+            ClusterProblem("node", Severity.WARNING, "node", "n", "is down", "\x1b[2J"),
+        ]
+    )
+    output = capsys.readouterr().out
+    headings = [line for line in output.splitlines() if line[:1].strip()]
+    assert headings == ["WARNING   node n is down", "CRITICAL  └ service db waits", "WARNING   service job failed"]
+    assert output.replace("\n", "").isprintable()
+
+
+def test_the_status_is_unknown_without_a_manager(tmp_path: Path) -> None:
+    """A monitor reads the exit status and standard output."""
+    result = asyncio.run(orch("--host", f"unix://{tmp_path}/none.sock", "status", "--format=json"))
+    assert (result.status, json.loads(result.out)["status"]) == (3, "unknown")
