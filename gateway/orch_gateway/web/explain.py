@@ -1,19 +1,25 @@
-"""Explanations for the page. The objects come from the feed, so only the events are read for each call."""
+"""Explanations for the page. They come from the feed alone, so they cost the managers nothing."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator
 from dataclasses import asdict
 from typing import Final
 
 from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route
+from orch_model.status.explanation import explain
+
+_PAUSE_S: Final = 2.0
 
 
 async def _explain(call: Call) -> AsyncGenerator[Json]:
-    snapshot = await call.feed.wait_loaded()
-    explanation = await call.client.cluster.explain(call.text("id"), kind=call.text("kind"), snapshot=snapshot)
-    yield {"steps": [asdict(step) for step in explanation.steps]}
+    while True:
+        snapshot = await call.feed.wait_loaded()
+        explanation = explain(snapshot, "node" if call.text("kind") == "node" else "service", call.text("id"))
+        yield {"steps": [asdict(step) for step in explanation.steps]}
+        await asyncio.sleep(_PAUSE_S)
 
 
 ROUTES: Final = (Route("explain", _explain),)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, Final
 
 from orch_docker.documents import Json
@@ -44,7 +44,8 @@ class RowTables:
             new: the current state.
             failure: why it may be out of date, or an empty string.
         """
-        old = self._previous
+        old, problems = self._previous, find_problems(new)
+        new = replace(new, services={**new.services, **{item.id: item for item, _ in new.containers}})
         nodes, stacks = _changed(old.nodes, new.nodes), _changed(old.stacks, new.stacks)
         services, tasks = _changed(old.services, new.services), _changed(old.tasks, new.tasks)
         if flipped := old.down.keys() ^ new.down.keys():
@@ -57,7 +58,7 @@ class RowTables:
             "now": new.now_unix_ms,
             "stale": failure,
             "cluster": _cluster_row(new.info),
-            "problems": [asdict(problem) for problem in find_problems(new)],
+            "problems": [asdict(problem) for problem in problems],
         }
         by_service, down = new.tasks_by_service, new.down
         tables = {
@@ -157,7 +158,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "mode": "container" if is_standalone(service) else spec.mode.WhichOneof("mode") or "replicated",
         "image": container.image.partition("@")[0],
         "tag": image_tag(container.image),
-        "desired": desired_tasks(service) or 0,
+        "desired": 1 if is_standalone(service) else desired_tasks(service) or 0,
         "running": counts.running - counts.stopping,
         "upToDate": counts.up_to_date,
         "completed": count_slots(service, tasks)[SlotState.COMPLETED] if is_job(service) else None,
@@ -208,7 +209,7 @@ def _task_row(task: Task, service: Service | None, down: Container[str]) -> Json
         slot=task.slot,
         node=task.node_id,
         state=_task_state(task, down),
-        old=service is not None and not is_up_to_date(task, service),
+        old=service is not None and not is_standalone(task) and not is_up_to_date(task, service),
         tag=image_tag(task.spec.container.image),
         created=task.meta.created_at_unix_ms,
         started=container.started_at_unix_ms,

@@ -78,8 +78,8 @@ function useLayout(room) {
   const list = sorted(nodes).sort((a, b) => byName(zone(a), zone(b)));
   const ids = [...(hasUnplaced ? [undefined] : []), ...list.map((node) => node.id)];
   return useMemo(() => {
-    const fixedWidth = room < 600 ? 150 : room < 1000 ? 330 : 580;
-    const width = Math.min(92, (room - fixedWidth) / (ids.length || 1));
+    const fixedWidth = room < 600 ? 184 : room < 1000 ? 330 : 580;
+    const width = Math.min(132, (room - fixedWidth) / (ids.length || 1));
     return { ids, columns: new Map(ids.map((id, index) => [id, index])), width, isNarrow: width < WIDE_COLUMN };
   }, [room, ids.join()]);
 }

@@ -45,7 +45,7 @@ function NodeRow({ node, tasks, used }) {
     <td>${roleOf(node)}</td>
     <td class=${isDown ? "bad" : null}>${stateOf(node)}${isDown && html` for <${Age} at=${node.since} />`}</td>
     <td class="num">${!isDown && tasks.length}</td>
-    <td><${Use} label="CPU" used=${used?.cpu} size=${node.cpus} reserved=${reserved("cpuReserved")} format=${String} /></td>
+    <td><${Use} label="CPU" used=${used?.cpu} size=${node.cpus} reserved=${reserved("cpuReserved")} format=${(count) => plural(count, "core")} /></td>
     <td><${Use} label="memory" used=${used?.memory} size=${node.memory} reserved=${reserved("memoryReserved")} format=${bytes} /></td>
     <td><${Use} label="disk" used=${used?.disk} size=${used?.diskSize} reserved=${0} format=${bytes} /></td>
     <td class="tag">${node.address}</td>
@@ -83,12 +83,13 @@ export function Node({ name }) {
       ${isDown ? html`Down since <${At} at=${node.since} />.` : sentence(`${stateOf(node)}, with ${plural(here.length, "task")}`)}
     </p>
     <${ProblemCards} problems=${[...own, ...consequences]} />
+    <${Explanation} kind="node" id=${node.id} />
     <${Facts} facts=${facts} />
-    <${UsageChart} kind="node" id=${node.id} />
+    ${!isDown && html`<${UsageChart} kind="node" id=${node.id} />`}
     <h2>${isDown ? "Tasks that ran here" : "Tasks"}</h2>
     ${here.length ? html`<${Tasks} tasks=${here} />` : html`<${Empty}>There are no tasks on this node.<//>`}
     <${Volumes} node=${node.name} />
-    <div class="pair"><${Explanation} kind="node" id=${node.id} /><${RecentEvents} node=${node.name} /></div>`;
+    <${RecentEvents} node=${node.name} />`;
 }
 
 function Actions({ node }) {

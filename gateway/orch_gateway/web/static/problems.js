@@ -1,7 +1,7 @@
 // What needs attention: briefly on the board, and in full on the page of the object.
 import { ActionButton } from "./actions.js";
-import { link, plain, sentence } from "./format.js";
-import { Command, Dot, Output } from "./parts.js";
+import { link, plain } from "./format.js";
+import { Dot, Output } from "./parts.js";
 import { named, problemLevel, stacks } from "./state.js";
 import { html } from "./vendor/preact.js";
 
@@ -21,7 +21,8 @@ export function RollBackStack({ stack }) {
 
 /** Orders problems so that each is followed by its consequences. */
 export function underCauses(problems) {
-  const byCause = Map.groupBy(problems, (problem) => problem.caused_by);
+  const keys = new Set(problems.map((problem) => problem.key));
+  const byCause = Map.groupBy(problems, (problem) => (keys.has(problem.caused_by) ? problem.caused_by : ""));
   const below = (key) => (byCause.get(key) ?? []).flatMap((problem) => [problem, ...below(problem.key)]);
   return below("");
 }
@@ -44,7 +45,7 @@ export function ProblemList({ problems }) {
         <${Dot} look=${problemLevel(problem)} />
         <p>
           <a href=${pageOf(problem)}><b>${problem.name}</b> ${problem.summary}</a>
-          <span class="why">${problem.cause}</span>
+          <span class="why">${withCode(plain(problem.cause))}</span>
           ${problem.output && html`<code class="why">${lastLine(problem.output)}</code>`}
         </p>
         <${RollBack} problem=${problem} />
@@ -53,16 +54,25 @@ export function ProblemList({ problems }) {
   </ul>`;
 }
 
-/** A card for each problem, with its cause, the last output and the command that helps. */
+/** Advice names commands between backticks. */
+const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
+
+/** A card with each problem's cause, its last output and the command that helps. Consequences share their cause's. */
 export function ProblemCards({ problems }) {
-  return problems.map(
-    (problem) => html`<div key=${problem.key} class="cause ${problemLevel(problem)}">
-      <h2><${Dot} look=${problemLevel(problem)} /><a href=${pageOf(problem)}>${problem.name}</a> ${problem.summary}</h2>
-      ${problem.cause && html`<p class="foreign">${problem.cause}</p>`}
-      ${problem.output && html`<${Output} text=${problem.output} />`}
-      ${problem.command
-        ? html`<${Command} command=${problem.command} label=${sentence(problem.advice) || "This helps."} />`
-        : problem.advice && html`<p class="dim">${sentence(problem.advice)}</p>`}
-    </div>`,
-  );
+  const cards = [];
+  for (const problem of underCauses(problems)) {
+    if (cards.at(-1)?.some(({ key }) => key === problem.caused_by)) cards.at(-1).push(problem);
+    else cards.push([problem]);
+  }
+  const details = (problem) => html`<${Details} key=${problem.key} problem=${problem} />`;
+  return cards.map((card) => html`<div key=${card[0].key} class="cause ${problemLevel(card[0])}">${card.map(details)}</div>`);
+}
+
+function Details({ problem }) {
+  return html`<div>
+    <h2><${Dot} look=${problemLevel(problem)} /><a href=${pageOf(problem)}>${problem.name}</a> ${problem.summary}</h2>
+    ${problem.cause && html`<p class="foreign">${withCode(plain(problem.cause))}</p>`}
+    ${problem.output && html`<${Output} text=${problem.output} />`}
+    <p class="dim">${withCode(problem.advice)} ${problem.command && html`<code class="remedy">${problem.command}</code>`}</p>
+  </div>`;
 }

@@ -53,11 +53,12 @@ export function Service({ name }) {
     <//>
     <p class="lead"><${Dot} look=${serviceLevel(service)} />${count}. ${sentence(serviceNote(service))}</p>
     <${ProblemCards} problems=${problemsOf("service", service.name)} />
+    ${service.mode !== "container" && html`<${Explanation} kind="service" id=${service.id} />`}
     <${Facts} facts=${factsOf(service)} />
     <${CurrentTasks} service=${service} />
-    <${UsageChart} kind="service" id=${service.id} />
+    ${service.mode !== "container" && html`<${UsageChart} kind="service" id=${service.id} />`}
     <${EndedTasks} service=${service} />
-    <div class="pair"><${Explanation} kind="service" id=${service.id} /><${RecentEvents} service=${service.name} /></div>`;
+    <${RecentEvents} service=${service.name} />`;
 }
 
 function Actions({ service }) {
@@ -88,6 +89,9 @@ function factsOf(service) {
   };
 }
 
+/** Why a task ended, without the advice that follows it. */
+const briefReason = (task) => task.reason?.replace(/^(out of memory):.*/s, "$1").split("; ")[0];
+
 /** Why a task is not simply running. For a replacement, that is the failure of the task before it. */
 export function taskNote(task) {
   if (task.state !== "restarting") return task.reason;
@@ -95,13 +99,13 @@ export function taskNote(task) {
   const failures = services.value.get(task.service)?.tasks.filter((other) => hasEnded(other) && isSameSlot(other));
   const last = failures?.sort((a, b) => a.created - b.created).at(-1);
   const wait = task.nextStart - now.value;
-  return [last?.reason, task.restarts > 1 && `${task.restarts} times in a row`, wait > 0 && `next start in ${duration(wait)}`]
+  return [last && briefReason(last), task.restarts > 1 && `${task.restarts} times in a row`, wait > 0 && `next start in ${duration(wait)}`]
     .filter(Boolean)
     .join("; ");
 }
 
 function CurrentTasks({ service }) {
-  const usage = useTaskUsage(service.id);
+  const usage = useTaskUsage(service.mode !== "container" && service.id);
   const [showsAll, showAll] = useState(false);
   const all = currentTasks(service);
   const isCalm = (task) => task.state === "running";
@@ -132,7 +136,7 @@ function EndedTasks({ service }) {
     <td><${At} at=${task.ended} /> <span class="dim"><${Age} at=${task.ended} /> ago</span></td>
     <td>${task.started ? duration(task.ended - task.started) : html`<span class="dim">never started</span>`}</td>
     <td class="tag">${task.tag}</td>
-    <td class="note">${task.reason ?? task.state}</td>
+    <td class="note" title=${task.reason}><span class="brief">${briefReason(task) ?? task.state}</span></td>
   </tr>`;
   const columns = ["task", "node", "ended", "ran for", "version", "reason"];
   return ended.length > 0 && html`<h2>Earlier tasks</h2><${Table} label="Earlier tasks" columns=${columns}>${ended.map(row)}<//>`;

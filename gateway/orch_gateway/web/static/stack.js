@@ -91,7 +91,9 @@ function ServiceTable({ services }) {
 
 /** A mark for each slot, filled when its task has the current version. */
 function ServiceRow({ service }) {
-  const slots = currentTasks(service);
+  const all = currentTasks(service);
+  const isReplaced = (task) => task.state === "unreachable" && all.findLast(({ slot }) => slot === task.slot) !== task;
+  const slots = all.filter((task) => !task.slot || !isReplaced(task));
   const level = serviceLevel(service);
   const oldTag = slots.find((task) => task.old && task.tag !== service.tag)?.tag;
   return html`<tr class=${level}>

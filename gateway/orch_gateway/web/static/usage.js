@@ -32,7 +32,7 @@ function useFigures(name, args) {
 export const useUsage = () => useFigures("usage", {}).data ?? NOTHING;
 
 /** `{TASK_ID: {cpu, memory}}` for the running tasks of a service. */
-export const useTaskUsage = (id) => (useFigures("usage.tasks", { id }).data ?? NOTHING).tasks;
+export const useTaskUsage = (id) => (useFigures("usage.tasks", id && { id }).data ?? NOTHING).tasks;
 
 /** A small curve of CPU figures. That of an idle service stays flat. */
 export function Sparkline({ values }) {
@@ -49,17 +49,15 @@ export function Sparkline({ values }) {
 /** The section with the history of a service, a stack or a node. */
 export function UsageChart({ kind, id }) {
   const [hours, setHours] = useState(1);
-  const isDown = kind === "node" && nodes.value.get(id)?.state === "down";
   const { data, error } = useFigures("usage.chart", { kind, id, hours });
   let content = html`<${Loading} what="the usage" />`;
-  if (isDown) content = html`<${Empty}>The node keeps its own history, so it cannot be shown while it is down.<//>`;
-  else if (error) content = html`<${Failure} error=${error} />`;
+  if (error) content = html`<${Failure} error=${error} />`;
   else if (data) content = html`<${Chart} kind=${kind} id=${id} data=${data} />`;
   return html`<section class="usage" aria-label=${TITLES[kind]}>
     <div class="tools">
       <h2>${TITLES[kind]}</h2>
       <${Choice} label="Period" options=${PERIODS} value=${hours} onChange=${setHours} />
-      ${data && !isDown && html`<span class="dim">${omissions(kind, data)}</span>`}
+      ${data && html`<span class="dim">${omissions(kind, data)}</span>`}
     </div>
     ${content}
   </section>`;
