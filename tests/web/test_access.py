@@ -142,7 +142,7 @@ def test_a_reader_sees_everything_but_secrets_and_changes_nothing(sign_in: SignI
             assert (outcome["error"], outcome["answers"]) == ("PermissionDenied", []), (name, arguments)
     assert SECRET not in "".join(tab.received)
     assert specs(shared) == before
-    assert "rita" in shared.orch("events", "--audit", "--since", "1h", "--until", "0s").stdout
+    assert "rita" in shared.orch("events", "--audit", "--no-follow", "-f", "decision=denied").stdout
 
 
 def test_a_limited_user_learns_nothing_of_other_stacks(sign_in: SignIn, shared: Playground) -> None:
