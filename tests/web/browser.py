@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -38,7 +39,8 @@ def running_browser() -> Iterator[Browser]:
     expect.set_options(timeout=TIMEOUT_MS)
     with sync_playwright() as playwright:
         options = ["--disable-gpu", "--disable-quic", "--no-proxy-server", "--font-render-hinting=none"]
-        browser = playwright.chromium.launch(executable_path=find_chromium(), args=options)
+        env = {**os.environ, "FONTCONFIG_FILE": str(Path(__file__).with_name("fonts.conf"))}
+        browser = playwright.chromium.launch(executable_path=find_chromium(), args=options, env=env)
         try:
             yield browser
         finally:

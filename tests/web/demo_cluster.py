@@ -38,6 +38,7 @@ LOST: Final = 5
 def populate(playground: Playground) -> None:
     """Creates four users, and deploys the stacks. All tasks run when it returns."""
     _build_images(playground)
+    playground.orch("cluster", "update", "--name", "production")
     add_user(playground, "dave", "--role=admin")
     add_user(playground, "eve", "--role=deploy")
     add_user(playground, "rita", "--role=read")

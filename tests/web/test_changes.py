@@ -88,7 +88,7 @@ def test_a_file_is_written_edited_and_deployed(sign_in: SignIn, clean: Playgroun
     expect(tab.role("dialog").get_by_role("table", name="Changes")).to_contain_text("COLOUR")
     tab.confirm("Deploy")
     expect(tab.text(re.compile(r"Version 2, .* succeeded"))).to_be_visible()
-    assert clean.orch("exec", "shop_web", "printenv", "COLOUR").stdout == "teal\n"
+    assert clean.orch("exec", "shop_web", "sh", "-c", "echo $COLOUR").stdout == "teal\n"
 
     tab.role("link", "History").click()
     tab.role("button", "Roll back to 1").click()
@@ -114,7 +114,7 @@ def test_a_shell_runs_in_a_task(sign_in: SignIn, clean: Playground) -> None:
         expect(tab.role("dialog")).to_contain_text("/ #")
         tab.page.keyboard.type(f"{command}\n")
 
-    run("echo $((6 * 7))ä | tee /answer; exit 3")
+    run(r"printf '%d\303\244\n' $((6 * 7)) | tee /answer; exit 3")
     expect(tab.role("dialog")).to_contain_text("42ä")
     expect(tab.role("dialog")).to_contain_text("exit code 3")
     assert clean.orch("exec", "shop_web", "cat", "/answer").stdout == "42ä\n"

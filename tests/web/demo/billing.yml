@@ -13,7 +13,7 @@ services:
     secrets: [payment_key]
     deploy:
       replicas: 3
-      update_config: {failure_action: pause}
+      update_config: {delay: 20s, failure_action: pause}
       resources:
         limits: {memory: 64M}
   db:
