@@ -25,6 +25,8 @@ def test_writes_are_not_retried() -> None:
         if path.endswith("/IssueServerCertificate"):
             # It writes nothing, and its private key must stay on the host.
             assert method.served_by is methods.ServedBy.HERE
+        elif "/Plan" in path:
+            assert method.repeatable, path
         elif any(word in path for word in ("Apply", "Create", "Update", "Remove", "Scale", "Issue", "Rotate", "Exec")):
             assert not method.repeatable, path
             assert method.served_by is methods.ServedBy.LEADER, path
