@@ -340,12 +340,15 @@ class ClusterHandle:
             Unavailable: the manager has gone, or the changes were not read fast enough. Start a new watch.
         """
         request = control.WatchRequest(
-            kinds=[f"OBJECT_KIND_{kind.upper()}" for kind in kinds], brief=brief, stale=stale
+            kinds=[f"OBJECT_KIND_{kind.upper()}" for kind in kinds], brief=brief, stale=stale, batched=True
         )
         with rpc_errors("watch the cluster"):
             async with closing_call(self._connection.control.Watch(request)) as events:
                 async for event in events:
-                    yield event
+                    for item in event.objects:
+                        yield control.WatchEvent(action=event.action, object=item, index=event.index)
+                    if not event.objects:
+                        yield event
 
     async def events(
         self,

@@ -1211,12 +1211,15 @@ class WatchRequest(_message.Message):
     FILTERS_FIELD_NUMBER: _builtins.int
     DOWN_NODES_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
+    BATCHED_FIELD_NUMBER: _builtins.int
     brief: _builtins.bool
     """As in ListRequest."""
     down_nodes: _builtins.bool
     """Of nodes, report those that are down or cease to be, whatever the filters."""
     stale: _builtins.bool
     """Accept the manager's own copy, even if it has no quorum."""
+    batched: _builtins.bool
+    """Send the snapshot in `WatchEvent.objects`. A message for each object costs several times as much."""
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_types_pb2.ObjectKind.ValueType]:
         """Empty: all kinds."""
@@ -1231,10 +1234,11 @@ class WatchRequest(_message.Message):
         filters: _abc.Iterable[Global___Filter] | None = ...,
         down_nodes: _builtins.bool = ...,
         stale: _builtins.bool = ...,
+        batched: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["brief", b"brief", "down_nodes", b"down_nodes", "filters", b"filters", "kinds", b"kinds", "stale", b"stale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batched", b"batched", "brief", b"brief", "down_nodes", b"down_nodes", "filters", b"filters", "kinds", b"kinds", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1247,20 +1251,26 @@ class WatchEvent(_message.Message):
     ACTION_FIELD_NUMBER: _builtins.int
     OBJECT_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    OBJECTS_FIELD_NUMBER: _builtins.int
     action: Global___WatchAction.ValueType
     index: _builtins.int
     @_builtins.property
     def object(self) -> _objects_pb2.Object: ...
+    @_builtins.property
+    def objects(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Object]:
+        """In place of `object`; see WatchRequest.batched."""
+
     def __init__(
         self,
         *,
         action: Global___WatchAction.ValueType = ...,
         object: _objects_pb2.Object | None = ...,
         index: _builtins.int = ...,
+        objects: _abc.Iterable[_objects_pb2.Object] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "index", b"index", "object", b"object"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "index", b"index", "object", b"object", "objects", b"objects"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

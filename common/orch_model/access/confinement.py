@@ -281,7 +281,7 @@ _REQUESTS: Final[_Table] = {
     "GetRequest": _allowed("kind reference stale"),
     "ListRequest": _allowed("kind filters stale paged page_token brief changed_since"),
     "Filter": _allowed("key values"),
-    "WatchRequest": _allowed("brief kinds filters down_nodes stale"),
+    "WatchRequest": _allowed("brief kinds filters down_nodes stale batched"),
     "EventsRequest": _allowed(
         "since_unix_ms until_unix_ms after_position until_position last min_level follow filters"
     ),

@@ -16,9 +16,12 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.watch import Resync
 from orch_proto.control_pb2 import WatchAction, WatchEvent, WatchRequest
-from orch_proto.objects_pb2 import Node
+from orch_proto.objects_pb2 import Node, Object
+from orch_rpc.batching import by_size
 from orch_rpc.errors import Unavailable
 
+#: About a hundred tasks, which hold up the event loop for a few milliseconds.
+_BATCH_BYTES: Final = 64 * 1024
 _ACTIONS: Final = {
     Action.CREATED: WatchAction.WATCH_ACTION_CREATED,
     Action.UPDATED: WatchAction.WATCH_ACTION_UPDATED,
@@ -44,10 +47,14 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
     current, events = store.view_and_watch(view, *kinds)
     with events:
         index = store.index
-        for item in await in_thread(store, lambda: [*filter(matches, current)]):
-            yield WatchEvent(
-                action=WatchAction.WATCH_ACTION_SNAPSHOT, object=view_of(item, brief=request.brief), index=index
-            )
+        selected = await in_thread(store, lambda: [*filter(matches, current)])
+        views = (view_of(item, brief=request.brief) for item in selected)
+        if request.batched:
+            for batch in by_size(views, Object.ByteSize, _BATCH_BYTES):
+                yield WatchEvent(action=WatchAction.WATCH_ACTION_SNAPSHOT, objects=batch, index=index)
+        else:
+            for item in views:
+                yield WatchEvent(action=WatchAction.WATCH_ACTION_SNAPSHOT, object=item, index=index)
         yield WatchEvent(action=WatchAction.WATCH_ACTION_SNAPSHOT_END, index=index)
         async for event in events:
             if isinstance(event, Resync):
