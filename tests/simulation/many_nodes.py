@@ -121,7 +121,7 @@ class SimulatedNode:
         result = NodeCallResult(call_id=call.call_id)
         if call.HasField("usage"):
             self.usage_calls += 1
-            result.usage.CopyFrom(self.history.answer(call.usage, now_unix_ms()))
+            result.usage.CopyFrom(self.history.answer(call.usage, 0))  # the last readings never grow old
             result.usage.disk_size_bytes = 200 << 30
         elif call.HasField("image_inspect"):
             result.image_inspect.image.id = "sha256:" + "1" * 64
@@ -212,7 +212,8 @@ class SimulatedCluster:
             for session in self.sessions.values():
                 session.cancel()
             await asyncio.gather(*self.sessions.values(), return_exceptions=True)
-            manager.kill()
+            with suppress(ProcessLookupError):
+                manager.kill()
             await manager.wait()
 
     async def sample(self, past_steps: int) -> None:
