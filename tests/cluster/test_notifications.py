@@ -11,7 +11,7 @@ from cluster.playground_driver import Playground, wait_for
 from orch_proto import defaults
 from receivers import Http, Smtp, receiving
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 STACK = """
 services:
   web:
@@ -57,11 +57,11 @@ def test_a_power_cut_and_the_return_are_exactly_two_messages(healthy_cluster: Pl
 
         try:
             cluster.power_off(victim)
-            (first,) = wait_for(messages, "the first message", 150)
+            (first,) = wait_for(messages, "the first message", 200)
             assert name in first["title"]
             assert f"{role}_db" in first["message"]
             time.sleep(defaults.NOTIFY_ANNOUNCE_MS / 1000 + 5)  # nothing may follow
-            assert "HTTP 500 (1 queued)" in notify("ls")
+            wait_for(lambda: "HTTP 500 (1 queued)" in notify("ls"), "the failure to be listed", 100)
             cluster.start(victim)
             wait_for(lambda: messages()[1:], "the second message", 200)
             time.sleep(defaults.NOTIFY_CLEAR_MS / 1000 + 5)
@@ -78,6 +78,7 @@ def test_a_power_cut_and_the_return_are_exactly_two_messages(healthy_cluster: Pl
                 files = [path for path in node.state_dir.rglob("*") if _is_plain_file(path)]
                 assert not [path for path in files if b"t0ps3cret" in path.read_bytes()]
         finally:
+            print(notify("ls"), messages())
             notify("rm", *notify("ls", "-q").split())
 
 

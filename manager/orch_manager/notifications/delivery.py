@@ -27,7 +27,7 @@ async def run_sender(action: Literal["check", "send", "heartbeat"], url: str, me
         async with asyncio.timeout(NOTIFY_SEND_TIMEOUT_MS / 1000):
             output, _ = await process.communicate(json.dumps(request).encode())
     except TimeoutError:
-        return "it did not answer in time"
+        return "the delivery took too long"
     finally:
         with suppress(ProcessLookupError):
             process.kill()

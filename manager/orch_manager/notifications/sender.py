@@ -6,7 +6,6 @@ or nothing. The reason never quotes the URL, a library's message or a server's r
 
 from __future__ import annotations
 
-import asyncio
 import json
 import logging
 import os
@@ -19,10 +18,10 @@ import sys
 from contextlib import suppress
 from typing import Final
 
-import aiohttp
 import apprise
+import requests
 
-from orch_proto.defaults import NOTIFY_SEND_TIMEOUT_MS
+from orch_proto.defaults import NOTIFY_ANSWER_TIMEOUT_MS, NOTIFY_SEND_TIMEOUT_MS
 
 _NOBODY: Final = 65534
 #: The modules of Apprise that act on the manager's own host: its desktop, programs, devices or log.
@@ -45,7 +44,7 @@ def _reason(error: BaseException | None) -> str:
     while error is not None:
         if known := next((text for kind, text in _REASONS.items() if isinstance(error, kind)), ""):
             return known
-        if isinstance(error, OSError) and error.errno and not isinstance(error, aiohttp.ClientError):
+        if isinstance(error, OSError) and error.errno:
             return os.strerror(error.errno).lower()
         error = error.__cause__ or error.__context__
     return ""
@@ -61,16 +60,16 @@ class _Failures(logging.Handler):
         self.reason = (f"it answered with HTTP {status[1]}" if status else _reason(sys.exception())) or self.reason
 
 
-async def _request(url: str, payload: dict[str, str] | None) -> str:
+def _request(url: str, payload: dict[str, str] | None) -> str:
     """Posts JSON to a webhook, or requests a heartbeat URL. A redirect would turn a POST into a GET."""
+    method, timeout_s = "POST" if payload else "GET", NOTIFY_ANSWER_TIMEOUT_MS / 1000
     try:
-        async with (
-            aiohttp.ClientSession(trust_env=True) as session,
-            session.request("POST" if payload else "GET", url, json=payload, allow_redirects=not payload) as response,
-        ):
-            return "" if response.status // 100 == 2 else f"it answered with HTTP {response.status}"
-    except (aiohttp.ClientError, OSError, ValueError) as error:
+        response = requests.request(
+            method, url, json=payload, timeout=timeout_s, allow_redirects=not payload, stream=True
+        )
+    except (OSError, ValueError) as error:
         return _reason(error) or "it did not answer with valid HTTP"
+    return "" if response.status_code // 100 == 2 else f"it answered with HTTP {response.status_code}"
 
 
 def _drop_privileges() -> None:
@@ -85,7 +84,7 @@ def _drop_privileges() -> None:
 
 def _run(action: str, url: str, title: str = "", body: str = "", kind: str = "info") -> str:
     if action == "heartbeat":
-        return asyncio.run(_request(url, None))
+        return _request(url, None)
     failures = _Failures(logging.WARNING)
     apprise.logger.addHandler(failures)
     asset = apprise.AppriseAsset(app_id="orch", app_desc="orch", async_mode=False, image_url_mask="", image_url_logo="")
@@ -93,7 +92,7 @@ def _run(action: str, url: str, title: str = "", body: str = "", kind: str = "in
     if plugin is None and url.lower().startswith(("http://", "https://")):
         # Slack's imitators, such as Mattermost and Rocket.Chat, show `text`. The rest is as in Apprise's json://.
         payload = {"title": title, "message": body, "type": kind, "text": f"{title}\n\n{body}"}
-        return "" if action == "check" else asyncio.run(_request(url, payload))
+        return "" if action == "check" else _request(url, payload)
     if plugin is None:
         return "its kind of service is unknown, or a part that the service needs is missing or not valid"
     if type(plugin).__module__.rpartition(".")[2] in _LOCAL_PLUGINS:
@@ -107,6 +106,8 @@ def _run(action: str, url: str, title: str = "", body: str = "", kind: str = "in
 def main() -> None:
     """Serves one request."""
     signal.alarm(2 * NOTIFY_SEND_TIMEOUT_MS // 1000)  # in case the manager is killed meanwhile
+    if authorities := ssl.get_default_verify_paths().cafile:  # the host's, not those that come with Requests
+        os.environ.setdefault("REQUESTS_CA_BUNDLE", authorities)
     _drop_privileges()
     sys.stdout.write(_run(**json.load(sys.stdin)))
 

@@ -228,8 +228,9 @@ NOTIFY_FLAPPING_WINDOW_MS: Final = _group.add(
 NOTIFY_FLAPPING_CLEAR_MS: Final = _group.add(
     "how long a flapping problem stays away before it is cleared", 900_000, "ms", "default", "bounds the messages"
 )
+NOTIFY_ANSWER_TIMEOUT_MS: Final = _group.add("wait for a webhook's answer", 15_000, "ms", "limit", "most take a second")
 NOTIFY_SEND_TIMEOUT_MS: Final = _group.add(
-    "one attempt to deliver", 20_000, "ms", "limit", "`orch notify test` waits for it"
+    "one attempt to deliver", 90_000, "ms", "limit", "the sending process starts slowly on an overloaded host"
 )
 NOTIFY_RETRY_MS: Final = _group.add("retries of a message", 3_600_000, "ms", "limit", "outlasts most outages")
 NOTIFY_RETRY_DELAY_MS: Final = _group.add(

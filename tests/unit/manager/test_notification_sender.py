@@ -77,4 +77,4 @@ def test_a_check_refuses_what_cannot_work(url: str, reason: str) -> None:
 def test_a_server_that_never_answers_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(delivery, "NOTIFY_SEND_TIMEOUT_MS", 100)
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        assert send(f"http://127.0.0.1:{silent.getsockname()[1]}/") == "it did not answer in time"
+        assert send(f"http://127.0.0.1:{silent.getsockname()[1]}/") == "the delivery took too long"
