@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 import sys
-from asyncio.subprocess import DEVNULL, PIPE
-from contextlib import suppress
+from subprocess import DEVNULL, Popen
 from typing import Final, Literal
 
 from orch_proto.defaults import NOTIFY_SEND_TIMEOUT_MS
@@ -20,18 +20,33 @@ async def run_sender(action: Literal["check", "send", "heartbeat"], url: str, me
     """Returns why a URL is not valid or a delivery has failed, or an empty string."""
     request = {"action": action, "url": url, "title": message.title, "body": message.body, "kind": message.type}
     try:
-        process = await asyncio.create_subprocess_exec(*_COMMAND, stdin=PIPE, stdout=PIPE, stderr=DEVNULL, cwd="/")
-    except OSError as error:
-        return f"the sending process cannot start: {error.strerror}"
-    try:
         async with asyncio.timeout(NOTIFY_SEND_TIMEOUT_MS / 1000):
-            output, _ = await process.communicate(json.dumps(request).encode())
+            status, output = await _communicate(json.dumps(request).encode())
     except TimeoutError:
         return "the delivery took too long"
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
-    if process.returncode:
-        return f"the sending process failed with status {process.returncode}"
-    return output.decode().strip()
+    except OSError as error:
+        return f"the sending process failed: {error.strerror}"
+    return f"the sending process failed with status {status}" if status else output.decode().strip()
+
+
+async def _communicate(request: bytes) -> tuple[int, bytes]:
+    """Returns the sender's exit status and output.
+
+    `Popen` uses vfork. The event loop would fork, which stalls a large manager and runs the fork handlers of gRPC.
+    """
+    loop = asyncio.get_running_loop()
+    ours, theirs = socket.socketpair()
+    with ours:
+        with theirs:
+            process = Popen(_COMMAND, stdin=theirs.fileno(), stdout=theirs.fileno(), stderr=DEVNULL, cwd="/")  # noqa: ASYNC220
+        try:
+            ours.settimeout(0)
+            await loop.sock_sendall(ours, request)
+            ours.shutdown(socket.SHUT_WR)
+            output = b""
+            while part := await loop.sock_recv(ours, 4096):
+                output += part
+        finally:
+            process.kill()  # if it has closed its output, it is already exiting with its own status
+            status = await asyncio.to_thread(process.wait)
+    return status, output
