@@ -133,7 +133,9 @@ class Tab:
         if not self.page.evaluate("'axe' in window"):
             self.page.evaluate(_AXE.read_text())
         options = {"runOnly": _AXE_TAGS, "resultTypes": ["violations"], "preload": False}
-        violations = self.page.evaluate("async (options) => (await axe.run(options)).violations", options)
+        # Thousands of similar log lines would take minutes.
+        run = "async (options) => (await axe.run({ exclude: 'li:nth-last-child(n+40)' }, options)).violations"
+        violations = self.page.evaluate(run, options)
         return [
             f"{violation['id']}: {node['html'][:120]}: {' '.join(node['failureSummary'].split())[:300]}"
             for violation in violations
