@@ -70,6 +70,7 @@ class SimulatedNode:
         self.history = UsageHistory()
         self.attached = asyncio.Event()
         self.usage_calls = 0
+        self.next_step = 0
         #: A slow node sends its heartbeats, but answers no call.
         self.is_slow = False
         self._outgoing: asyncio.Queue[wire.AgentMessage] = asyncio.Queue()
@@ -217,8 +218,10 @@ class SimulatedCluster:
             await manager.wait()
 
     async def sample(self, past_steps: int) -> None:
-        """Gives the nodes a past, if asked to, and records the step that has just ended."""
+        """Gives the nodes a past, if asked to, and records the steps that have ended since."""
         for node in self.nodes:
-            for age in range(past_steps + 1, 0, -1):
-                node.sample((now_unix_ms() // STEP_MS - age) * STEP_MS)
-            await asyncio.sleep(0.001)
+            current = now_unix_ms() // STEP_MS
+            for step in range(node.next_step or current - past_steps - 1, current):
+                node.sample(step * STEP_MS)
+                await asyncio.sleep(0)
+            node.next_step = current

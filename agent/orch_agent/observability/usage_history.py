@@ -12,7 +12,7 @@ from orch_model.usage import COLUMNS, pack, unpack
 from orch_proto import defaults
 from orch_proto.node_pb2 import UsageCall, UsageResult, UsageSeries
 from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import TaskStatus
+from orch_proto.types_pb2 import FAILURE_REASON_OOM, TaskStatus
 
 _STEP_MS: Final = defaults.USAGE_FINE_STEP_MS
 #: The service ID and task ID of the series of the whole node.
@@ -121,7 +121,7 @@ class UsageHistory:
     def record_end(self, task: Task, status: TaskStatus) -> None:
         """Notes how a task ended. A task that was killed for its memory had reached its limit, if only briefly."""
         track, at_unix_ms = self._track(task, task.id), status.timestamp_unix_ms // _STEP_MS * _STEP_MS
-        limit = task.spec.resources.limits.memory_bytes if status.container.oom_killed else 0
+        limit = task.spec.resources.limits.memory_bytes if status.reason == FAILURE_REASON_OOM else 0
         track.add(max(at_unix_ms, track.about.until_unix_ms - _STEP_MS), Reading(0, limit))
         track.about.failure = status.reason
         self._latest.pop((task.service_id, task.id), None)
