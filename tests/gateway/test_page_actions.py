@@ -191,7 +191,7 @@ def test_a_shell_waits_for_the_page_and_ends_with_the_call(cluster: Playground) 
             call.inputs.put_nowait({"shown": True})
             while b"30 90" not in b"".join(outputs):
                 message = await anext(messages)
-                outputs.append(base64.b64decode(message["output"]))
+                outputs.append(base64.b64decode(message.get("output", "")))
                 call.inputs.put_nowait({"shown": True})
 
     asyncio.run(flood())

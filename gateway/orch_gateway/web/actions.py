@@ -19,7 +19,14 @@ from orch_gateway.web.calls import Call, Route
 from orch_model.enums import enum_word
 from orch_model.services.releases import version_has_run
 from orch_proto import specs_pb2 as specs
-from orch_proto.control_pb2 import CHANGE_KIND_NONE, CHANGE_KIND_REMOVE, ChangeKind, ObjectChange, PlanStackResponse
+from orch_proto.control_pb2 import (
+    CHANGE_KIND_NONE,
+    CHANGE_KIND_REMOVE,
+    ChangeKind,
+    Grant,
+    ObjectChange,
+    PlanStackResponse,
+)
 from orch_proto.objects_pb2 import Node, Service, Stack
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, ObjectKind
 
@@ -146,9 +153,13 @@ async def _remove_stack(call: Call, target: _Target) -> _Proposal:
     return _Proposal(["stack", "rm", target.name], plan, partial(call.client.stacks.remove, target.name, wait=False))
 
 
+def _granted(grant: Grant) -> str:
+    danger = ", with which it can take over a node" * grant.amounts_to_root
+    return f"{grant.service} is granted the privilege “{grant.privilege}”{danger}"
+
+
 def _risky(plan: PlanStackResponse) -> list[str]:
-    grants = (grant for grant in plan.grants if grant.needs_confirmation)
-    return [f"{grant.service} gets {grant.privilege}, with which it can take over a node" for grant in grants]
+    return [_granted(grant) for grant in plan.grants if grant.needs_confirmation]
 
 
 def _on_node(words: str, **change: Any) -> tuple[Any, Any]:
@@ -216,7 +227,7 @@ async def _preview(call: Call) -> AsyncGenerator[Json]:
         "command": shlex.join(["orch", *proposal.command]),
         "changes": _changes(plan.changes),
         "placements": [MessageToDict(placement) for placement in plan.placements],
-        "grants": [f"{grant.service} gets {grant.privilege}" for grant in plan.grants if grant.is_new],
+        "grants": [_granted(grant) for grant in plan.grants if grant.is_new and _granted(grant) not in proposal.risks],
         "warnings": list(plan.warnings),
         "risks": proposal.risks,
         **proposal.details,

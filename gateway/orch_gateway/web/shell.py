@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import shlex
+import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Final
@@ -19,7 +20,12 @@ from orch_gateway.web.calls import Call, Route
 from orch_proto.defaults import PAGE_SHELL_WINDOW
 
 _LARGEST_SIZE: Final = 2000
-_LONGEST_KEYS: Final = 32 * 1024
+_MESSAGE_BYTES: Final = 4096
+_BUFFER_BYTES: Final = 32 * 1024
+#: After Ctrl-C, a page that lags behind skips output for this long, as a terminal discards its queue. Megabytes may
+#: be in transit from the node.
+_INTERRUPT: Final = b"\x03"
+_SKIP_S: Final = 5.0
 
 
 async def _shell(call: Call) -> AsyncGenerator[Json]:
@@ -30,7 +36,7 @@ async def _shell(call: Call) -> AsyncGenerator[Json]:
             await process.wait_until_started()
             if process.exit_code is None:
                 yield {"command": shlex.join(["orch", "exec", "-it", task, shell])}
-                async with aclosing(_relay(call, process)) as messages:
+                async with aclosing(_Relay(call, process).messages()) as messages:
                     async for message in messages:
                         yield message
                 yield {"exit": process.exit_code}
@@ -39,49 +45,74 @@ async def _shell(call: Call) -> AsyncGenerator[Json]:
     raise FailedPrecondition("cannot open a shell", "the task can run neither bash nor sh", advice)
 
 
-async def _relay(call: Call, process: Process) -> AsyncGenerator[Json]:
-    outbox: asyncio.Queue[Json | None] = asyncio.Queue(PAGE_SHELL_WINDOW)
-    keys: asyncio.Queue[bytes] = asyncio.Queue(PAGE_SHELL_WINDOW)
-    unshown: asyncio.Queue[None] = asyncio.Queue(PAGE_SHELL_WINDOW)
+class _Relay:
+    """Carries input and output between a page and a process, with bounded buffers."""
 
-    async def receive() -> None:
+    def __init__(self, call: Call, process: Process) -> None:
+        self._call, self._process = call, process
+        self._keys: asyncio.Queue[bytes] = asyncio.Queue(PAGE_SHELL_WINDOW)
+        self._output = bytearray()
+        self._unshown = self._written = 0
+        self._skip_until_s = 0.0
+        self._has_news, self._has_room = asyncio.Event(), asyncio.Event()
+
+    async def messages(self) -> AsyncGenerator[Json]:
+        self._process.feed(self._receive())
+        self._process.feed(self._write())
+        reader = asyncio.create_task(self._read())
+        reader.add_done_callback(lambda _: self._has_news.set())
+        try:
+            while self._output or not reader.done():
+                if self._written:
+                    self._written -= 1
+                    yield {"written": True}
+                elif self._output and (self._unshown < PAGE_SHELL_WINDOW or reader.done()):
+                    data, self._output = self._output[:_MESSAGE_BYTES], self._output[_MESSAGE_BYTES:]
+                    self._unshown += 1
+                    self._has_room.set()
+                    yield {"output": base64.b64encode(data).decode()}
+                else:
+                    self._has_news.clear()
+                    await self._has_news.wait()
+            await reader
+        finally:
+            reader.cancel()
+            await asyncio.gather(reader, return_exceptions=True)
+
+    async def _receive(self) -> None:
         """Never waits for the process, which may itself be waiting until its output has been shown."""
         while True:
             try:
-                match await call.inputs.get():
-                    case {"keys": str(text)} if len(text) <= _LONGEST_KEYS:
-                        keys.put_nowait(base64.b64decode(text))
+                match await self._call.inputs.get():
+                    case {"keys": str(text)} if len(text) <= _BUFFER_BYTES:
+                        self._keys.put_nowait(keys := base64.b64decode(text))
+                        if _INTERRUPT in keys and self._unshown >= PAGE_SHELL_WINDOW // 2:
+                            self._skip_until_s = time.monotonic() + _SKIP_S
+                            self._has_room.set()
                     case {"size": [int(rows), int(columns)]} if 0 <= min(rows, columns) <= max(rows, columns) < 2**16:
-                        process.resize(rows, columns)
+                        self._process.resize(rows, columns)
                     case _:
-                        unshown.get_nowait()
-            except (ValueError, asyncio.QueueFull, asyncio.QueueEmpty) as error:
+                        self._unshown = max(self._unshown - 1, 0)
+                        self._has_news.set()
+            except (ValueError, asyncio.QueueFull) as error:
                 raise InvalidArgument("the shell was closed", "the page sent an unexpected message") from error
 
-    async def write() -> None:
+    async def _write(self) -> None:
         while True:
-            await process.write(await keys.get())
-            await outbox.put({"written": True})
+            await self._process.write(await self._keys.get())
+            self._written += 1
+            self._has_news.set()
 
-    async def read() -> None:
-        try:
-            async for chunk in process.output():
-                await unshown.put(None)
-                await outbox.put({"output": base64.b64encode(chunk.stdout + chunk.stderr).decode()})
-        finally:
-            if not reader.cancelling():
-                await outbox.put(None)
-
-    process.feed(receive())
-    process.feed(write())
-    reader = asyncio.create_task(read())
-    try:
-        while message := await outbox.get():
-            yield message
-        await reader
-    finally:
-        reader.cancel()
-        await asyncio.gather(reader, return_exceptions=True)
+    async def _read(self) -> None:
+        async for chunk in self._process.output():
+            self._output += chunk.stdout + chunk.stderr
+            self._has_news.set()
+            while len(self._output) > _BUFFER_BYTES:
+                if time.monotonic() < self._skip_until_s:
+                    del self._output[:-_MESSAGE_BYTES]
+                else:
+                    self._has_room.clear()
+                    await self._has_room.wait()
 
 
 ROUTES: Final = (Route("shell", _shell, UserRole.DEPLOY),)

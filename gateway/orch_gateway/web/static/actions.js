@@ -38,7 +38,7 @@ const current = signal(null);
 /** Opens the dialog of `{action, name, ...arguments}`. Its `onDone` is called once the change has been made. */
 export const openAction = (request) => (current.value = request);
 
-/** A button that opens an action's dialog. It is absent if the user may not do that, and off while the page is stale. */
+/** A button that opens an action's dialog. It is absent without the role, and off while the page is stale. */
 export function ActionButton({ action, name, version, task, label, primary }) {
   if (!ACTIONS[action] || !hasRole(ACTIONS[action].role ?? "deploy")) return null;
   const open = () => openAction({ action, name, version, task });
@@ -151,7 +151,7 @@ function Question({ onClose, onDone, ...request }) {
     </div>
     <footer>
       <button type="button" onclick=${onClose}>${isSent ? "Close" : "Cancel"}</button>
-      ${outcome.error || error
+      ${outcome.error || (error && error.kind !== "StackFileError")
         ? html`<button key="again" type="button" disabled=${!isLive.value} onclick=${lookAgain}>Look again</button>`
         : html`<button class=${isRemoval ? "danger" : "main"} disabled=${!isReady}>${ACTIONS[action].verb}</button>`}
     </footer>

@@ -50,7 +50,7 @@ function Placement({ placement }) {
   ].filter(Boolean);
   const pending = count("unplaced") ? `${plural(count("unplaced"), "task")} of ${serviceName} would find no node` : "";
   return html`
-    ${parts.length > 0 && html`<p><b>${serviceName}</b> ${parts.join(", and ")}.</p>`}
+    ${parts.length > 0 && html`<p><b>${serviceName}</b> ${new Intl.ListFormat("en-GB").format(parts)}.</p>`}
     ${leaving.length > 0 && html`<ul class="dim">
       ${leaving.slice(0, MOST_TASKS).map((task) => html`<li>${leavingText(serviceName, task)}</li>`)}
       ${leaving.length > MOST_TASKS && html`<li>and more</li>`}

@@ -6,14 +6,14 @@ import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 
 const NOT_LOADED = new CallError({ kind: "Unavailable", what: "cannot load the terminal", advice: "reload the page" });
 
-function Session({ task, onLeave }) {
+function Session({ task, ...options }) {
   const screen = useRef();
   const [state, setState] = useState({});
   useEffect(() => {
     const closed = new AbortController();
     const report = (change) => setState((before) => ({ ...before, ...change }));
     import("./terminal.js")
-      .then(({ runShell }) => runShell(screen.current, task, closed.signal, { report, onLeave }))
+      .then(({ runShell }) => runShell(screen.current, task, closed.signal, { report, ...options }))
       .catch((error) => report({ error: error instanceof CallError ? error : NOT_LOADED }));
     return () => closed.abort();
   }, []);
@@ -32,15 +32,18 @@ export function ShellDialog({ name, task, onClose }) {
   const [choice, setChoice] = useState(task);
   const [opened, setOpened] = useState(null);
   const close = useRef();
+  const screenReader = useRef();
   const chosen = running.find((each) => each.id === choice) ?? running[0];
   const place = (each) => `${taskName(each)} on ${nodeName(each.node)}`;
-  const open = () => setOpened({ id: chosen.id, place: place(chosen) });
+  const open = () => setOpened({ id: chosen.id, place: place(chosen), isSpoken: screenReader.current.checked });
   return html`<${Dialog} title="A shell in ${opened?.place ?? name}" class=${opened ? "shell" : ""} onClose=${onClose}>
-    ${opened ? html`<${Session} task=${opened.id} onLeave=${() => close.current.focus()} />`
+    ${opened ? html`<${Session} task=${opened.id} screenReaderMode=${opened.isSpoken}
+        onLeave=${() => close.current.focus()} />`
       : !chosen ? html`<${Empty}>None of its tasks is running.<//>`
       : html`<label class="check">Task <select value=${chosen.id} onchange=${(event) => setChoice(event.target.value)}>
           ${running.map((each) => html`<option value=${each.id}>${place(each)}</option>`)}
         </select></label>
+        <label class="check"><input type="checkbox" ref=${screenReader} />For a screen reader (slower)</label>
         <p class="dim">It runs bash, or else sh. The audit log records that you opened it, but not what you type.</p>
         <${Command} command="orch exec -it ${chosen.id} sh" />`}
     <footer>

@@ -13,35 +13,35 @@ await new Promise((onload, onerror) => {
 });
 
 /**
- * Returns a document for xterm.js, whose style elements and style attributes the Content-Security-Policy would
- * refuse. It applies them through the CSS object model instead, until `closed` is aborted.
+ * xterm.js makes style elements and style attributes, which the Content-Security-Policy refuses. Until `closed` is
+ * aborted, this applies them through the CSS object model. Its option `documentOverride` would miss some of them.
  */
-function styledDocument(closed) {
-  function createElement(tag) {
-    const element = document.createElement(tag === "style" ? "template" : tag);
-    if (tag === "style") {
-      const sheet = new CSSStyleSheet();
-      document.adoptedStyleSheets = [...document.adoptedStyleSheets, sheet];
-      closed.addEventListener("abort", () => {
-        document.adoptedStyleSheets = document.adoptedStyleSheets.filter((each) => each !== sheet);
-      });
-      Object.defineProperty(element, "textContent", { set: (text) => sheet.replaceSync(text) });
-    }
-    element.setAttribute = (name, value) =>
-      name === "style" ? (element.style.cssText = value) : Element.prototype.setAttribute.call(element, name, value);
-    return element;
+function redirectStyles(closed) {
+  const create = Document.prototype.createElement.bind(document);
+  function setAttribute(name, value) {
+    if (name === "style") this.style.cssText = value;
+    else Element.prototype.setAttribute.call(this, name, value);
   }
-  const bound = (value) => (typeof value === "function" ? value.bind(document) : value);
-  return new Proxy(document, { get: (_, key) => (key === "createElement" ? createElement : bound(document[key])) });
+  document.createElement = (tag, options) => {
+    if (tag === "span") return Object.assign(create(tag), { setAttribute });
+    if (tag !== "style") return create(tag, options);
+    const sheet = new CSSStyleSheet();
+    document.adoptedStyleSheets = [...document.adoptedStyleSheets, sheet];
+    return Object.defineProperty(create("template"), "textContent", { set: (text) => sheet.replaceSync(text) });
+  };
+  closed.addEventListener("abort", () => {
+    delete document.createElement;
+    document.adoptedStyleSheets = [];
+  });
 }
 
-function openTerminal(element, closed, onLeave) {
+function openTerminal(element, closed, { onLeave, screenReaderMode }) {
+  redirectStyles(closed);
   const terminal = new Terminal({
-    documentOverride: styledDocument(closed),
     fontFamily: getComputedStyle(element).fontFamily,
     fontSize: 13,
     minimumContrastRatio: 4.5,
-    screenReaderMode: true,
+    screenReaderMode,
     linkHandler: { activate() {} }, // a program's output must not open pages
     theme: { background: "#15181b", foreground: "#e4e7ea" },
   });
@@ -69,9 +69,9 @@ function openTerminal(element, closed, onLeave) {
  * Runs a shell in a task until it exits or the signal `closed` is aborted. Rejects with a `CallError`.
  * `report` receives `{command}` and `{exit}`. `onLeave` moves the focus out of the terminal.
  */
-export async function runShell(element, task, closed, { report, onLeave }) {
+export async function runShell(element, task, closed, { report, onLeave, screenReaderMode }) {
   if (closed.aborted) return;
-  const terminal = openTerminal(element, closed, onLeave);
+  const terminal = openTerminal(element, closed, { onLeave, screenReaderMode });
   let [typed, unconfirmed] = ["", 0]; // `typed` has one character for each byte
   function sendKeys(bytes = "") {
     for (typed += bytes; typed && unconfirmed < WINDOW; typed = typed.slice(KEY_BYTES), unconfirmed++) {
