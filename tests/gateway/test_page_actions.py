@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import json
 import shlex
 from collections.abc import Iterator
 from contextlib import aclosing
@@ -135,7 +136,9 @@ def test_the_editor_round_trips(cluster: Playground) -> None:
     override = cluster.file("services: {web: {user: '5'}}")
     cluster.orch("deploy", "--grant", "--name", "shop", str(path), override)
     text = assert_round_trip(cluster)
-    assert "hunter2" not in str(ask(cluster, "stack-file", READER, name="shop"))
+    seen = ask(cluster, "stack-file", READER, name="shop")
+    assert "hunter2" not in str(seen)
+    assert json.dumps(seen["source"]) in cluster.orch("stack", "inspect", "shop").stdout
     opened = ask(cluster, "stack-file", name="shop")["opened"]
     edit = preview(cluster, "deploy", "shop", text=text.replace("A: b", "A: c"), opened=opened)
     assert (edit["kept"], [change["name"] for change in edit["changes"]]) == (["shop_key", "shop_page"], ["shop_web"])
