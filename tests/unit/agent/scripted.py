@@ -98,6 +98,10 @@ class ScriptedPreparer:
             raise self.failure
         return PreparedTask("sha256:0", REQUEST, self.health, signal.SIGTERM, self.grace_s)
 
+    def log_path(self, _task_id: str) -> Path:
+        """Returns a log that does not exist."""
+        return Path("/nonexistent/log")
+
     def release_network(self, _task: objects.Task) -> None:
         """Records the call."""
         self.detached += 1
