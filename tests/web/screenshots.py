@@ -6,6 +6,7 @@
     .venv/bin/python tests/web/screenshots.py OUTDIR --stop            remove the held cluster
 
 Pictures are named VIEW-WIDTH-THEME.png. A retake serves the page from the working tree, so it shows your edits.
+After a change to the API, build a new cluster.
 The charts fill as the cluster ages. The README's picture is `--only ^board-1440 --scale 2`.
 """
 
