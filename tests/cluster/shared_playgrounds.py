@@ -20,8 +20,8 @@ def running_playground(playground: Playground, *options: str) -> Iterator[None]:
         pytest.skip("a playground needs root")
     playground.down()
     before = leaks.host(playground.layout)
-    playground.up(*options)
     try:
+        playground.up(*options)
         yield
     finally:
         playground.down()
