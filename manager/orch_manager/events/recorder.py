@@ -175,12 +175,14 @@ class EventRecorder:
         """Waits until the other managers have been asked for what is missing after a position."""
         if self._peers is not None and any(gap.position > after_position for gap in self._missing):
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._copied.wait(), defaults.EVENT_COPY_WAIT_MS / 1000)
+                async with asyncio.timeout(defaults.EVENT_COPY_WAIT_MS / 1000):
+                    await self._copied.wait()
 
     async def _keep_copying(self) -> None:
         while self._peers is not None:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._has_new_gap.wait(), _COPY_PERIOD_S if self._missing else None)
+                async with asyncio.timeout(_COPY_PERIOD_S if self._missing else None):
+                    await self._has_new_gap.wait()
             self._has_new_gap.clear()
             own_id = self._store.engine.status().member_id
             for other in sorted(members_of(self._store.engine), key=lambda view: not view.reachable):

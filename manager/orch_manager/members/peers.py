@@ -60,7 +60,11 @@ class Peers:
         timeout_s = defaults.NODE_CALL_TIMEOUT_MS / 1000
         try:
             with rpc_errors("copy events"):
-                while isinstance(event := await asyncio.wait_for(call.read(), timeout_s), ClusterEvent):
+                while True:
+                    async with asyncio.timeout(timeout_s):
+                        event = await call.read()
+                    if not isinstance(event, ClusterEvent):
+                        return
                     yield event
         except TimeoutError as error:
             raise Unavailable("cannot copy events", f"{address} does not answer") from error
