@@ -190,7 +190,8 @@ async def _last_change(call: Call, target: _Target, seen: str) -> str:
     if isinstance(item, Stack) and target.version and not seen.startswith(f"{target.version}:"):
         return f"{item.current.author} deployed version {target.version}"
     scope = {Stack: "stack", Service: "service", Node: "id"}[type(item)]
-    events = call.client.cluster.events(last=100, follow=False, **{scope: item.id or target.name})
+    where: dict[str, Any] = {scope: item.id or target.name}
+    events = call.client.cluster.events(last=100, follow=False, **where)
     authors = [event.author async for event in events if event.author]
     return f"{authors[-1] if authors else 'somebody'} changed {target.name}"
 
