@@ -61,9 +61,11 @@ async def _volumes(call: Call) -> AsyncGenerator[Json]:
     listings = _listings.setdefault(feed, {})
     while True:
         occasion = _occasion(feed.snapshot())
-        if node not in listings or (listings[node][1].done() and listings[node][0] != occasion):
-            listings[node] = occasion, asyncio.create_task(_list(feed.client, node))
-        if (copies := await asyncio.shield(listings[node][1])) != sent:
+        latest, listing = listings.get(node, (None, None))
+        if listing is None or (listing.done() and (listing.exception() or latest != occasion)):
+            listing = asyncio.create_task(_list(feed.client, node))
+            listings[node] = occasion, listing
+        if (copies := await asyncio.shield(listing)) != sent:
             yield {"copies": (sent := copies), "checked": True}
         await asyncio.sleep(1)
 

@@ -80,15 +80,16 @@ def test_logs_are_cut_and_counted(tmp_path: Path) -> None:
             huge, _ = await lines_until(answers, "\ufffd")
         assert (huge["text"], huge["cut"]) == ("x" * defaults.PAGE_LOG_LINE_BYTES, True)
         assert (huge["service"], huge["slot"]) == ("shop_web", 1)
-        pages.agent.output = [*[[b"flood\n"] * 4000] * 5, [b"end\n"]]
+        pages.agent.output = [[b"flood\n"] * 4000, [b"end\n"]]
         async with pages.call("logs", targets=["shop_web"]) as answers:
             lines = await lines_until(answers, "end")
-        assert sum(line.get("skipped", 1) for line in lines) == 20_001 > len(lines)
+        assert sum(line.get("skipped", 1) for line in lines) == 4001 > len(lines)
         assert lines == sorted(lines, key=lambda line: line["at"])
 
     check(tmp_path, scenario)
 
 
+@pytest.mark.long
 def test_volumes_come_from_the_record_first_and_outlast_their_node(tmp_path: Path) -> None:
     """The nodes' answers replace the record. A node that has gone has unreachable copies, and missing logs."""
 

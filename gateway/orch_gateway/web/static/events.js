@@ -1,5 +1,5 @@
 // What has happened, newest first. Stored events come from a call, and new ones from the state that all pages share.
-import { clock, link, number } from "./format.js";
+import { clock, link, number, plain } from "./format.js";
 import { At, Choice, Dot, Empty, Failure, Heading, Loading, Output, Toggle } from "./parts.js";
 import { connection, useStream } from "./socket.js";
 import { RECENT_EVENTS, events as recent, named, nodes, now, services, stacks } from "./state.js";
@@ -32,6 +32,13 @@ function fold(events) {
   return runs;
 }
 
+/** Like `fold`, but a deploy stands for the objects that it has created or changed. */
+function summarize(events) {
+  const deploys = new Set(events.filter(({ kind }) => kind === "stack").map(({ stack, at }) => `${stack} ${at}`));
+  const isPart = ({ kind, author, stack, at }) => kind !== "stack" && author && deploys.has(`${stack} ${at}`);
+  return fold(events.filter((event) => !isPart(event)));
+}
+
 /** The object's name, as a link if the object or its owner still exists. */
 function Subject({ event }) {
   const owners = [["services", services, event.service], ["stacks", stacks, event.stack], ["nodes", nodes, event.node]];
@@ -57,11 +64,12 @@ function EventLine({ run, isCompact }) {
     ${isCompact && !isToday ? html`<time>${date}</time>` : html`<${At} at=${event.at} />`}
     <${Dot} look=${LOOKS[event.level]} label=${event.level} />
     <div>
-      <${Subject} event=${event} /> ${event.text}
+      <${Subject} event=${event} /> ${plain(event.text)}
       ${run.length > 1 && isCompact && html` <span class="dim">×${run.length}</span>`}
       ${run.length > 1 && !isCompact && html`<${More} label=${times}
         content=${() => html`<${Runs} runs=${run.map((each) => [each])} />`} />`}
-      ${output && !isCompact && html`<${More} label="Last output" content=${() => html`<${Output} text=${output} />`} />`}
+      ${output && !isCompact && html`<${More} label="Last output"
+        content=${() => html`<${Output} text=${output} />`} />`}
     </div>
   </li>`;
 }
@@ -73,7 +81,7 @@ const Runs = ({ runs, isCompact }) => html`<ul class="events ${isCompact ? "comp
 
 /** A compact list of at most `limit` lines. `events` has the newest first. */
 export function EventList({ events, limit = SECTION_LINES }) {
-  const runs = useMemo(() => fold(events).slice(0, limit), [events, limit]);
+  const runs = useMemo(() => summarize(events).slice(0, limit), [events, limit]);
   return runs.length ? html`<${Runs} runs=${runs} isCompact />` : html`<${Empty}>Nothing has happened yet.<//>`;
 }
 
@@ -100,18 +108,19 @@ function useStored(key, request) {
 
 /** The latest events of one stack, service or node. It asks the manager only if the shared ones do not reach back. */
 export function RecentEvents({ stack, service, node }) {
+  const [owner, name] = Object.entries({ stack, service, node }).find(([, value]) => value);
   const nodeId = node && named(nodes, node)?.id;
-  const isOwn = (event) => (stack ? event.stack === stack : service ? event.service === service : event.node === nodeId);
-  const shared = useMemo(() => recent.value.filter(isOwn), [recent.value, stack, service, nodeId]);
-  const needsOlder = recent.value.length >= RECENT_EVENTS && fold(shared).length < SECTION_LINES;
-  const request = needsOlder ? { stack, service, node, level: RANKS.change, last: 100 } : null;
-  const { stored, more, error } = useStored(stack ?? service ?? node, request);
+  const isOwn = (event) => event[owner] === (nodeId ?? name);
+  const shared = useMemo(() => recent.value.filter(isOwn), [recent.value, name, nodeId]);
+  const needsOlder = recent.value.length >= RECENT_EVENTS && summarize(shared).length < SECTION_LINES;
+  const request = needsOlder ? { [owner]: name, level: RANKS.change, last: 100 } : null;
+  const { stored, more, error } = useStored(name, request);
   const all = useMemo(() => newestFirst([...stored, ...shared]), [stored, shared]);
   const empty = needsOlder && more === undefined ? html`<${Loading} />` : html`<${Empty}>There are no events.<//>`;
   return html`<section>
-    <div class="tools"><h2>Events</h2><a class="dim" href=${link("events", stack ?? service ?? node)}>All events</a></div>
+    <div class="tools"><h2>Events</h2><a class="dim" href=${link("events", name)}>All events</a></div>
     ${error && html`<${Failure} error=${error} />`}
-    ${all.length ? html`<${Runs} runs=${fold(all).slice(0, SECTION_LINES)} />` : !error && empty}
+    ${all.length ? html`<${Runs} runs=${summarize(all).slice(0, SECTION_LINES)} />` : !error && empty}
   </section>`;
 }
 
@@ -134,7 +143,7 @@ export function Events({ name }) {
   const earlier = useStored(reading, page);
   const all = useMemo(() => newestFirst([...earlier.stored, ...latest.stored]), [earlier.stored, latest.stored]);
   const words = query.toLowerCase().split(" ");
-  const shown = all.filter((event) => words.every((word) => `${event.name} ${event.text}`.toLowerCase().includes(word)));
+  const shown = all.filter(({ name, text }) => words.every((word) => `${name} ${text}`.toLowerCase().includes(word)));
   const [more, error] = [earlier.more ?? latest.more, latest.error ?? (page && earlier.error)];
 
   function showOlder() {
@@ -149,7 +158,7 @@ export function Events({ name }) {
       <input type="search" aria-label="Filter" placeholder="Filter by text" value=${query}
         oninput=${(event) => setQuery(event.target.value)} />
       <${Choice} label="Time range" options=${RANGES} value=${hours} onChange=${setHours} />
-      ${toggle(RANKS.warning, "Failures only")}${toggle(RANKS.detail, "Details")}
+      ${toggle(RANKS.failure, "Failures only")}${toggle(RANKS.detail, "Details")}
     <//>
     ${error && html`<${Failure} error=${error} /><button onclick=${() => setAttempt(attempt + 1)}>Try again</button>`}
     ${more === undefined && !error && html`<${Loading} what="the events" />`}

@@ -10,6 +10,8 @@ const SHADES = 8;
 /** Nodes do not say that they have no lines, so only time tells. */
 const QUIET_MS = 2500;
 
+const lineCount = (count) => `${number(count)} ${count === 1 ? "line" : "lines"}`;
+
 /** What names stand for: a title, the services, and the arguments of the call and of `orch logs`. */
 function resolve(names) {
   const [first] = names;
@@ -39,8 +41,8 @@ export function Logs({ target }) {
   const log = useLogLines(source, Math.max(5, Math.floor(KEPT / taskCount)), id);
   const lines = frozen ?? log.lines;
   const { matches, problem } = useMatches(lines, query, isRegex);
-  const shown = lines.filter((line) => line.skipped || ((!onlyWarnings || line.level) && (!matches || matches.get(line))));
-  const count = shown.filter((line) => !line.skipped).length;
+  const passes = (line) => (!onlyWarnings || line.level) && (!matches || matches.get(line));
+  const shown = lines.filter((line) => line.skipped || passes(line));
 
   function follow(isOn) {
     setFrozen(isOn ? null : lines);
@@ -61,7 +63,7 @@ export function Logs({ target }) {
 
   return html`<div class="logs">
     <${Heading} path=${source ? [["logs", link("logs")]] : []} title=${title || "Logs"}>
-      <input type="search" aria-label="Filter" placeholder=${isRegex ? "Filter by regular expression" : "Filter by text"}
+      <input type="search" aria-label="Filter" placeholder="Filter by ${isRegex ? "regular expression" : "text"}"
         aria-invalid=${Boolean(problem)} value=${query} oninput=${(event) => setQuery(event.target.value)} />
       <${Toggle} value=${isRegex} onChange=${setRegex}>Regex<//>
       <${Toggle} value=${onlyWarnings} onChange=${setOnlyWarnings}>Warnings and errors<//>
@@ -74,16 +76,22 @@ export function Logs({ target }) {
     </div>
     <${Density} lines=${shown} onJump=${jump} />
     <div class="lines" ref=${box} onscroll=${onScroll} tabindex="0" role="region" aria-label="Log lines">
-      ${shown.length ? html`<${Lines} lines=${shown} matches=${matches} />` : html`<${NoLines} source=${source} log=${log} />`}
+      ${shown.length ? html`<${Lines} lines=${shown} matches=${matches} />` : null}
+      ${shown.length ? null : html`<${NoLines} source=${source} log=${log} />`}
     </div>
-    ${source && html`<p class="summary dim">
-      <span>${number(count)}${shown.length < lines.length && ` of ${number(lines.length)}`} line${lines.length !== 1 && "s"}</span>
-      ${log.skipped > 0 && html`<span class="warn">${number(log.skipped)} skipped to keep up</span>`}
-      ${frozen && html`<span class="warn">paused${frozen !== log.lines && ", new lines are waiting"}</span>`}
-      ${log.ended && html`<span>no more lines will follow</span>`}
-      ${!log.error && /^[\w. -]+$/.test(words) && html`<code>orch logs -f ${words}</code>`}
-    </p>`}
+    ${source && html`<${Summary} log=${log} shown=${shown} frozen=${frozen} words=${words} />`}
   </div>`;
+}
+
+function Summary({ log, shown, frozen, words }) {
+  const [count, total] = [shown, frozen ?? log.lines].map((lines) => lines.filter((line) => !line.skipped).length);
+  return html`<p class="summary dim">
+    <span>${count < total && `${number(count)} of `}${lineCount(total)}</span>
+    ${log.skipped > 0 && html`<span class="warn">${lineCount(log.skipped)} skipped to keep up</span>`}
+    ${frozen && html`<span class="warn">paused${frozen !== log.lines && ", new lines are waiting"}</span>`}
+    ${log.ended && html`<span>no more lines will follow</span>`}
+    ${!log.error && /^[\w. -]+$/.test(words) && html`<code>orch logs -f ${words}</code>`}
+  </p>`;
 }
 
 function NoLines({ source, log }) {
@@ -112,7 +120,7 @@ function Picker({ chosen, onChange, startsOpen }) {
   if (!names.length && !isOpen) return html`<p><button onclick=${() => setOpen(true)}>Choose services</button></p>`;
   return html`<div class="picker" role="group" aria-label="Services">
     ${groups.map(([stack, members]) => html`<span key=${stack}>
-      ${stack && html`<button class="plain" title="Show this stack" onclick=${() => onChange([stack])}>${stack}</button>`}
+      ${stack && html`<button class="plain" onclick=${() => onChange([stack])}>${stack}</button>`}
       ${members.map(chip)}
     </span>`)}
     ${all.length > 1 && names.length > 0 && html`<button class="plain dim" onclick=${() => setOpen(!isOpen)}>
@@ -153,10 +161,11 @@ function Lines({ lines, matches }) {
 }
 
 const Line = memo(({ line, source, look, ranges }) => html`<li class=${line.level}>
-  <${At} at=${line.at} /><b class=${look} title=${line.task && `task ${line.task}`}>${source}</b><small>${line.node}</small>
+  <${At} at=${line.at} />
+  <b class=${look} title=${line.task && `task ${line.task}`}>${source}</b><small>${line.node}</small>
   <span>
     ${marked(line.text, ranges ?? [])}${line.cut && html`<em> … the rest of this line is not shown</em>`}
-    ${line.skipped && html`<em>${number(line.skipped)} line${line.skipped > 1 && "s"} skipped</em>`}
+    ${line.skipped && html`<em>${lineCount(line.skipped)} skipped</em>`}
   </span>
 </li>`);
 

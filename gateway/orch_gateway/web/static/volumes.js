@@ -2,20 +2,23 @@
 import { byName, bytes, link } from "./format.js";
 import { Dot, Empty, Failure, Heading, Loading, NodeLink, Table } from "./parts.js";
 import { call, useCall } from "./socket.js";
-import { hasRole, isLive, named, nodes, services } from "./state.js";
+import { isLive, named, nodes, services } from "./state.js";
 import { html, useState } from "./vendor/preact.js";
 
 const USERS_SHOWN = 4;
 const COLUMNS = ["Volume", "Node", "State", ["Size", "num"], "Used by", ["Advice", "sr"]];
 const LOOKS = { current: "fine", held: "change", missing: "fail", unreachable: "fail", "left-behind": "wait" };
-const keyOf = (copy) => `${copy.node}/${copy.name}`;
+const keyOf = (copy) => `${copy.name} ${copy.node}`;
+/** Volumes that tie no task to a node, such as anonymous ones, come last. */
+const inOrder = (a, b) => (a.state === "-") - (b.state === "-") || byName({ name: keyOf(a) }, { name: keyOf(b) });
 
 /** Returns what a copy's state means, and the command that helps. */
 function adviceFor({ name, node, state, damage, type }) {
   const remove = `orch volume rm --node ${node} ${name}`;
+  const save = `orch volume export --from ${node} ${name} ${name}.tar`;
   const advice = {
     superseded: ["A move or an import has replaced it. To free its space:", remove],
-    "left-behind": ["Its users went on without it. To save its data:", `orch volume export --from ${node} -o ${name}.tar ${name}`],
+    "left-behind": ["Its users went on without it. To save its data:", save],
     missing: ["It has vanished from the disk. To restore a backup:", `orch volume import --node ${node} ${name} FILE`],
     unreachable: ["Its data is out of reach until the node is back. To see why:", `orch explain ${node}`],
     held: ["A move or an import is using it, and its users wait."],
@@ -28,12 +31,13 @@ function Users({ users }) {
     const service = named(services, user) ?? named(services, user.replace(/\.[^.]*$/, ""));
     return html`${index > 0 && ", "}${service ? html`<a href=${link("services", service.name)}>${user}</a>` : user}`;
   });
-  if (!users.length) return html`<span class="dim">nothing</span>`;
+  if (!users.length) return html`<span class="dim">no users</span>`;
   return html`${linked}${users.length > USERS_SHOWN && ` and ${users.length - USERS_SHOWN} more`}`;
 }
 
 function Copy({ copy, size, isFirst }) {
   const [advice, command] = adviceFor(copy);
+  const isSafeInShell = /^[\w.-]+$/.test(copy.name + copy.node); // nodes report both names
   const name = copy.name.length > 60 ? `${copy.name.slice(0, 24)}…` : copy.name;
   return html`<tr class=${isFirst ? null : "further"}>
     <th scope="row" title=${copy.name}><span class=${isFirst ? null : "sr"}>${name}</span></th>
@@ -41,7 +45,7 @@ function Copy({ copy, size, isFirst }) {
     <td>${copy.state !== "-" && html`<${Dot} look=${LOOKS[copy.state] ?? "idle"} label="" />${copy.state}`}</td>
     <td class="num">${Number.isFinite(size) ? bytes(size) : html`<span class="dim">–</span>`}</td>
     <td><${Users} users=${copy.users} /></td>
-    <td class="note">${advice}${command && (hasRole("deploy") || copy.state === "unreachable") && html` <code>${command}</code>`}</td>
+    <td class="note">${advice}${command && isSafeInShell && html` <code>${command}</code>`}</td>
   </tr>`;
 }
 
@@ -50,6 +54,7 @@ export function Volumes({ node }) {
   const { data, error } = useCall("volumes", { node }, [isLive.value]);
   const [measured, setMeasured] = useState({});
   async function measure() {
+    if (measured.isBusy) return;
     setMeasured({ ...measured, isBusy: true, error: null });
     try {
       const { copies } = await call("volumes.sizes", { node });
@@ -58,8 +63,8 @@ export function Volumes({ node }) {
       setMeasured({ error: failure });
     }
   }
-  const copies = (data?.copies ?? []).toSorted((a, b) => byName(a, b) || byName({ name: a.node }, { name: b.node }));
-  const button = copies.length > 0 && html`<button aria-disabled=${measured.isBusy} onclick=${!measured.isBusy && measure}>
+  const copies = (data?.copies ?? []).toSorted(inOrder);
+  const button = copies.length > 0 && html`<button aria-disabled=${measured.isBusy} onclick=${measure}>
     ${measured.isBusy ? "Measuring…" : "Measure sizes"}
   </button>`;
   const failure = error ?? measured.error;
@@ -70,7 +75,7 @@ export function Volumes({ node }) {
       ${copies.map((copy, index) => html`<${Copy} key=${keyOf(copy)} copy=${copy}
         size=${measured.sizes?.get(keyOf(copy))} isFirst=${copy.name !== copies[index - 1]?.name} />`)}
     <//>`}
-    ${!data?.checked && !error && html`<${Loading} what=${data ? "what the nodes have on their disks" : "the volumes"} />`}
+    ${!data?.checked && !error && html`<${Loading} what=${data ? "the nodes' answers" : "the volumes"} />`}
     ${data?.checked && !copies.length && html`<${Empty}>
       ${node ? "This node has no volumes." : "There are no volumes. A task creates those that its service mounts."}
     <//>`}

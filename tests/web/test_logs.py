@@ -1,0 +1,132 @@
+"""The view of logs stays complete through outages, and usable whatever tasks print and users type."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Locator, expect
+
+from cluster.playground_driver import Playground, unique_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image, running_playground
+from web.browser import SignIn, Tab
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+
+#: Both services run on the worker. `talk` runs what the test writes to /do.
+STACK = """\
+x-service: &service
+  image: test:1
+  stop_grace_period: 0s
+  volumes: ["data:/data"]
+  deploy: {placement: {constraints: [node.role == worker]}}
+services:
+  count:
+    <<: *service
+    command: [sh, -c, 'n=0; while sleep 0.5; do echo $$((n += 1)); done']
+  talk:
+    <<: *service
+    command: [sh, -c, 'while sleep 0.2; do [ ! -e /do ] || { mv /do /now; sh /now; }; done']
+volumes:
+  data:
+"""
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
+    playground = Playground(f"logs-{os.getpid()}", unique_subnet(3), tmp_path_factory.mktemp("logs"), workers=1)
+    with running_playground(playground):
+        build_test_image(playground, Path(busybox))
+        playground.deploy("shop", STACK)
+        yield playground
+
+
+def open_logs(sign_in: SignIn, nodes: Playground, service: str) -> tuple[Tab, Locator]:
+    tab = sign_in(nodes)
+    tab.go(f"logs/{service}")
+    expect(tab.text(f"orch logs -f {service}")).to_be_visible()
+    return tab, tab.page.locator(".lines li > span")
+
+
+def run(nodes: Playground, script: str) -> None:
+    nodes.orch("exec", "shop_talk", "sh", "-c", 'echo "$0" >/new; mv /new /do', script)
+
+
+def test_filters_and_following(sign_in: SignIn, nodes: Playground) -> None:
+    """A bad regular expression is only reported. Scrolling up and jumping hold the lines still."""
+    tab, lines = open_logs(sign_in, nodes, "shop_talk")
+    run(nodes, f"seq 200; echo 'ERROR [disk] full'; echo {'a' * 60}!")
+    expect(lines.last).to_contain_text("a!")
+    search, follow = tab.role("searchbox", "Filter"), tab.role("button", "Follow")
+    search.fill("[DISK]")
+    expect(tab.page.locator("mark")).to_have_text(["[disk]"])
+    tab.role("button", "Regex").click()
+    for pattern, remark in (("(a+)+$", "takes too long"), ("(", "is not valid")):
+        search.fill(pattern)
+        expect(tab.text(remark)).to_be_visible()
+    search.fill("^19[78]$")
+    expect(lines).to_have_text(["197", "198"])
+    search.fill("")
+    tab.role("button", "Warnings and errors").click()
+    expect(lines).to_have_text(["ERROR [disk] full"])
+    tab.role("button", "Warnings and errors").click()
+
+    tab.role("region", "Log lines").press("PageUp")
+    expect(follow).to_have_attribute("aria-pressed", "false")
+    run(nodes, "echo later")
+    expect(tab.text("new lines are waiting")).to_be_visible()
+    expect(lines.last).to_contain_text("a!")
+    follow.click()
+    expect(lines.last).to_have_text("later")
+    expect(lines.last).to_be_in_viewport()
+    tab.page.locator(".density span").first.click()
+    expect(lines.first).to_be_in_viewport()
+    expect(follow).to_have_attribute("aria-pressed", "false")
+
+    tab.role("button", "shop_count").click()
+    expect(tab.text("orch logs -f shop_count shop_talk")).to_be_visible()
+    expect(tab.role("region", "Log lines").get_by_text("count.1").last).to_be_in_viewport()
+
+
+def test_a_flood_is_skipped_and_counted(sign_in: SignIn, nodes: Playground) -> None:
+    """After a line of 10 MB and 300,000 short ones, the page has the last ones and is still live and following."""
+    tab, lines = open_logs(sign_in, nodes, "shop_talk")
+    run(nodes, "head -c 10000000 /dev/zero | tr '\\000' x; echo; echo after")
+    expect(lines.last).to_have_text("after")
+    expect(lines.filter(has_text="xxx")).to_have_text([re.compile("x … the rest of this line is not shown")])
+    run(nodes, "seq 300000")
+    expect(lines.last).to_have_text("300000")
+    expect(lines.last).to_be_in_viewport()
+    expect(tab.text(re.compile(r"\d,\d{3} lines skipped to keep up"))).to_be_visible()
+    assert lines.count() <= 2000
+    tab.wait_until_loaded()
+
+
+def test_no_line_is_lost_or_repeated_in_outages(sign_in: SignIn, nodes: Playground) -> None:
+    """The numbers stay consecutive when the manager is killed, and when the node is cut off and returns."""
+    tab, lines = open_logs(sign_in, nodes, "shop_count")
+    volumes = sign_in(nodes)
+    volumes.go("volumes")
+    copy = volumes.role("row").filter(has_text="shop_data")
+    expect(copy).to_contain_text("current")
+
+    def expect_all_lines() -> None:
+        newest = nodes.orch("logs", "--raw", "--tail=1", "shop_count").stdout.strip()
+        wait_for(lambda: newest in lines.all_text_contents(), "the newest line", 60)
+        numbers = list(map(int, lines.all_text_contents()))
+        assert numbers == list(range(numbers[0], numbers[-1] + 1))
+
+    expect_all_lines()
+    nodes.kill("manager")
+    nodes.recover()
+    expect_all_lines()
+    nodes.partition("node-2")
+    expect(tab.text("Logs of node node-2 are")).to_be_visible()
+    expect(copy).to_contain_text("unreachable")
+    nodes.recover()
+    expect(tab.text("Logs of node node-2 are")).to_be_hidden()
+    expect_all_lines()
+    expect(copy).to_contain_text("current")
