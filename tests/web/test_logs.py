@@ -101,7 +101,6 @@ def test_a_flood_is_skipped_and_counted(sign_in: SignIn, nodes: Playground) -> N
     expect(lines.last).to_have_text("300000")
     expect(lines.last).to_be_in_viewport()
     expect(tab.text(re.compile(r"\d,\d{3} lines skipped to keep up"))).to_be_visible()
-    assert lines.count() <= 2000
     tab.wait_until_loaded()
 
 

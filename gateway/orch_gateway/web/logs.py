@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from itertools import accumulate
 from operator import itemgetter
 from typing import Final
 
@@ -15,7 +17,9 @@ from orch_proto import defaults
 from orch_proto.node_pb2 import LogLine
 from orch_support.clock import now_unix_ms
 
-_LINES_PER_MESSAGE: Final = 200
+_MESSAGE_BYTES: Final = 64_000
+#: The size of a row without its text, roughly.
+_ROW_BYTES: Final = 150
 _PAUSE_S: Final = 0.1
 
 
@@ -39,6 +43,13 @@ class _Backlog:
                     skipped = sum(row.get("skipped", 1) for row in self.rows[:excess])
                     self.rows[:excess] = [{"at": self.rows[excess - 1]["at"], "skipped": skipped}]
 
+    def take(self) -> str:
+        sizes = list(accumulate(_ROW_BYTES + len(row.get("text", "")) for row in self.rows))
+        count = bisect(sizes, _MESSAGE_BYTES)
+        message = encode({"lines": self.rows[:count], "silent": self.silent})
+        self.rows, self.silent = self.rows[count:], {}
+        return message
+
     def _add(self, line: LogLine) -> None:
         data, source = line.line, (line.task_id, line.stream)
         if not line.task_id:
@@ -60,7 +71,7 @@ class _Backlog:
 
 
 async def _logs(call: Call) -> AsyncGenerator[Json | str]:
-    """Yields the gateway's time, and then lines. After any outage the call fails, and the page resumes it."""
+    """Yields the gateway's time, and then lines, which the page confirms. After an outage the page resumes the call."""
     yield {"now": now_unix_ms()}
     batches = call.client.tasks.log_batches(
         *call.texts("targets"),
@@ -77,10 +88,8 @@ async def _logs(call: Call) -> AsyncGenerator[Json | str]:
         while not filling.done() or backlog.rows or backlog.silent:
             message = ""
             if backlog.rows or backlog.silent:
-                message = encode({"lines": backlog.rows[:_LINES_PER_MESSAGE], "silent": backlog.silent})
-                del backlog.rows[:_LINES_PER_MESSAGE]
-                backlog.silent.clear()
-                yield message
+                yield (message := backlog.take())
+                await call.inputs.get()  # so that lines never queue up before the answers to other calls
             await asyncio.sleep(len(message) / defaults.PAGE_LOG_BYTES_PER_S + (0 if backlog.rows else _PAUSE_S))
         filling.result()
         yield {"ended": True}

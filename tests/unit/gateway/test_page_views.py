@@ -38,10 +38,12 @@ class Pages:
 
     @asynccontextmanager
     async def call(self, name: str, user: Principal = READER, **arguments: object) -> AsyncIterator[Answers]:
-        client = self._sockets.client(user)
+        client, confirmations = self._sockets.client(user), asyncio.Queue[Any]()
+        for _ in range(1000):
+            confirmations.put_nowait(True)
         async with (
             self._feeds.shared(user, client) as feed,
-            aclosing(ROUTES[name].handler(Call(user, client, feed, arguments))) as answers,
+            aclosing(ROUTES[name].handler(Call(user, client, feed, arguments, confirmations))) as answers,
         ):
             yield (json.loads(answer) if isinstance(answer, str) else answer async for answer in answers)
 

@@ -62,8 +62,9 @@ export function useLogLines(source, tail, ids) {
   const buffer = useMemo(() => new LineBuffer(), [JSON.stringify(source)]);
   const [, draw] = useState();
   const [attempt, setAttempt] = useState(0);
-  function receive(message) {
+  function receive(message, send) {
     buffer.receive(message);
+    if (message.lines) send(true);
     buffer.timer ??= setTimeout(() => {
       buffer.timer = null;
       draw({});

@@ -6,6 +6,8 @@ import { named, now, services, servicesOf, shortName, sorted, stacks, taskName, 
 import { html, useRef, useState } from "./vendor/preact.js";
 
 const BARS = 60;
+/** While following, only the last lines are drawn, because a flood replaces them all each time. */
+const DRAWN = 150;
 const SHADES = 8;
 /** Nodes do not say that they have no lines, so only time tells. */
 const QUIET_MS = 2500;
@@ -54,9 +56,11 @@ export function Logs({ target }) {
     history.replaceState(null, "", next.length ? link("logs", next.join()) : link("logs"));
   }
   function jump(at) {
-    const row = box.current.querySelector("ol").children[shown.findIndex((line) => line.at >= at)];
     follow(false);
-    if (row) box.current.scrollTop += row.getBoundingClientRect().top - box.current.getBoundingClientRect().top;
+    requestAnimationFrame(() => {
+      const row = box.current?.querySelector("ol")?.children[shown.findIndex((line) => line.at >= at)];
+      if (row) box.current.scrollTop += row.getBoundingClientRect().top - box.current.getBoundingClientRect().top;
+    });
   }
   // The box is laid out from the bottom, so it stays there by itself and `scrollTop` is negative further up.
   const onScroll = (event) => setFrozen(event.target.scrollTop < -1 ? lines : null);
@@ -76,7 +80,7 @@ export function Logs({ target }) {
     </div>
     <${Density} lines=${shown} onJump=${jump} />
     <div class="lines" ref=${box} onscroll=${onScroll} tabindex="0" role="region" aria-label="Log lines">
-      ${shown.length ? html`<${Lines} lines=${shown} matches=${matches} />` : null}
+      ${shown.length ? html`<${Lines} lines=${shown} first=${frozen ? 0 : -DRAWN} matches=${matches} />` : null}
       ${shown.length ? null : html`<${NoLines} source=${source} log=${log} />`}
     </div>
     ${source && html`<${Summary} log=${log} shown=${shown} frozen=${frozen} words=${words} />`}
@@ -148,19 +152,19 @@ function Density({ lines, onJump }) {
   </div>`;
 }
 
-function Lines({ lines, matches }) {
+function Lines({ lines, first, matches }) {
   const looks = shades();
   const stacksShown = new Set(lines.map((line) => line.service?.split("_")[0]).filter(Boolean));
   const prefix = stacksShown.size === 1 ? `${[...stacksShown][0]}_` : "";
   const source = ({ service = "", slot }) => service.replace(prefix, "") + (slot ? `.${slot}` : "");
   const widest = (text) => `${Math.min(28, Math.max(...lines.map((line) => text(line)?.length ?? 0)))}ch`;
   return html`<ol style=${{ "--task": widest(source), "--node": widest((line) => line.node) }}>
-    ${lines.map((line) => html`<${Line} key=${line.key} line=${line} source=${source(line)}
+    ${lines.slice(first).map((line) => html`<${Line} key=${line.key} line=${line} source=${source(line)}
       look=${looks.get(line.service)} ranges=${matches?.get(line)} />`)}
   </ol>`;
 }
 
-const Line = memo(({ line, source, look, ranges }) => html`<li class=${line.level}>
+const Line = memo(({ line, source, look, ranges }) => html`<li class=${line.level} data-long=${line.text.length > 500}>
   <${At} at=${line.at} />
   <b class=${look} title=${line.task && `task ${line.task}`}>${source}</b><small>${line.node}</small>
   <span>

@@ -63,22 +63,23 @@ async function serve() {
 function receive({ id, data, done, error }) {
   const pending = calls.get(id);
   if (!pending) return;
-  if (!done && !error) return pending.onData(data);
+  if (!done && !error) return pending.onData(data, pending.send);
   calls.delete(id);
   if (error) pending.reject(new CallError(error));
   else pending.resolve();
 }
 
 /**
- * Makes a call that answers any number of times.
+ * Makes a call that answers any number of times. `onData` gets each answer, and `send`.
  * @returns `send(value)` for input, `cancel()`, and the promise `done`, which rejects with a `CallError`.
  */
 export function stream(name, args, onData) {
   const id = ++lastId;
   const post = (message) => calls.has(id) && socket.send(JSON.stringify({ id, ...message }));
+  const send = (input) => post({ input });
   const done = new Promise((resolve, reject) => {
     if (!socket) return reject(disconnected());
-    calls.set(id, { onData, resolve, reject });
+    calls.set(id, { onData, send, resolve, reject });
     post({ call: name, arguments: args });
   });
   function cancel() {
@@ -86,7 +87,7 @@ export function stream(name, args, onData) {
     calls.get(id)?.resolve();
     calls.delete(id);
   }
-  return { send: (input) => post({ input }), cancel, done };
+  return { send, cancel, done };
 }
 
 /** Makes a call, and returns its last answer. It is never repeated. */
