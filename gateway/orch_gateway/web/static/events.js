@@ -1,9 +1,9 @@
 // What has happened, newest first. Stored events come from a call, and new ones from the state that all pages share.
 import { clock, link, number, plain } from "./format.js";
-import { At, Choice, Dot, Empty, Failure, Heading, Loading, Output, Toggle } from "./parts.js";
+import { At, Choice, Dot, Empty, Failure, Heading, Loading, Output, Toggle, memo } from "./parts.js";
 import { connection, useStream } from "./socket.js";
-import { RECENT_EVENTS, events as recent, named, nodes, now, services, stacks } from "./state.js";
-import { html, useMemo, useRef, useState } from "./vendor/preact.js";
+import { RECENT_EVENTS, events as recent, named, nodeName, nodes, now, services, stacks } from "./state.js";
+import { computed, html, useMemo, useRef, useState } from "./vendor/preact.js";
 
 const HOUR = 3_600_000;
 const RANGES = [[1, "1 h"], [12, "12 h"], [24, "24 h"], [168, "7 d"], [0, "All"]];
@@ -11,7 +11,9 @@ const RANGES = [[1, "1 h"], [12, "12 h"], [24, "24 h"], [168, "7 d"], [0, "All"]
 const RANKS = { detail: 0, change: 1, success: 2, warning: 3, failure: 4 };
 const LOOKS = { detail: "idle", change: "change", success: "fine", warning: "wait", failure: "fail" };
 const PAGE = 500;
+const DRAWN = 200;
 const SECTION_LINES = 8;
+const SHORT_DATE = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
 
 const keyOf = (event) => `${event.position} ${event.action}`;
 const dayOf = (at) => new Date(at).toDateString();
@@ -39,12 +41,16 @@ function summarize(events) {
   return fold(events.filter((event) => !isPart(event)));
 }
 
-/** The object's name, as a link if the object or its owner still exists. */
-function Subject({ event }) {
-  const owners = [["services", services, event.service], ["stacks", stacks, event.stack], ["nodes", nodes, event.node]];
-  const candidates = owners.filter(([view]) => (view === "nodes") === (event.kind === "node"));
-  const [view, table, name] = candidates.find(([, table, name]) => name && named(table, name)) ?? [];
-  return view ? html`<a href=${link(view, named(table, name).name)}>${event.name}</a>` : html`<b>${event.name}</b>`;
+/** The links to the services and stacks that exist. */
+const links = computed(() => new Set([
+  ...[...services.value.values()].map(({ name }) => link("services", name)),
+  ...[...stacks.value.values()].map(({ name }) => link("stacks", name)),
+]));
+
+/** The link to an event's object or to its owner, if that still exists. */
+function linkOf({ kind, node, service = "", stack = "" }) {
+  if (kind === "node") return nodes.value.has(node) ? link("nodes", nodeName(node)) : undefined;
+  return [link("services", service), link("stacks", stack)].find((each) => links.value.has(each));
 }
 
 /** Builds its content only while it is open. */
@@ -54,35 +60,37 @@ function More({ label, content }) {
     ${isOpen && content()}`;
 }
 
-function EventLine({ run, isCompact }) {
-  const [event] = run;
-  const isToday = dayOf(event.at) === dayOf(now.value);
-  const date = new Date(event.at).toLocaleDateString("en-GB", { day: "numeric", month: "short" });
+/** `repeats` has all events of a run of several. With `isDated`, the date replaces the time. */
+const EventLine = memo(({ event, repeats, to, isCompact, isDated }) => {
+  const run = repeats ?? [event];
   const times = `${number(run.length)} times since ${clock(run.at(-1).at, false)}`;
   const output = run.find((each) => each.output)?.output;
   return html`<li>
-    ${isCompact && !isToday ? html`<time>${date}</time>` : html`<${At} at=${event.at} />`}
+    ${isDated ? html`<time>${SHORT_DATE.format(event.at)}</time>` : html`<${At} at=${event.at} />`}
     <${Dot} look=${LOOKS[event.level]} label=${event.level} />
     <div>
-      <${Subject} event=${event} /> ${plain(event.text)}
+      ${to ? html`<a href=${to}>${event.name}</a>` : html`<b>${event.name}</b>`} ${plain(event.text)}
       ${run.length > 1 && isCompact && html` <span class="dim">×${run.length}</span>`}
       ${run.length > 1 && !isCompact && html`<${More} label=${times}
-        content=${() => html`<${Runs} runs=${run.map((each) => [each])} />`} />`}
+        content=${() => html`<${Runs} runs=${run.slice(0, DRAWN).map((each) => [each])} />`} />`}
       ${output && !isCompact && html`<${More} label="Last output"
         content=${() => html`<${Output} text=${output} />`} />`}
     </div>
   </li>`;
-}
+});
 
 /** A run keeps the key of its oldest event, so that what the user has opened stays open. */
-const Runs = ({ runs, isCompact }) => html`<ul class="events ${isCompact ? "compact" : ""}">
-  ${runs.map((run) => html`<${EventLine} key=${keyOf(run.at(-1))} run=${run} isCompact=${isCompact} />`)}
+const Runs = ({ runs, isCompact, withDates }) => html`<ul class="events ${isCompact ? "compact" : ""}">
+  ${runs.map((run) => html`<${EventLine} key=${keyOf(run.at(-1))} event=${run[0]} to=${linkOf(run[0])}
+    repeats=${run.length > 1 ? run : null} isCompact=${isCompact}
+    isDated=${withDates && dayOf(run[0].at) !== dayOf(now.value)} />`)}
 </ul>`;
 
 /** A compact list of at most `limit` lines. `events` has the newest first. */
 export function EventList({ events, limit = SECTION_LINES }) {
   const runs = useMemo(() => summarize(events).slice(0, limit), [events, limit]);
-  return runs.length ? html`<${Runs} runs=${runs} isCompact />` : html`<${Empty}>Nothing has happened yet.<//>`;
+  if (!runs.length) return html`<${Empty}>Nothing has happened yet.<//>`;
+  return html`<${Runs} runs=${runs} isCompact withDates />`;
 }
 
 /**
@@ -100,7 +108,7 @@ function useStored(key, request) {
   function receive({ events, more = store.answer }) {
     store.arrived.push(...events);
     store.answer = more;
-    store.timer ??= setTimeout(flush, 100);
+    store.timer ??= setTimeout(flush, 200);
   }
   const error = useStream("events", request, receive, [store]);
   return { ...store, error };
@@ -120,7 +128,7 @@ export function RecentEvents({ stack, service, node }) {
   return html`<section>
     <div class="tools"><h2>Events</h2><a class="dim" href=${link("events", name)}>All events</a></div>
     ${error && html`<${Failure} error=${error} />`}
-    ${all.length ? html`<${Runs} runs=${summarize(all).slice(0, SECTION_LINES)} />` : !error && empty}
+    ${all.length ? html`<${Runs} runs=${summarize(all).slice(0, SECTION_LINES)} withDates />` : !error && empty}
   </section>`;
 }
 
@@ -130,6 +138,7 @@ export function Events({ name }) {
   const [level, setLevel] = useState(RANKS.change);
   const [query, setQuery] = useState("");
   const [older, setOlder] = useState({});
+  const [limit, setLimit] = useState(DRAWN);
   const [attempt, setAttempt] = useState(0);
   const since = useMemo(() => hours && now.value - hours * HOUR, [hours]);
   const owner = useMemo(() => (named(stacks, name) ? "stack" : named(nodes, name) ? "node" : "service"), [name]);
@@ -142,11 +151,17 @@ export function Events({ name }) {
   const page = older.reading === reading ? { ...request, ...older.page } : null;
   const earlier = useStored(reading, page);
   const all = useMemo(() => newestFirst([...earlier.stored, ...latest.stored]), [earlier.stored, latest.stored]);
-  const words = query.toLowerCase().split(" ");
-  const shown = all.filter(({ name, text }) => words.every((word) => `${name} ${text}`.toLowerCase().includes(word)));
+  const runs = useMemo(() => {
+    const words = query.toLowerCase().split(" ");
+    const found = all.filter(({ name, text }) => words.every((word) => `${name} ${text}`.toLowerCase().includes(word)));
+    return [...Map.groupBy(found, (event) => dayOf(event.at)).values()].flatMap(fold);
+  }, [all, query]);
+  const days = Map.groupBy(runs.slice(0, limit), ([event]) => dayOf(event.at));
   const [more, error] = [earlier.more ?? latest.more, latest.error ?? (page && earlier.error)];
 
   function showOlder() {
+    if (runs.length >= limit) setLimit(limit + DRAWN);
+    if (!more || runs.length >= limit + DRAWN) return;
     const until = all.at(-1).at;
     const repeated = all.filter((event) => event.at === until).length;
     setOlder({ reading, page: { until, last: PAGE + repeated } });
@@ -162,13 +177,13 @@ export function Events({ name }) {
     <//>
     ${error && html`<${Failure} error=${error} /><button onclick=${() => setAttempt(attempt + 1)}>Try again</button>`}
     ${more === undefined && !error && html`<${Loading} what="the events" />`}
-    ${more !== undefined && !shown.length && html`<${Empty}>
+    ${more !== undefined && !runs.length && html`<${Empty}>
       ${all.length ? `None of the latest ${number(all.length)} events matches.` : "There are no events in this time."}
     <//>`}
-    ${[...Map.groupBy(shown, (event) => dayOf(event.at))].map(([day, events]) => html`<section key=${day}>
-      <h2>${dayName(events[0].at)}</h2><${Runs} runs=${fold(events)} />
+    ${[...days].map(([day, each]) => html`<section key=${day}>
+      <h2>${dayName(each[0][0].at)}</h2><${Runs} runs=${each} />
     </section>`)}
-    ${more && html`<button class="more" onclick=${showOlder}>Show older events</button>`}`;
+    ${(more || runs.length > limit) && html`<button class="more" onclick=${showOlder}>Show older events</button>`}`;
 }
 
 function dayName(at) {

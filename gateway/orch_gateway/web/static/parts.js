@@ -121,10 +121,12 @@ export function NodeLink({ id }) {
   return html`<a href=${link("nodes", node.name)} class=${node.state === "down" ? "bad" : null}>${node.name}</a>`;
 }
 
+const FULL_TIME = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
+
 function Time({ at, children }) {
   const date = new Date(at);
   if (Number.isNaN(date.getTime())) return null;
-  return html`<time datetime=${date.toISOString()} title=${date.toLocaleString()}>${children}</time>`;
+  return html`<time datetime=${date.toISOString()} title=${FULL_TIME.format(date)}>${children}</time>`;
 }
 
 /** How long ago a Unix time in milliseconds was: "3 min". */

@@ -6,7 +6,7 @@ import { isLive, named, nodes, services } from "./state.js";
 import { html, useState } from "./vendor/preact.js";
 
 const USERS_SHOWN = 4;
-const COLUMNS = ["Volume", "Node", "State", ["Size", "num"], "Used by", ["Advice", "sr"]];
+const COLUMNS = ["volume", "node", "state", ["size", "num"], "used by", ["advice", "sr"]];
 const LOOKS = { current: "fine", held: "change", missing: "fail", unreachable: "fail", "left-behind": "wait" };
 const keyOf = (copy) => `${copy.name} ${copy.node}`;
 /** Volumes that tie no task to a node, such as anonymous ones, come last. */
