@@ -40,7 +40,7 @@ class Pages:
     async def call(self, name: str, user: Principal = READER, **arguments: object) -> AsyncIterator[Answers]:
         client, confirmations = self._sockets.client(user), asyncio.Queue[Any]()
         for _ in range(1000):
-            confirmations.put_nowait(True)
+            confirmations.put_nowait(None)
         async with (
             self._feeds.shared(user, client) as feed,
             aclosing(ROUTES[name].handler(Call(user, client, feed, arguments, confirmations))) as answers,
