@@ -162,19 +162,18 @@ class ClusterHandle:
         """
         return find_status(await self.snapshot(), stack)
 
-    async def explain(self, reference: str, *, kind: str = "", snapshot: Snapshot | None = None) -> Explanation:
+    async def explain(self, reference: str, *, kind: str = "") -> Explanation:
         """Returns what led to the state of a service, task, node or stack, and what it waits for.
 
         Args:
             reference: its name or ID. If it no longer exists, the stored events explain it.
             kind: ``service``, ``task``, ``node`` or ``stack``, if the name alone is ambiguous.
-            snapshot: a current copy of the objects, which saves reading them.
 
         Raises:
             NotFound: neither an object nor an event matches.
             InvalidArgument: several objects match.
         """
-        return await explain_reference(self._past_events, snapshot or await self.snapshot(), reference, kind)
+        return await explain_reference(self._past_events, await self.snapshot(), reference, kind)
 
     async def _past_events(self, **options: Any) -> list[control.ClusterEvent]:
         events = ClusterHandle(self._connection.allowing_stale()).events(follow=False, **options)
