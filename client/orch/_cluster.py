@@ -21,7 +21,7 @@ from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, User
 from orch_proto.specs_pb2 import ClusterSpec, PortRange, Quota
-from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
+from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, ObjectKind
 from orch_rpc.backups import write_part
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import InvalidArgument, NotFound, OutcomeUnknown, Unauthenticated, Unavailable, rpc_errors
@@ -338,9 +338,8 @@ class ClusterHandle:
         Raises:
             Unavailable: the manager has gone, or the changes were not read fast enough. Start a new watch.
         """
-        request = control.WatchRequest(
-            kinds=[f"OBJECT_KIND_{kind.upper()}" for kind in kinds], brief=brief, stale=stale, batched=True
-        )
+        numbers = [ObjectKind.Value(f"OBJECT_KIND_{kind.upper()}") for kind in kinds]
+        request = control.WatchRequest(kinds=numbers, brief=brief, stale=stale, batched=True)
         with rpc_errors("watch the cluster"):
             async with closing_call(self._connection.control.Watch(request)) as events:
                 async for event in events:
