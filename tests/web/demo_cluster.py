@@ -96,5 +96,5 @@ def _deploy(
     most_gib = node.description.resources.memory_bytes // 2**31 + 1
     text = (DEMO / f"{stack}.yml").read_text().replace(*edit).replace("${MOST_OF_A_NODE}", f"{most_gib}G")
     env = environment(playground, user) | {"PAYMENT_KEY": "not a real key"}
-    options = ["--detach"] if detach else ["--monitor", "2s"]
+    options = ["--detach"] if detach else []
     playground.orch("deploy", "--name", stack, *options, playground.file(text), env=env, limit_s=300)

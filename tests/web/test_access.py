@@ -189,6 +189,7 @@ def test_removing_a_user_closes_the_page_and_its_shell(sign_in: SignIn, shared: 
     tab.role("button", "Shell").click()
     tab.role("button", "Open").click()
     expect(tab.role("dialog")).to_contain_text("/ #")
+    assert "136," in shared.orch("exec", "shopping_web", "ps", "-o", "tty").stdout, "the major number of terminals"
     shared.orch("cluster", "user", "rm", "gone")
     for _ in range(2):
         expect(tab.role("heading", "Sign in to orch")).to_be_visible()

@@ -120,10 +120,16 @@ def test_a_shell_runs_in_a_task(sign_in: SignIn, clean: Playground) -> None:
     assert clean.orch("exec", "shop_web", "cat", "/answer").stdout == "42ä\n"
     tab.role("button", "Close").click()
 
+    def is_running() -> bool:
+        """The task's main process leaves orphans as zombies, in the state Z."""
+        return bool(
+            re.search(r"^[^Z]\S* +top$", clean.orch("exec", "shop_web", "ps", "-o", "stat,comm").stdout, re.MULTILINE)
+        )
+
     run("top")
-    wait_for(lambda: "top" in clean.orch("exec", "shop_web", "ps").stdout, "the command")
+    wait_for(is_running, "the command")
     tab.role("button", "Close").click()
-    wait_for(lambda: "top" not in clean.orch("exec", "shop_web", "ps").stdout, "the end of the shell")
+    wait_for(lambda: not is_running(), "the end of the shell")
 
 
 def tab_to(tab: Tab, target: Locator) -> None:
