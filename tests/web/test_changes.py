@@ -122,9 +122,8 @@ def test_a_shell_runs_in_a_task(sign_in: SignIn, clean: Playground) -> None:
 
     def is_running() -> bool:
         """The task's main process leaves orphans as zombies, in the state Z."""
-        return bool(
-            re.search(r"^[^Z]\S* +top$", clean.orch("exec", "shop_web", "ps", "-o", "stat,comm").stdout, re.MULTILINE)
-        )
+        processes = clean.orch("exec", "shop_web", "ps", "-o", "stat,comm").stdout.splitlines()
+        return any(line.endswith(" top") and not line.startswith("Z") for line in processes)
 
     run("top")
     wait_for(is_running, "the command")

@@ -48,6 +48,7 @@ function Placement({ placement }) {
     count("replaced") && `replaces ${plural(count("replaced"), "task")}`,
     count("placed") && `has room for ${plural(count("placed"), "new task")} (${where})`,
   ].filter(Boolean);
+  if (!parts.length && leaving.length) parts.push(`loses ${plural(leaving.length, "task")}`);
   const pending = count("unplaced") ? `${plural(count("unplaced"), "task")} of ${serviceName} would find no node` : "";
   return html`
     ${parts.length > 0 && html`<p><b>${serviceName}</b> ${new Intl.ListFormat("en-GB").format(parts)}.</p>`}
