@@ -15,9 +15,9 @@ from orch_model.services.job_completions import SlotState, count_slots, is_activ
 from orch_model.services.modes import desired_tasks, is_job, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.restart import backoff_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
+from orch_model.status.findings import failure_text, refusal_text
 from orch_model.status.problem import ClusterProblem, counted, with_causes
 from orch_model.status.problems import NO_LEADER, find_problems
-from orch_model.status.service_problems import failure_text, refusal_text
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
@@ -88,11 +88,8 @@ def explain(snapshot: Snapshot, kind: Kind, object_id: str) -> Explanation:
         }
         present = [Step(0, DETAIL, f"{key} {_service_state(snapshot, services[key])}") for key in sorted(services)]
     elif kind == "service" and (service := snapshot.services.get(object_id)):
-        name, state, tasks = (
-            service.spec.annotations.name,
-            _service_state(snapshot, service),
-            snapshot.tasks_by_service[object_id],
-        )
+        name, state = service.spec.annotations.name, _service_state(snapshot, service)
+        tasks = snapshot.tasks_by_service[object_id]
         present = [*_service_steps(snapshot, service, tasks), *_waits(snapshot, tasks)]
         since_ms, stack_id = service.meta.created_at_unix_ms, service.stack_id
     elif kind == "task" and (task := snapshot.tasks.get(object_id)):
@@ -100,10 +97,8 @@ def explain(snapshot: Snapshot, kind: Kind, object_id: str) -> Explanation:
         state = f"({task.id[:12]}) is {_state(snapshot, task)}"
         slot = (task.service_id, slot_of(task))
         tasks = [each for each in snapshot.tasks.values() if (each.service_id, slot_of(each)) == slot]
-        present, since_ms = (
-            _waits(snapshot, tasks),
-            snapshot.services.get(task.service_id, task).meta.created_at_unix_ms,
-        )
+        present = _waits(snapshot, tasks)
+        since_ms = snapshot.services.get(task.service_id, task).meta.created_at_unix_ms
     related = related_ids(snapshot, kind, object_id) | {each.id for each in tasks}
     events = [
         event
@@ -149,14 +144,18 @@ def _past(snapshot: Snapshot, events: Sequence[ClusterEvent], tasks: Sequence[Ta
                 Step(task.status.timestamp_unix_ms, FAILURE, f"{snapshot.task_name(task)} {describe_event(event)}")
             )
     steps.sort(key=lambda step: step.time_unix_ms)
-    # A crash loop must not push out the deploy that caused it, so repeats are counted at the last one.
+    return _without_repeats(steps)[-_PAST_STEPS:]
+
+
+def _without_repeats(steps: Sequence[Step]) -> list[Step]:
+    """Counts repeated failures at the last one, so that a crash loop does not push out the deploy that caused it."""
     keys = [step.text if step.level >= WARNING else position for position, step in enumerate(steps)]
     counts, last = Counter(keys), {key: position for position, key in enumerate(keys)}
     return [
-        replace(step, text=step.text + f" ({counts[key]} times)" * (counts[key] > 1))
+        replace(step, text=f"{step.text} ({counts[key]} times)") if counts[key] > 1 else step
         for position, (key, step) in enumerate(zip(keys, steps, strict=True))
         if last[key] == position
-    ][-_PAST_STEPS:]
+    ]
 
 
 def _first(steps: list[Step]) -> list[Step]:
@@ -195,14 +194,15 @@ def _service_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) 
     done = count_tasks(service, tasks, snapshot.down).up_to_date
     yield Step(0, CHANGE, f"the {noun} has reached {done} of {counted(desired_tasks(service) or 0, 'replica')}")
     new = [task for task in tasks if task.meta.created_at_unix_ms >= status.started_at_unix_ms]
-    up_ms = max((task.running_since_unix_ms for task in new), default=0)
-    starting_ms = [task.meta.created_at_unix_ms for task in new if is_active(task) and not task.running_since_unix_ms]
-    for until_ms, text in (
-        (up_ms and up_ms + config.delay_ms, f"the {noun} waits for its delay"),
-        (up_ms and up_ms + monitor_ms(config), "the newest task is monitored for failure"),
-        (starting_ms and min(starting_ms) + progress_deadline_ms(config), "the new tasks have time to start"),
-    ):
-        if until_ms and until_ms > snapshot.now_unix_ms:
+    deadlines: dict[str, int] = {}
+    if up_ms := max((task.running_since_unix_ms for task in new), default=0):
+        deadlines[f"the {noun} waits for its delay"] = up_ms + config.delay_ms
+        deadlines["the newest task is monitored for failure"] = up_ms + monitor_ms(config)
+    if starting := [task for task in new if is_active(task) and not task.running_since_unix_ms]:
+        created_ms = min(task.meta.created_at_unix_ms for task in starting)
+        deadlines["the new tasks have time to start"] = created_ms + progress_deadline_ms(config)
+    for text, until_ms in deadlines.items():
+        if until_ms > snapshot.now_unix_ms:
             yield Step(0, DETAIL, text, until_unix_ms=until_ms)
 
 
@@ -223,10 +223,11 @@ def _waits(snapshot: Snapshot, tasks: Sequence[Task]) -> Iterator[Step]:
             delay = as_duration(backoff_ms(task.spec.restart, task.restart_count))
             text = f"{name}{_restart(task, before)} waits for a restart delay of {delay}"
             yield Step(0, WARNING, text, until_unix_ms=task.not_before_unix_ms)
+        elif task.refusals in told:
+            yield Step(0, WARNING, f"{name} has no node, for the same reasons")
         elif task.refusals:
-            is_same = task.refusals in told
-            yield Step(0, WARNING, f"{name} has no node" + ", for the same reasons" * is_same)
-            for each in () if is_same else task.refusals:
+            yield Step(0, WARNING, f"{name} has no node")
+            for each in task.refusals:
                 source = "" if each.volume or not each.node_ids else f"the {each.filter} filter refuses "
                 yield Step(0, WARNING, source + refusal_text(snapshot, task, each))
             told.append(task.refusals)

@@ -9,6 +9,9 @@ from typing import Literal
 
 from orch_support.text import format_duration
 
+#: In the order in which problems of the same severity are listed.
+ProblemKind = Literal["cluster", "node", "network", "service", "container", "stack", "volume"]
+
 
 class Severity(IntEnum):
     """How bad a problem is. The values are the exit statuses of a monitoring plugin."""
@@ -25,7 +28,7 @@ class ClusterProblem:
     key: str
     severity: Severity
     #: The kind of object that has the problem.
-    kind: Literal["cluster", "node", "stack", "service", "container", "volume", "network"]
+    kind: ProblemKind
     #: The name of that object.
     name: str
     #: What is wrong, as the rest of a sentence that begins with the name: "has been down for 2 minutes".
@@ -66,4 +69,4 @@ def duration(length_ms: int) -> str:
 
 def counted(number: int, noun: str) -> str:
     """Returns ``1 replica`` or ``2 replicas``."""
-    return f"{number} {noun}{'s' * (number != 1)}"
+    return f"1 {noun}" if number == 1 else f"{number} {noun}s"

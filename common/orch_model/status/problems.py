@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from shlex import quote
-from typing import Final
+from typing import Final, get_args
 
 from orch_model.nodes import node_problems
 from orch_model.services.releases import version_has_run
-from orch_model.status.problem import ClusterProblem, Severity, counted, duration
-from orch_model.status.service_problems import FAULT_ADVICE, service_problems
+from orch_model.status.findings import FAULT_ADVICE
+from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, counted, duration
+from orch_model.status.service_problems import service_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto.objects_pb2 import NODE_STOP_REASON_LEAVE, RELEASE_OUTCOME_FAILED, Node
@@ -19,7 +20,7 @@ __all__ = ["NO_LEADER", "ClusterProblem", "Severity", "find_problems"]
 
 #: The key of the problem that the cluster has no leader. Everything else may then be out of date.
 NO_LEADER: Final = "cluster/leader"
-_KINDS: Final = ("cluster", "node", "network", "service", "container", "stack", "volume")
+_KINDS: Final = get_args(ProblemKind)
 _WARNING, _CRITICAL = Severity.WARNING, Severity.CRITICAL
 
 
@@ -49,9 +50,11 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
     """Returns one problem with one key, because a manager that loses power is unreachable first and down later."""
     is_down = node.id in snapshot.down
     is_drained = node.spec.availability == NODE_AVAILABILITY_DRAIN
-    if not is_lost_manager and not (not is_drained if is_down else node_problems(node)):
+    needs_attention = not is_drained if is_down else bool(node_problems(node))
+    if not needs_attention and not is_lost_manager:
         return None
-    name, since_ms = snapshot.node_name(node.id), node.status.since_unix_ms if is_down else 0
+    name = snapshot.node_name(node.id)
+    since_ms = node.status.since_unix_ms if is_down else 0
     severity = _WARNING if is_drained or node.description.stop_reason else _CRITICAL
     command = f"orch explain {quote(name)}"
     if is_down and node.description.stop_reason == NODE_STOP_REASON_LEAVE and not is_lost_manager:
@@ -62,8 +65,10 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
         cause = (
             "its host was shut down" if node.description.stop_reason else node.status.message or "it does not answer"
         )
-        removal = f"orch node demote {name}`, then `" * is_lost_manager + f"orch node rm {name}"
-        advice = f"Check its power, its network and orchd. If it is gone for good, run `{removal}`."
+        removal = f"`orch node rm {name}`"
+        if is_lost_manager:
+            removal = f"`orch node demote {name}`, then {removal}"
+        advice = f"Check its power, its network and orchd. If it is gone for good, run {removal}."
     elif is_lost_manager:
         summary, cause = "is unreachable as a manager", f"its manager does not answer at {node.manager.address}"
         advice, command = "Check its power, its network and orchd.", "orch cluster info"
@@ -73,7 +78,9 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
         severity, summary, cause = _WARNING, "cannot start tasks", node_problems(node)
         advice = "Its tasks keep running. Look at orchd's log on that host. If a disk is full, see what uses it."
         command = f"orch system df --node {quote(name)}"
-    return ClusterProblem(f"node/{node.id}", severity, "node", name, summary, cause, advice, command, "", since_ms)
+    return ClusterProblem(
+        f"node/{node.id}", severity, "node", name, summary, cause, advice, command, since_unix_ms=since_ms
+    )
 
 
 def _managers(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterator[ClusterProblem]:
@@ -88,8 +95,8 @@ def _managers(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterat
             "cluster",
             "cluster",
             "has no leader: tasks keep running, but nothing can be changed",
-            info.no_leader_reason + f" ({available})" * bool(lost),
-            info.no_leader_advice[:1].upper() + info.no_leader_advice[1:] + ".",
+            f"{info.no_leader_reason} ({available})" if lost else info.no_leader_reason,
+            _sentence(info.no_leader_advice),
             "orch --stale cluster info",
             since_unix_ms=snapshot.now_unix_ms - info.no_leader_for_ms,
         )
@@ -115,9 +122,13 @@ def _managers(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterat
             "etcd",
             "is full" if is_full else f"needs attention ({subject})",
             "; ".join(each.what for each in found),
-            found[0].advice[:1].upper() + found[0].advice[1:] + ".",
+            _sentence(found[0].advice),
             "orch doctor etcd",
         )
+
+
+def _sentence(advice: str) -> str:
+    return f"{advice[:1].upper()}{advice[1:]}."
 
 
 def _certificates(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterator[ClusterProblem]:
@@ -165,16 +176,17 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
 
 def _faults(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     info = snapshot.info
-    for kind, name, fault in (
+    faults: list[tuple[ProblemKind, str, str]] = [
         ("cluster", "cluster", info.cluster.fault),
         *(("node", snapshot.node_name(key), each.fault) for key, each in snapshot.nodes.items() if each.fault),
         *(("stack", each.annotations.name, each.fault) for each in snapshot.stacks.values() if each.fault),
         *(("network", each.spec.annotations.name, each.fault) for each in info.faulted_networks),
-    ):
+    ]
+    for kind, name, fault in faults:
         if fault:
             command = "orch cluster info" if kind == "cluster" else f"orch {kind} inspect {quote(name)}"
             key, stack = f"{kind}/{name}/fault", name if kind == "stack" else ""
-            yield ClusterProblem(key, _WARNING, kind, name, "is faulted", fault, FAULT_ADVICE, command, stack=stack)  # type: ignore[arg-type]
+            yield ClusterProblem(key, _WARNING, kind, name, "is faulted", fault, FAULT_ADVICE, command, stack=stack)
 
 
 def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:

@@ -1,0 +1,255 @@
+"""Puts the troubles of a service into words. `service_problems` decides which of them apply."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from shlex import quote
+from typing import Final
+
+from orch_model.bounds.kinds import as_cpus, as_size
+from orch_model.services.modes import is_standalone
+from orch_model.services.releases import can_roll_back
+from orch_model.status.problem import Severity, duration
+from orch_model.status.snapshot import Snapshot
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Refusal, Service, Task
+
+FAULT_ADVICE: Final = "This is a bug in orch; please report it. Changing or removing the object may clear it."
+_MIB: Final = 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """The part of a `ClusterProblem` that depends on what is wrong with a service."""
+
+    #: The last part of the problem's key. A service has at most one problem of each topic.
+    topic: str
+    summary: str
+    cause: str
+    advice: str
+    #: The default is `orch explain`.
+    command: str = ""
+    #: The default is critical if no replica serves, and otherwise a warning.
+    severity: Severity | None = None
+    #: The task that `cause` is about, if it has failed.
+    task: Task | None = None
+    since_unix_ms: int = 0
+    caused_by: str = ""
+
+
+def _name(service: Service) -> str:
+    return quote(service.spec.annotations.name)
+
+
+def _logs_command(service: Service) -> str:
+    return f"orch logs --tail 20 {_name(service)}"
+
+
+def fault(service: Service) -> Finding:
+    """Describes a service that the control loops have set aside."""
+    return Finding("fault", "is faulted", service.fault, FAULT_ADVICE, f"orch service inspect {_name(service)}")
+
+
+# ---- tasks that ended ----------------------------------------------------------------------------
+
+
+def failure_text(task: Task) -> str:
+    """Says how a task ended, such as ``exit code 3``."""
+    status, exit_code = task.status, task.status.container.exit_code
+    if status.reason == types.FAILURE_REASON_OOM:
+        limit = task.spec.resources.limits.memory_bytes
+        return f"out of memory (its limit is {as_size(limit)})" if limit else "out of memory"
+    if status.reason == types.FAILURE_REASON_EXIT_CODE or status.state == types.TASK_STATE_COMPLETE:
+        if status.container.oom_killed:
+            return f"exit code {exit_code} after a process ran out of memory"
+        return f"exit code {exit_code}"
+    if status.reason == types.FAILURE_REASON_SIGNAL:
+        return f"exit code {exit_code} (signal {exit_code - 128})"
+    return status.error or status.message
+
+
+def failure(snapshot: Snapshot, service: Service, task: Task, times: int) -> Finding:
+    """Describes the last of some consecutive failures."""
+    repeats = f", {times} times in a row" if times > 1 else ""
+    cause = f"{snapshot.task_name(task)} on {snapshot.node_name(task.node_id)}{repeats}: {failure_text(task)}"
+    return replace(_failure_by_reason(service, task, cause, is_repeated=times > 1), task=task)
+
+
+def _failure_by_reason(service: Service, task: Task, cause: str, *, is_repeated: bool) -> Finding:
+    status = task.status
+    if status.reason == types.FAILURE_REASON_OOM:
+        return out_of_memory(service, cause)
+    if status.reason == types.FAILURE_REASON_UNHEALTHY:
+        return unhealthy(service, cause)
+    if status.reason == types.FAILURE_REASON_IMAGE:
+        image = task.spec.container.image
+        advice = "Check its name and tag, and run `orch login` if it is private. Build or load a local image again."
+        return Finding("image", f"cannot get its image {image}", cause, advice, f"orch pull {quote(image)}")
+    if status.state == types.TASK_STATE_REJECTED or not status.container.started_at_unix_ms:
+        command = "orch cluster policy" if status.reason == types.FAILURE_REASON_POLICY else ""
+        return Finding("rejected", "cannot start", cause, "Correct this on the node, or in the stack file.", command)
+    if status.state == types.TASK_STATE_COMPLETE:
+        summary = "keeps exiting" if is_repeated else "has exited"
+        advice = "Keep the program in the foreground. If it is meant to end, set its restart condition to on-failure."
+        return Finding("crash", summary, cause, advice, _logs_command(service))
+    return crash(service, cause, is_repeated=is_repeated)
+
+
+def crash(service: Service, cause: str, *, is_repeated: bool) -> Finding:
+    """Describes a program that ends with an error."""
+    summary = "keeps crashing" if is_repeated else "has just crashed"
+    advice = "Find the error in its output. It is restarted meanwhile."
+    return Finding("crash", summary, cause, advice, _logs_command(service))
+
+
+def unhealthy(service: Service, cause: str) -> Finding:
+    """Describes a failing health check."""
+    advice = "Check the program and its healthcheck."
+    return Finding("health", "fails its health check", cause, advice, _logs_command(service))
+
+
+def out_of_memory(service: Service, cause: str) -> Finding:
+    """Describes kills for lack of memory."""
+    limit = service.spec.task.resources.limits.memory_bytes
+    if not limit or is_standalone(service):
+        advice, command = "Give it more memory, or make it use less.", "orch stats --no-stream"
+    else:
+        advice = "Raise deploy.resources.limits.memory in the stack file, or use less. This doubles the limit for now."
+        command = f"orch service update --limit-memory {math.ceil(2 * limit / _MIB)}M {_name(service)}"
+    return Finding("memory", "ran out of memory", cause, advice, command)
+
+
+def given_up(snapshot: Snapshot, service: Service, task: Task, summary: str) -> Finding:
+    """Describes a failed task that the restart policy does not replace."""
+    cause = failure(snapshot, service, task, task.restart_count + 1).cause
+    return Finding(
+        "failed",
+        summary,
+        f"{cause}; its restart policy allows no more attempts",
+        "Remove the cause, then start it again.",
+        f"orch service restart {_name(service)}",
+        task=task,
+        since_unix_ms=task.status.timestamp_unix_ms,
+    )
+
+
+# ---- tasks that lack a node ----------------------------------------------------------------------
+
+
+def on_down_node(snapshot: Snapshot, task: Task) -> Finding:
+    """Describes a task that keeps its slot while its node is down."""
+    node = snapshot.node_name(task.node_id)
+    left_ms = snapshot.replaced_at_unix_ms(task) - snapshot.now_unix_ms
+    return Finding(
+        "node",
+        "is affected by a node failure",
+        f"{snapshot.task_name(task)} is on {node}, which is down",
+        f"If the node is not back in {duration(left_ms)}, orch gives up the task. To do that now, drain it.",
+        f"orch node drain {quote(node)}",
+    )
+
+
+def refusal_text(snapshot: Snapshot, task: Task, refusal: Refusal) -> str:
+    """Says what the scheduler has against some nodes, such as ``node-1, node-2: insufficient memory``."""
+    names = ", ".join(sorted(map(snapshot.node_name, refusal.node_ids)))
+    if (others := refusal.node_count - len(refusal.node_ids)) > 0:
+        names += f" and {others} more"
+    is_down = refusal.filter == "ready" and all(each in snapshot.down for each in refusal.node_ids)
+    reason = "down" if is_down else refusal.reason
+    if refusal.filter == "resource" and (reserved := _reservations(task)):
+        reason += f" (the task reserves {reserved})"
+    if refusal.volume:
+        return f"its volume {refusal.volume} is on {names}" + (f", which is {reason}" if is_down else f": {reason}")
+    return f"{names}: {reason}" if names else reason
+
+
+def _reservations(task: Task) -> str:
+    reserved, amounts = task.spec.resources.reservations, []
+    if reserved.memory_bytes:
+        amounts.append(as_size(reserved.memory_bytes))
+    if reserved.nano_cpus:
+        amounts.append(f"{as_cpus(reserved.nano_cpus)} CPUs")
+    return " and ".join(amounts)
+
+
+def unready_node_ids(task: Task) -> list[str]:
+    """Returns the nodes that the scheduler has refused for a task because they take no tasks at all."""
+    return [node_id for each in task.refusals if each.filter == "ready" for node_id in each.node_ids]
+
+
+def unplaced(snapshot: Snapshot, task: Task, caused_by: str) -> Finding:
+    """Describes a task for which the scheduler finds no node. `caused_by` is the problem of a node that would do."""
+    refusals = sorted(task.refusals, key=lambda each: each.filter != "resource")
+    reasons = "; ".join(refusal_text(snapshot, task, each) for each in refusals)
+    cause = f"{snapshot.task_name(task)} cannot be placed: {reasons or task.status.error or task.status.message}"
+    if volume := next((each.volume for each in refusals if each.volume), ""):
+        finding = _waiting_for_data(snapshot, task, volume, cause)
+    else:
+        finding = _without_node(task, cause)
+        if caused_by:
+            otherwise = finding.advice[0].lower() + finding.advice[1:]
+            finding = replace(finding, advice=f"It starts when the node works again. Otherwise: {otherwise}")
+    return replace(finding, since_unix_ms=task.meta.created_at_unix_ms, caused_by=caused_by)
+
+
+def _waiting_for_data(snapshot: Snapshot, task: Task, volume: str, cause: str) -> Finding:
+    if down := [node_id for node_id in unready_node_ids(task) if node_id in snapshot.down]:
+        node = snapshot.node_name(down[0])
+        advice = f"Bring {node} back, and the task starts. Only to start it elsewhere WITHOUT its data, force a drain."
+        command = f"orch node drain --force {quote(node)}"
+    else:
+        advice = "Let that node take the task, or move the data."
+        command = f"orch volume move {quote(volume)} NODE"
+    return Finding("volume", "is waiting for its data", cause, advice, command)
+
+
+def _without_node(task: Task, cause: str) -> Finding:
+    filters = {each.filter for each in task.refusals}
+    if "quota" in filters:
+        advice = "Use less, or ask an admin to raise the quota."
+        return Finding("quota", "is held back by a quota", cause, advice, "orch quota ls")
+    if "resource" in filters:
+        advice = "Lower deploy.resources.reservations, run fewer replicas, or add a node."
+        return Finding("placement", "has no room", cause, advice)
+    advice = "Change what the service asks for, or change or add a node."
+    return Finding("placement", "has no suitable node", cause, advice)
+
+
+# ---- updates -------------------------------------------------------------------------------------
+
+
+def paused_update(service: Service, caused_by: str) -> Finding:
+    """Describes a paused update or rollback. `caused_by` is the service's problem that has paused it, if any."""
+    status = service.update_status
+    is_update = status.state == types.UPDATE_STATE_PAUSED
+    advice, command = "Continue it when you are ready.", f"orch service resume {_name(service)}"
+    if caused_by and is_update and can_roll_back(service):
+        advice = f"Deploy a corrected version, continue with `{command}`, or roll back."
+        command = f"orch service rollback {_name(service)}"
+    return Finding(
+        "update",
+        "has a paused update" if is_update else "has a paused rollback",
+        status.message,
+        advice,
+        command,
+        Severity.WARNING,
+        since_unix_ms=status.started_at_unix_ms,
+        caused_by=caused_by,
+    )
+
+
+def rolled_back(snapshot: Snapshot, service: Service, failed: Task | None) -> Finding:
+    """Describes an automatic rollback. `failed` is a task of the abandoned version."""
+    cause = "the new version did not come up"
+    if failed:
+        cause += f": {failure(snapshot, service, failed, 1).cause}"
+    return Finding(
+        "update",
+        "was rolled back",
+        cause,
+        "The previous version is back. Deploy a corrected one.",
+        severity=Severity.WARNING,
+        task=failed,
+        since_unix_ms=service.update_status.started_at_unix_ms,
+    )
