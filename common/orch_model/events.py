@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from orch_model.bounds.kinds import as_size
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import is_standalone
 from orch_proto import types_pb2 as types
@@ -43,9 +44,22 @@ def describe_event(event: ClusterEvent) -> str:
     if event.author:
         text += f" by {event.author}"
     reason = " ".join(event.reason.split())
-    if reason.startswith("task: non-zero exit ("):
-        reason = reason.replace("task: non-zero exit (", "exit code ").replace(")", "", 1)
     return f"{text}: {reason}" if reason and reason not in text else text
+
+
+def failure_text(task: Task) -> str:
+    """Says how a task ended, such as ``exit code 3``."""
+    status, exit_code = task.status, task.status.container.exit_code
+    if status.reason == types.FAILURE_REASON_OOM:
+        limit = task.spec.resources.limits.memory_bytes
+        return f"out of memory (its limit is {as_size(limit)})" if limit else "out of memory"
+    if status.reason == types.FAILURE_REASON_EXIT_CODE or status.state == types.TASK_STATE_COMPLETE:
+        if status.container.oom_killed:
+            return f"exit code {exit_code} after a process ran out of memory"
+        return f"exit code {exit_code}"
+    if status.reason == types.FAILURE_REASON_SIGNAL:
+        return f"exit code {exit_code} (signal {exit_code - 128})"
+    return status.error or status.message
 
 
 def container_event(task: Task, status: types.TaskStatus, action: str, time_unix_ms: int = 0) -> ObjectEvent:

@@ -109,6 +109,26 @@ EVENT_LEVEL_WARNING: EventLevel.ValueType  # 3
 EVENT_LEVEL_FAILURE: EventLevel.ValueType  # 4
 Global___EventLevel: _TypeAlias = EventLevel  # noqa: Y015
 
+class _EventTier:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _EventTierEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EventTier.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    EVENT_TIER_UNSPECIFIED: _EventTier.ValueType  # 0
+    EVENT_TIER_DETAILS: _EventTier.ValueType  # 1
+    EVENT_TIER_TASK_FAILURES: _EventTier.ValueType  # 2
+    EVENT_TIER_CHANGES: _EventTier.ValueType  # 3
+
+class EventTier(_EventTier, metaclass=_EventTierEnumTypeWrapper):
+    """Events compete for space only within their tier."""
+
+EVENT_TIER_UNSPECIFIED: EventTier.ValueType  # 0
+EVENT_TIER_DETAILS: EventTier.ValueType  # 1
+EVENT_TIER_TASK_FAILURES: EventTier.ValueType  # 2
+EVENT_TIER_CHANGES: EventTier.ValueType  # 3
+Global___EventTier: _TypeAlias = EventTier  # noqa: Y015
+
 class _UnlockKeyAction:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1752,24 +1772,51 @@ class EventGap(_message.Message):
     BUDGET_FIELD_NUMBER: _builtins.int
     after_position: _builtins.int
     since_unix_ms: _builtins.int
-    budget: _builtins.str
-    """Set if the events were deleted: from this budget for lack of space, or if it is empty, because of their age."""
+    @_builtins.property
+    def budget(self) -> Global___EventBudget:
+        """Set if the events were deleted: from this budget for lack of space, or if it is empty, because of their age."""
+
     def __init__(
         self,
         *,
         after_position: _builtins.int = ...,
         since_unix_ms: _builtins.int = ...,
-        budget: _builtins.str | None = ...,
+        budget: Global___EventBudget | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_budget", b"_budget", "budget", b"budget"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_budget", b"_budget", "after_position", b"after_position", "budget", b"budget", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_position", b"after_position", "budget", b"budget", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__budget: _TypeAlias = _typing.Literal["budget"]  # noqa: Y015
-    _WhichOneofArgType__budget: _TypeAlias = _typing.Literal["_budget", b"_budget"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__budget) -> _WhichOneofReturnType__budget | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___EventGap: _TypeAlias = EventGap  # noqa: Y015
+
+@_typing.final
+class EventBudget(_message.Message):
+    """The events of a tier, or those of one owner in it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TIER_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    tier: Global___EventTier.ValueType
+    owner: _builtins.str
+    """The first word of the names of stacks and other objects. Empty for nodes and the cluster, and absent for all owners."""
+    def __init__(
+        self,
+        *,
+        tier: Global___EventTier.ValueType = ...,
+        owner: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_owner", b"_owner", "owner", b"owner"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_owner", b"_owner", "owner", b"owner", "tier", b"tier"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__owner: _TypeAlias = _typing.Literal["owner"]  # noqa: Y015
+    _WhichOneofArgType__owner: _TypeAlias = _typing.Literal["_owner", b"_owner"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__owner) -> _WhichOneofReturnType__owner | None: ...
+
+Global___EventBudget: _TypeAlias = EventBudget  # noqa: Y015
 
 @_typing.final
 class EventCoverage(_message.Message):

@@ -65,7 +65,7 @@ async def restart(cluster: SimulatedCluster) -> None:
 async def crash(cluster: SimulatedCluster) -> Task:
     task = next(task for task in cluster.store.all(Task) if task_states.is_serving(task))
     status = types.TaskStatus(state=task_states.FAILED, error="task: non-zero exit (1)", output=TRACEBACK)
-    status.reason = types.FAILURE_REASON_EXIT_CODE
+    status.reason, status.container.exit_code = types.FAILURE_REASON_EXIT_CODE, 1
     updates = [TaskStatusUpdate(task_id=task.id, status=status)]
     calling_as(LOCAL, "Dispatcher/Attach")
     await cluster.store.update(lambda tx: statuses.apply(tx, task.node_id, updates, 1), reason="test")

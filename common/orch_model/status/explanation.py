@@ -9,13 +9,13 @@ from typing import Final, Literal
 
 from orch_model.bounds.kinds import as_duration
 from orch_model.enums import enum_word
-from orch_model.events import describe_event
+from orch_model.events import describe_event, failure_text
 from orch_model.nodes import node_availability, node_status
 from orch_model.services.job_completions import SlotState, count_slots, is_active
 from orch_model.services.modes import desired_tasks, is_job, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.restart import backoff_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
-from orch_model.status.findings import failure_text, refusal_text
+from orch_model.status.findings import refusal_text
 from orch_model.status.problem import ClusterProblem, counted, with_causes
 from orch_model.status.problems import NO_LEADER, find_problems
 from orch_model.status.snapshot import Snapshot
@@ -138,7 +138,7 @@ def _past(snapshot: Snapshot, events: Sequence[ClusterEvent], tasks: Sequence[Ta
         steps.append(Step(stack.current.deployed_at_unix_ms, CHANGE, text))
     for task in tasks:
         if task.status.state in (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED) and task.id not in told:
-            event = ClusterEvent(kind=types.OBJECT_KIND_TASK, action=_state_name(task), reason=task.status.error)
+            event = ClusterEvent(kind=types.OBJECT_KIND_TASK, action=_state_name(task), reason=failure_text(task))
             event.attributes["node_name"] = snapshot.node_name(task.node_id)
             steps.append(
                 Step(task.status.timestamp_unix_ms, FAILURE, f"{snapshot.task_name(task)} {describe_event(event)}")

@@ -8,6 +8,7 @@ from shlex import quote
 from typing import Final
 
 from orch_model.bounds.kinds import as_cpus, as_size
+from orch_model.events import failure_text
 from orch_model.services.modes import is_standalone
 from orch_model.services.releases import can_roll_back
 from orch_model.status.problem import Severity, duration
@@ -52,21 +53,6 @@ def fault(service: Service) -> Finding:
 
 
 # ---- tasks that ended ----------------------------------------------------------------------------
-
-
-def failure_text(task: Task) -> str:
-    """Says how a task ended, such as ``exit code 3``."""
-    status, exit_code = task.status, task.status.container.exit_code
-    if status.reason == types.FAILURE_REASON_OOM:
-        limit = task.spec.resources.limits.memory_bytes
-        return f"out of memory (its limit is {as_size(limit)})" if limit else "out of memory"
-    if status.reason == types.FAILURE_REASON_EXIT_CODE or status.state == types.TASK_STATE_COMPLETE:
-        if status.container.oom_killed:
-            return f"exit code {exit_code} after a process ran out of memory"
-        return f"exit code {exit_code}"
-    if status.reason == types.FAILURE_REASON_SIGNAL:
-        return f"exit code {exit_code} (signal {exit_code - 128})"
-    return status.error or status.message
 
 
 def failure(snapshot: Snapshot, service: Service, task: Task, times: int) -> Finding:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from orch_model.events import failure_text
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import is_standalone
 from orch_model.services.slots import given_up_at_ms
@@ -89,7 +90,7 @@ class Snapshot:
 
     def last_output(self, task: Task) -> str:
         """Returns the last output of a failed task. Of replicas that fail together, only one has a notable event."""
-        return self._outputs.get(task.id, self._outputs.get((task.service_name, task.status.error), ""))
+        return self._outputs.get(task.id, self._outputs.get((task.service_name, failure_text(task)), ""))
 
     def node_name(self, node_id: str) -> str:
         """Returns the name of a node, or its ID if it has none."""

@@ -2,6 +2,8 @@
 
 New events go to the table `recent` in memory, and `save` moves them to the file. A full disk therefore does not stop
 new events from being read. The file also holds the last log index that it covers, so replayed entries are skipped.
+
+In the queries, a plus sign before a column keeps SQLite from using that column's index instead of a better one.
 """
 
 from __future__ import annotations
@@ -9,37 +11,47 @@ from __future__ import annotations
 import os
 import re
 import sqlite3
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from hashlib import sha256
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from google.protobuf.message import DecodeError
 
+from orch_manager.events import gaps
+from orch_proto import control_pb2 as control
 from orch_proto import defaults
-from orch_proto.control_pb2 import EVENT_LEVEL_WARNING, ClusterEvent, EventCoverage, EventGap
+from orch_proto.control_pb2 import ClusterEvent, EventBudget, EventCoverage, EventTier
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_NODE, OBJECT_KIND_TASK
 from orch_support import loggers
 
 _log = loggers.get("events")
-#: The kinds of events that do not compete for space. A budget is one of these, then the first word of an owner's name.
-TIERS: Final = {"d": "details", "t": "task failures", "c": "changes"}
-_COLUMNS: Final = "position INTEGER PRIMARY KEY, time, level, tier, budget, id, name, stack, service, node, swarm, data"
+#: The tiers of the events above the level of details.
+NOTABLE_TIERS: Final = (control.EVENT_TIER_TASK_FAILURES, control.EVENT_TIER_CHANGES)
+ALL_TIERS: Final = (control.EVENT_TIER_DETAILS, *NOTABLE_TIERS)
+#: `swarm` is the object's kind if Docker's clients see the event, and otherwise 0. `data` is the encrypted event.
+_COLUMNS: Final = "position INTEGER PRIMARY KEY, time, level, tier, owner, id, name, stack, service, node, swarm, data"
 _SCHEMA: Final = f"""
-    PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA temp_store = MEMORY;
+    PRAGMA locking_mode = EXCLUSIVE;
+    PRAGMA journal_mode = WAL;
     PRAGMA journal_size_limit = {4 * 2**20};
+    PRAGMA synchronous = NORMAL;
+    PRAGMA temp_store = MEMORY;
     CREATE TEMP TABLE recent ({_COLUMNS});
     CREATE TABLE IF NOT EXISTS events ({_COLUMNS});
     CREATE TABLE IF NOT EXISTS coverage (id INTEGER PRIMARY KEY, data);
-""" + "".join(
-    f"CREATE INDEX IF NOT EXISTS by_{columns.split(',')[0]} ON events ({columns});"
-    for columns in ("time", "tier", "budget, tier", "stack, tier", "service, tier", "node, tier")
-)
+    CREATE INDEX IF NOT EXISTS by_time ON events (time);
+    CREATE INDEX IF NOT EXISTS by_tier ON events (tier);
+    CREATE INDEX IF NOT EXISTS by_owner ON events (owner, tier);
+    CREATE INDEX IF NOT EXISTS by_stack ON events (stack, tier);
+    CREATE INDEX IF NOT EXISTS by_service ON events (service, tier);
+    CREATE INDEX IF NOT EXISTS by_node ON events (node, tier);
+"""
 _NONCE_BYTES: Final = 12
 #: One statement inserts many rows, because each statement must wait for the interpreter's lock again.
 _ROWS_PER_INSERT: Final = 200
@@ -51,19 +63,25 @@ def first_word(name: str) -> str:
     return re.split("[-_.]", name, maxsplit=1)[0] or name[:1]
 
 
-def gap_event(after: int, position: int, since_ms: int, until_ms: int, budget: str | None = None) -> ClusterEvent:
-    """Returns the event that stands for missing ones, or with a `budget` for those that were deleted from it."""
-    event = ClusterEvent(kind=OBJECT_KIND_CLUSTER, object_name="history", action="gap", level=EVENT_LEVEL_WARNING)
-    event.position, event.timestamp_unix_ms = position, until_ms
-    event.gap.CopyFrom(EventGap(after_position=after, since_unix_ms=since_ms, budget=budget))
-    if budget:
-        owner = f" of {budget[1:]}*" if budget[1:] else ""
-        event.reason = f"earlier {TIERS[budget[0]]}{owner} were deleted to save space"
-    elif budget is None:
-        event.reason = "no reachable manager has the events up to this time"
-    else:
-        event.reason = "earlier events have expired"
-    return event
+def _tier_of(event: ClusterEvent) -> EventTier.ValueType:
+    if event.level == control.EVENT_LEVEL_DETAIL:
+        return control.EVENT_TIER_DETAILS
+    return control.EVENT_TIER_TASK_FAILURES if event.kind == OBJECT_KIND_TASK else control.EVENT_TIER_CHANGES
+
+
+def _owner_of(event: ClusterEvent) -> str:
+    if event.kind in (OBJECT_KIND_NODE, OBJECT_KIND_CLUSTER):
+        return ""
+    return first_word(event.attributes.get("stack") or event.object_name)
+
+
+class _Extent(NamedTuple):
+    """The positions and times of some events."""
+
+    first: int
+    last: int
+    since_ms: int
+    until_ms: int
 
 
 class EventDatabase:
@@ -120,17 +138,24 @@ class EventDatabase:
         remaining = map(self._row, events)
         with self._sql:
             while rows := list(islice(remaining, _ROWS_PER_INSERT)):
-                marks = ",".join([f"({','.join('?' * len(rows[0]))})"] * len(rows))
-                self._sql.execute(f"INSERT OR IGNORE INTO recent VALUES {marks}", [v for row in rows for v in row])
+                row_marks = f"({','.join('?' for _ in rows[0])})"
+                marks = ",".join(row_marks for _ in rows)
+                self._sql.execute(f"INSERT OR IGNORE INTO recent VALUES {marks}", list(chain.from_iterable(rows)))
 
     def _row(self, event: ClusterEvent) -> tuple[object, ...]:
         assert self._cipher is not None
-        attribute, name, nonce = event.attributes.get, event.object_name, os.urandom(_NONCE_BYTES)
-        tier = "d" if not event.level else "t" if event.kind == OBJECT_KIND_TASK else "c"
-        owner = "" if event.kind in (OBJECT_KIND_NODE, OBJECT_KIND_CLUSTER) else attribute("stack") or name
+        nonce = os.urandom(_NONCE_BYTES)
         return (
-            *(event.position, event.timestamp_unix_ms, event.level, tier, tier + first_word(owner), event.object_id),
-            *(name, attribute("stack"), attribute("service"), attribute("node_name")),
+            event.position,
+            event.timestamp_unix_ms,
+            event.level,
+            _tier_of(event),
+            _owner_of(event),
+            event.object_id,
+            event.object_name,
+            event.attributes.get("stack"),
+            event.attributes.get("service"),
+            event.attributes.get("node_name"),
             event.kind if event.swarm_events else 0,
             nonce + self._cipher.encrypt(nonce, event.SerializeToString(), None),
         )
@@ -141,10 +166,9 @@ class EventDatabase:
 
     def add_gap(self, gap: ClusterEvent) -> None:
         """Records a gap. Of the gaps of one budget, only the last is kept."""
-        gaps = self.coverage.gaps
-        same = [old for old in gaps if old.gap.HasField("budget") and old.gap == gap.gap]
+        same = [old for old in self.coverage.gaps if not gaps.is_missing(old) and old.gap == gap.gap]
         if not same:
-            gaps.append(gap)
+            self.coverage.gaps.append(gap)
         elif same[0].position < gap.position:
             same[0].CopyFrom(gap)
 
@@ -160,13 +184,15 @@ class EventDatabase:
         query += "SELECT position FROM recent WHERE time >= ?1)"
         return self._sql.execute(query, (since_unix_ms,)).fetchone()[0] or default
 
-    def read(self, where: str, values: Sequence[object], tiers: str, limit: int) -> list[ClusterEvent]:
-        """Returns the first events that match a condition, or with a negative `limit` the last, newest first."""
-        order = f"ORDER BY position {'DESC' if limit < 0 else ''} LIMIT {abs(limit)}"
-        sources = ["recent WHERE", *(f"events WHERE tier = '{tier}' AND" for tier in tiers)]
-        query = " UNION ".join(f"SELECT * FROM (SELECT position, data FROM {each} {where} {order})" for each in sources)
-        rows = self._sql.execute(f"{query} {order}", values).fetchall()
-        return [self._decrypt(data) for data in dict(rows).values()]
+    def read(
+        self, where: str, values: Sequence[object], tiers: Iterable[int], limit: int, *, newest_first: bool = False
+    ) -> list[ClusterEvent]:
+        """Returns at most `limit` events that match a condition. Each tier is read apart, to use the indexes."""
+        order = f"ORDER BY position {'DESC' if newest_first else 'ASC'} LIMIT {limit}"
+        sources = [f"recent WHERE {where}", *(f"events WHERE tier = {tier} AND {where}" for tier in tiers)]
+        query = " UNION ".join(f"SELECT * FROM (SELECT position, data FROM {source} {order})" for source in sources)
+        by_position = dict(self._sql.execute(f"{query} {order}", values))  # a copied event can be in both tables
+        return [self._decrypt(data) for data in by_position.values()]
 
     def _decrypt(self, data: bytes) -> ClusterEvent:
         if self._cipher is None:
@@ -182,7 +208,9 @@ class EventDatabase:
         try:
             with self._sql:
                 self._sql.execute("INSERT OR IGNORE INTO events SELECT * FROM recent")
-                self._prune(now_ms - defaults.EVENT_AGE_MS)
+                self._expire(now_ms - defaults.EVENT_AGE_MS)
+                while self._used_bytes() > self._limit_bytes and (budget := self._largest_budget()):
+                    self._evict(budget)
                 self._sql.execute("REPLACE INTO coverage VALUES (0, ?)", (self.coverage.SerializeToString(),))
             with self._sql:
                 self._sql.execute("DELETE FROM recent")
@@ -190,40 +218,61 @@ class EventDatabase:
             if not self.is_failing:
                 _log.error("events.write_failed", path=self._path, reason=error)
             self.is_failing, self.coverage = True, EventCoverage.FromString(before)
-            with self._sql:
-                nth_last = "SELECT position FROM recent ORDER BY 1 DESC LIMIT 1 OFFSET ?"
-                if self._sql.execute(nth_last, (defaults.EVENT_BACKLOG,)).fetchone():
-                    self._delete("recent", f"position <= ({nth_last})", (defaults.EVENT_BACKLOG // 2,), None)
+            self._limit_backlog()
         else:
             self.is_failing = False
 
-    def _prune(self, expiry_ms: int) -> None:
-        gaps = self.coverage.gaps
-        self.coverage = EventCoverage(index=self.coverage.index, time_unix_ms=self.coverage.time_unix_ms)
-        for gap in gaps:
-            has_expired = gap.timestamp_unix_ms < expiry_ms
-            self.add_gap(gap_event(0, gap.position, 0, gap.timestamp_unix_ms, "") if has_expired else gap)
-        self._delete("events", "time < ?", (expiry_ms,), "")
-        used = "SELECT (page_count - freelist_count) * page_size"
-        used += " FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
-        by_size = f"SELECT budget, sum(length(data) + {_ROW_OVERHEAD_BYTES}) FROM events GROUP BY 1 ORDER BY 2 DESC"
-        while self._sql.execute(used).fetchone()[0] > self._limit_bytes and (sizes := list(self._sql.execute(by_size))):
-            tiers: Counter[str] = Counter()
-            for budget, size in sizes:
-                tiers[budget[0]] += size
-            # The largest tier shrinks, at the expense of its largest budget if one stands out.
-            ((tier, total),) = tiers.most_common(1)
-            budget, size = next(each for each in sizes if each[0][0] == tier)
-            column, budget = ("budget", budget) if size > total / 10 else ("tier", tier)
-            rows = f"FROM events WHERE {column} = ?1"
-            eighth = f"SELECT position {rows} ORDER BY 1 LIMIT 1 OFFSET (SELECT count(*) / 8 {rows})"
-            self._delete("events", f"{column} = ?1 AND position <= ({eighth})", (budget,), budget)
+    def _limit_backlog(self) -> None:
+        """Keeps only the newer half of the unsaved events if there are too many."""
+        nth_last = "SELECT position FROM recent ORDER BY position DESC LIMIT 1 OFFSET ?"
+        with self._sql:
+            if not self._sql.execute(nth_last, (defaults.EVENT_BACKLOG,)).fetchone():
+                return
+            if lost := self._delete("recent", f"position <= ({nth_last})", defaults.EVENT_BACKLOG // 2):
+                gap = gaps.missing(lost.last, lost.until_ms, after_position=lost.first - 1, since_ms=lost.since_ms)
+                self.add_gap(gap)
 
-    def _delete(self, table: str, where: str, values: Sequence[object], budget: str | None) -> None:
-        """Replaces events with a gap."""
-        extent = f"SELECT min(+position), max(+position), min(time), max(time) FROM {table} WHERE {where}"
-        first, last, since_ms, until_ms = self._sql.execute(extent, values).fetchone()
-        if first is not None:
-            self._sql.execute(f"DELETE FROM {table} WHERE {where}", values)
-            start = (first - 1, since_ms) if budget is None else (0, 0)
-            self.add_gap(gap_event(start[0], last, start[1], until_ms, budget))
+    def _expire(self, expiry_ms: int) -> None:
+        """Replaces the events and the gaps before a time with one gap."""
+        old_gaps = self.gaps()
+        del self.coverage.gaps[:]
+        for gap in old_gaps:
+            has_expired = gap.timestamp_unix_ms < expiry_ms
+            self.add_gap(gaps.expired(gap.position, gap.timestamp_unix_ms) if has_expired else gap)
+        if deleted := self._delete("events", "time < ?", expiry_ms):
+            self.add_gap(gaps.expired(deleted.last, deleted.until_ms))
+
+    def _used_bytes(self) -> int:
+        tables = "pragma_page_count, pragma_freelist_count, pragma_page_size"
+        return int(self._sql.execute(f"SELECT (page_count - freelist_count) * page_size FROM {tables}").fetchone()[0])
+
+    def _largest_budget(self) -> EventBudget | None:
+        """Returns the largest tier, narrowed to its largest owner if that has more than a tenth of it."""
+        query = f"SELECT tier, owner, sum(length(data) + {_ROW_OVERHEAD_BYTES}) FROM events GROUP BY owner, tier"
+        sizes: defaultdict[EventTier.ValueType, Counter[str]] = defaultdict(Counter)
+        for tier, owner, size in self._sql.execute(query):
+            sizes[tier][owner] = size
+        if not sizes:
+            return None
+        tier = max(sizes, key=lambda tier: sizes[tier].total())
+        owner, size = sizes[tier].most_common(1)[0]
+        return EventBudget(tier=tier, owner=owner if size > sizes[tier].total() / 10 else None)
+
+    def _evict(self, budget: EventBudget) -> None:
+        """Deletes the oldest eighth of a budget's events."""
+        where, values = f"tier = {budget.tier}", []
+        if budget.HasField("owner"):
+            where, values = f"{where} AND owner = ?1", [budget.owner]
+        rows = f"FROM events WHERE {where}"
+        eighth = f"SELECT position {rows} ORDER BY position LIMIT 1 OFFSET (SELECT count(*) / 8 {rows})"
+        if deleted := self._delete("events", f"{where} AND position <= ({eighth})", *values):
+            self.add_gap(gaps.evicted(deleted.last, deleted.until_ms, budget))
+
+    def _delete(self, table: str, where: str, *values: object) -> _Extent | None:
+        """Deletes events, and returns their extent if there were any."""
+        query = f"SELECT min(+position), max(+position), min(time), max(time) FROM {table} WHERE {where}"
+        row = self._sql.execute(query, values).fetchone()
+        if row[0] is None:
+            return None
+        self._sql.execute(f"DELETE FROM {table} WHERE {where}", values)
+        return _Extent(*row)

@@ -10,6 +10,7 @@ from orch_manager.state import task_states
 from orch_manager.state.queries import labels_of, name_of
 from orch_manager.store.changes import Committed, Event
 from orch_manager.store.schema import SCHEMA, StoreObject
+from orch_model.events import failure_text
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services.modes import is_job, is_standalone
 from orch_proto import control_pb2 as control
@@ -17,6 +18,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, EventLevel
 from orch_proto.objects_pb2 import Cluster, Node, Notifications, Service, Stack, StoreChanges, Task, Volume, VolumeCopy
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_support import loggers
 
 _log = loggers.get("events")
@@ -132,8 +134,8 @@ class EventDeriver:
         elif isinstance(item, Service):
             attributes["service"] = name_of(item)
         if node_id:
-            node = self._known.get(node_id)
-            attributes |= {"node": node_id, "node_name": (node and name_of(node)) or node_id}
+            name = name_of(self._known[node_id]) if node_id in self._known else ""
+            attributes |= {"node": node_id, "node_name": name or node_id}
         return attributes
 
     def _facts(self, old: StoreObject | None, new: StoreObject | None, *, by_user: bool) -> Iterator[_Fact]:
@@ -191,20 +193,25 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
         level, action = _UPDATES[state]
         yield CHANGE if by_user else level, action, "" if by_user or level == SUCCESS else _failure_of(new)
     elif before != after:
-        replicas = before.mode.replicated.replicas, after.mode.replicated.replicas
-        images = before.task.container.image, after.task.container.image
-        if replicas[0] != replicas[1]:
-            yield CHANGE, "scaled", f"from {replicas[0]} to {replicas[1]}"
-        if before.task.force_update != after.task.force_update and task_states.is_same_program(before, after):
-            yield CHANGE, "restarted", ""
-        elif replicas[0] == replicas[1] or not task_states.is_same_program(before, after):
-            yield CHANGE, "updated", f"image {images[1]}, was {images[0]}" if images[0] != images[1] else ""
+        yield from _spec_facts(before, after)
     elif new.outcome != old.outcome and new.outcome == objects.RELEASE_OUTCOME_FAILED:
         yield DETAIL if new.stack_id else FAILURE, "failed", _failure_of(new)
     elif new.outcome != old.outcome and new.outcome == objects.RELEASE_OUTCOME_SUCCEEDED:
         yield DETAIL if new.stack_id else SUCCESS, "complete" if is_job(new) else "converged", ""
     if new.waits_for and new.waits_for != old.waits_for:
         yield DETAIL, "waiting", new.waits_for
+
+
+def _spec_facts(old: ServiceSpec, new: ServiceSpec) -> Iterator[_Fact]:
+    old_replicas, new_replicas = old.mode.replicated.replicas, new.mode.replicated.replicas
+    old_image, new_image = old.task.container.image, new.task.container.image
+    is_same_program = task_states.is_same_program(old, new)
+    if old_replicas != new_replicas:
+        yield CHANGE, "scaled", f"from {old_replicas} to {new_replicas}"
+    if old.task.force_update != new.task.force_update and is_same_program:
+        yield CHANGE, "restarted", ""
+    elif old_replicas == new_replicas or not is_same_program:
+        yield CHANGE, "updated", f"image {new_image}, was {old_image}" if old_image != new_image else ""
 
 
 def _node_facts(old: Node, new: Node) -> Iterator[_Fact]:
@@ -235,8 +242,10 @@ def _task_facts(old: Task, new: Task) -> Iterator[_Fact]:
     elif before.state != after.state or not old.id:
         action = task_states.state_name(after.state)
         has_failed = task_states.has_failed(new) and after.reason != types.FAILURE_REASON_NODE_DOWN
-        if after.state not in _PASSING_STATES:
-            yield FAILURE if has_failed else DETAIL, action, after.error or after.message
+        if has_failed:
+            yield FAILURE, action, failure_text(new)
+        elif after.state not in _PASSING_STATES:
+            yield DETAIL, action, after.error or after.message
     elif old.desired_state != new.desired_state:
         yield DETAIL, f"desired {task_states.state_name(new.desired_state)}", after.message
     elif before.health.state != after.health.state:

@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from contextlib import aclosing, closing
 from functools import partial
 from typing import Final
 
 from orch_manager.authorization.ownership import covers_name
 from orch_manager.clock import Clock
-from orch_manager.events.database import TIERS, EventDatabase, first_word, gap_event
+from orch_manager.events import gaps
+from orch_manager.events.database import ALL_TIERS, NOTABLE_TIERS, EventDatabase, first_word
 from orch_manager.events.recorder import PAGE_EVENTS, EventRecorder
 from orch_manager.state.queries import label_matches, labels_of, name_of
 from orch_manager.store.schema import StoreObject, kind_of_number
 from orch_manager.store.store import Store
 from orch_model.access.stack_prefix import prefix_covers
 from orch_proto import defaults
-from orch_proto.control_pb2 import ClusterEvent, EventsRequest, ObjectEvent, ObjectEventsRequest
+from orch_proto.control_pb2 import EVENT_TIER_DETAILS, ClusterEvent, EventsRequest, ObjectEvent, ObjectEventsRequest
 from orch_proto.objects_pb2 import Node, Service, Stack
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_NODE, OBJECT_KIND_TASK
 from orch_rpc.authorization import current_call
@@ -27,8 +28,10 @@ from orch_rpc.errors import InvalidArgument, Unavailable
 _BATCH_S: Final = 0.05
 #: How long after its time an event may still be committed.
 _LATE_S: Final = 1.0
-_OWNERS: Final = {"stack": Stack, "service": Service, "node": Node}
-_KEYS: Final = ("id", "name", "label", *_OWNERS)
+#: Some candidates may turn out not to be selected.
+_SPARE_CANDIDATES: Final = 10
+_KINDS: Final = {"stack": Stack, "service": Service, "node": Node}
+_KEYS: Final = ("id", "name", "label", *_KINDS)
 
 
 class _Selection:
@@ -46,22 +49,31 @@ class _Selection:
                 advice = f"the filters are {', '.join(_KEYS)}"
                 raise InvalidArgument("cannot filter", f"events have no filter '{each.key}'", advice)
             self._wanted.setdefault(each.key, set()).update(each.values, self._names(each.key, each.values))
-        conditions = [condition, f"level >= {request.min_level:d}", f"+time <= {request.until_unix_ms or 2**62}"]
+        self._where = " AND ".join([condition, *self._conditions()])
+
+    def _conditions(self) -> Iterator[str]:
+        yield f"level >= {self._request.min_level:d}"
+        if self._request.until_unix_ms:
+            yield f"+time <= {self._request.until_unix_ms}"
         for key, values in self._wanted.items():
-            if key in _OWNERS:
-                conditions.append(f"{key} IN ({self._marks(values)})")
+            if key in _KINDS:
+                yield f"{key} IN ({', '.join(map(self._bind, values))})"
             elif key != "label":
-                found = f"instr({key}, column1) {'= 1' if key == 'id' else '> 0'}"
-                conditions.append(f"EXISTS (SELECT 1 FROM (VALUES {self._marks(values, '({})')}) WHERE {found})")
-        if self._prefix:
-            budgets = self._marks(tier + word for tier in TIERS for word in ("", first_word(self._prefix)))
-            conditions.append(f"budget IN ({budgets})")
-            conditions.append(f"(budget = tier OR instr(ifnull(stack, name), {self._marks([self._prefix])}) = 1)")
-        self._where = " AND ".join(conditions)
+                rows = ", ".join(f"({self._bind(value)})" for value in values) or "(NULL)"
+                matches = "instr(id, column1) = 1" if key == "id" else "instr(name, column1) > 0"
+                yield f"EXISTS (SELECT 1 FROM (VALUES {rows}) WHERE {matches})"
+        if self._prefix:  # nodes and the cluster have no owner
+            yield f"owner IN ('', {self._bind(first_word(self._prefix))})"
+            yield f"(owner = '' OR instr(ifnull(stack, name), {self._bind(self._prefix)}) = 1)"
+
+    def _bind(self, value: str) -> str:
+        """Returns a new SQL parameter that has a value."""
+        self._values.append(value)
+        return f"?{len(self._values)}"
 
     def _names(self, key: str, references: Iterable[str]) -> list[str]:
         """Returns the names of the existing objects that IDs or hostnames refer to. Events are stored by name."""
-        items: Sequence[StoreObject] = self._store.all(_OWNERS[key]) if key in _OWNERS else ()
+        items: Sequence[StoreObject] = self._store.all(_KINDS[key]) if key in _KINDS else ()
         starts = tuple(set(references).difference(map(name_of, items), [""]))
         return [
             name_of(item)
@@ -69,15 +81,13 @@ class _Selection:
             if item.id.startswith(starts) or (isinstance(item, Node) and item.description.hostname in starts)
         ]
 
-    def _marks(self, values: Iterable[str], form: str = "{}") -> str:
-        start = len(self._values)
-        self._values += values
-        return ", ".join(form.format(f"?{n + 1}") for n in range(start, len(self._values))) or form.format("NULL")
-
-    def read(self, after: int, until: int, limit: int, database: EventDatabase) -> list[ClusterEvent]:
-        """Returns a page of candidates, as `EventDatabase.read` does."""
+    def read(
+        self, database: EventDatabase, after: int, until: int, limit: int, *, newest_first: bool = False
+    ) -> list[ClusterEvent]:
+        """Returns a page of the candidates after one position and up to another."""
         where = f"position > {after} AND position <= {until} AND +time >= {self.since_unix_ms} AND {self._where}"
-        return database.read(where, self._values, "tc" if self._request.min_level else "dtc", limit)
+        tiers = NOTABLE_TIERS if self._request.min_level else ALL_TIERS
+        return database.read(where, self._values, tiers, limit, newest_first=newest_first)
 
     def shows(self, event: ClusterEvent) -> bool:
         """Returns whether a candidate is visible and has the labels."""
@@ -95,14 +105,17 @@ class _Selection:
 
     def misses(self, gap: ClusterEvent) -> bool:
         """Returns whether a gap may hide selected events."""
-        tier, word = gap.gap.budget[:1], gap.gap.budget[1:]
-        owners = [[self._prefix] if self._prefix else [], self._wanted.get("stack", ())] if word else []
-        return (
-            self.since_unix_ms <= gap.timestamp_unix_ms
-            and gap.gap.since_unix_ms <= (self._request.until_unix_ms or gap.gap.since_unix_ms)
-            and not (tier == "d" and self._request.min_level)
-            and all(word in map(first_word, names) for names in owners if names)
-        )
+        budget, until_ms = gap.gap.budget, self._request.until_unix_ms
+        if gap.timestamp_unix_ms < self.since_unix_ms or (until_ms and until_ms < gap.gap.since_unix_ms):
+            return False
+        if budget.tier == EVENT_TIER_DETAILS and self._request.min_level:
+            return False
+        if not budget.owner:
+            return True
+        if self._prefix and budget.owner != first_word(self._prefix):
+            return False
+        stacks = self._wanted.get("stack")
+        return not stacks or budget.owner in map(first_word, stacks)
 
 
 class EventReader:
@@ -128,10 +141,13 @@ class EventReader:
         selection, recorder = _Selection(self._store, request, condition), self._recorder
         with closing(self._store.signal()) as signal:
             end = await recorder.flush()
-            end, after = min(end, request.until_position or end), request.after_position
+            if request.until_position:  # another manager fills a gap
+                end = min(end, request.until_position)
+            after = request.after_position
             if after > end and not request.until_position:  # the cluster was restored, or this manager is stale
-                yield gap_event(end, end, 0, self._clock.unix_ms())
-            if after > end or (request.follow and not (after or request.since_unix_ms or request.last)):
+                yield gaps.missing(end, self._clock.unix_ms(), after_position=end)
+            wants_past = bool(after or request.since_unix_ms or request.last or not request.follow)
+            if after > end or not wants_past:
                 after = end
             if not request.until_position:
                 await recorder.wait_for_copies(after)
@@ -152,17 +168,24 @@ class EventReader:
                 if signal.closed:
                     raise Unavailable("the event stream was interrupted", "the manager is stopping", "try again")
                 await asyncio.sleep(_BATCH_S)
-                after, end, is_past = end, await recorder.flush(), False
+                after, is_past = end, False
+                end = await recorder.flush()
                 await recorder.wait_for_copies(after)
 
     async def _start_of_last(self, selection: _Selection, after: int, end: int, count: int) -> int:
         """Returns the position that `count` selected events follow."""
-        while page := await self._recorder.use(partial(selection.read, after, end, -min(count + 10, PAGE_EVENTS))):
+        while True:
+            limit = min(count + _SPARE_CANDIDATES, PAGE_EVENTS)
+            page = await self._recorder.use(
+                partial(selection.read, after=after, until=end, limit=limit, newest_first=True)
+            )
+            if not page:
+                return after
             for event in filter(selection.shows, page):
-                if not (count := count - 1):
+                count -= 1
+                if not count:
                     return event.position - 1
             end = page[-1].position - 1
-        return after
 
     async def _between(
         self, selection: _Selection, after: int, end: int, *, seek: bool
@@ -172,13 +195,13 @@ class EventReader:
         def read(database: EventDatabase) -> tuple[list[ClusterEvent], list[ClusterEvent]]:
             since_ms = selection.since_unix_ms if seek else 0
             start = max(after, database.first_position(since_ms, end + 1) - 1) if since_ms else after
-            return selection.read(start, end, PAGE_EVENTS, database), database.gaps()
+            return selection.read(database, start, end, PAGE_EVENTS), database.gaps()
 
         while after < end:
-            page, gaps = await self._recorder.use(read)
+            page, all_gaps = await self._recorder.use(read)
             reached = page[-1].position if page else end
             found = [event for event in page if selection.shows(event)]
-            for gap in gaps:
+            for gap in all_gaps:
                 gap.position = min(gap.position, end)
                 if after < gap.position <= reached and gap.gap.after_position < end and selection.misses(gap):
                     found.append(gap)
@@ -188,8 +211,9 @@ class EventReader:
 
     async def object_events(self, request: ObjectEventsRequest) -> AsyncGenerator[ObjectEvent]:
         """Yields Swarm's events. Past ones include the starts and ends of this node's containers."""
-        stored = EventsRequest(since_unix_ms=max(1, -(-request.since_unix_ns // 10**6)), follow=request.follow)
-        condition = f"swarm NOT IN (0, {OBJECT_KIND_TASK})" if request.follow else "swarm"
+        since_ms = (request.since_unix_ns + 10**6 - 1) // 10**6
+        stored = EventsRequest(since_unix_ms=max(since_ms, 1), follow=request.follow)
+        condition = f"swarm NOT IN (0, {OBJECT_KIND_TASK})" if request.follow else "swarm != 0"
         async with aclosing(self.events(stored, condition)) as events:
             async for event in events:
                 if event.HasField("gap"):

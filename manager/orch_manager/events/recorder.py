@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from orch_manager.clock import Clock
-from orch_manager.events.database import EventDatabase, gap_event
+from orch_manager.events import gaps
+from orch_manager.events.database import EventDatabase
 from orch_manager.events.derivation import EventDeriver, last_position
 from orch_manager.members.peers import Peers
 from orch_manager.members.view import members_of
@@ -76,9 +77,11 @@ class EventRecorder:
         store.on_applied = self._queue_entry
 
     def _queue_entry(self, index: int, transactions: Sequence[Committed] | None) -> None:
+        """Queues a log entry, or with None a snapshot. A queue that is too long is dropped as if by a snapshot."""
         self._queued_changes += sum(len(changes) for _, changes in transactions or ()) + 1
         if self._queued_changes > _QUEUED_CHANGES:
-            self._queue, self._queued_changes, transactions = [], 0, None
+            self._queue, self._queued_changes = [], 0
+            transactions = None
         if transactions is None:
             known = EventDeriver([*self._store.all(Node), *self._store.all(Stack), *self._store.all(Service)])
             self._queue.append(_Entry(index, self._clock.unix_ms(), deriver=known))
@@ -90,16 +93,18 @@ class EventRecorder:
         """Runs a function in the database's thread. Raises `Unavailable` if the database fails."""
 
         def run() -> _T:
-            database = self._database = self._database or EventDatabase(self._directory)
+            if self._database is None:
+                self._database = EventDatabase(self._directory)
+            database = self._database
             try:
                 return function(database)
             except sqlite3.Error as error:
-                if type(error) is sqlite3.DatabaseError:
-                    position, index = last_position(database.coverage.index), database.coverage.index
+                if type(error) is sqlite3.DatabaseError:  # the file is damaged; subclasses mean other errors
+                    index = database.coverage.index
                     database.close()
                     database.recover(error)
                     database.coverage.index = index
-                    database.add_gap(gap_event(0, position, 0, self._clock.unix_ms()))
+                    database.add_gap(gaps.missing(last_position(index), self._clock.unix_ms()))
                 raise Unavailable("cannot read the events", str(error), "try again") from error
 
         # The work must be done even if its caller is cancelled, because it may hold queued entries.
@@ -127,8 +132,13 @@ class EventRecorder:
                 self._deriver = entry.deriver
                 if entry.index <= coverage.index:
                     continue
-                positions = last_position(coverage.index) if coverage.index else 0, last_position(entry.index)
-                database.add_gap(gap_event(*positions, coverage.time_unix_ms, entry.time_unix_ms))
+                gap = gaps.missing(
+                    last_position(entry.index),
+                    entry.time_unix_ms,
+                    after_position=last_position(coverage.index) if coverage.index else 0,
+                    since_ms=coverage.time_unix_ms,
+                )
+                database.add_gap(gap)
             elif entry.index <= coverage.index and entry.time_unix_ms <= coverage.time_unix_ms:
                 self._deriver.advance(entry.transactions)  # replayed after a restart
                 continue
@@ -137,7 +147,8 @@ class EventRecorder:
                     database.forget_after(last_position(entry.index - 1))
                 events += self._deriver.derive(entry.index, entry.transactions)
             coverage.index, coverage.time_unix_ms = entry.index, max(coverage.time_unix_ms, entry.time_unix_ms)
-        database.add(events if key is not None else ())
+        if key is not None:
+            database.add(events)
         return coverage.index, _missing(database)
 
     async def run(self) -> None:
@@ -185,9 +196,10 @@ class EventRecorder:
                     await self._has_new_gap.wait()
             self._has_new_gap.clear()
             own_id = self._store.engine.status().member_id
-            for other in sorted(members_of(self._store.engine), key=lambda view: not view.reachable):
+            others = [view for view in members_of(self._store.engine) if view.member.raft_id != own_id]
+            for other in sorted(others, key=lambda view: not view.reachable):
                 with suppress(OrchError):
-                    for gap in reversed(self._missing if other.member.raft_id != own_id else ()):
+                    for gap in reversed(self._missing):
                         await self._copy(self._peers, other.member.address, gap)
             if not self._has_new_gap.is_set():
                 self._copied.set()
@@ -195,13 +207,13 @@ class EventRecorder:
     async def _copy(self, peers: Peers, address: str, gap: ClusterEvent) -> None:
         """Replaces a gap with the events that another manager has for it, and with that manager's gaps."""
         events: list[ClusterEvent] = []
-        gaps: list[ClusterEvent] = []
+        their_gaps: list[ClusterEvent] = []
 
         def write(database: EventDatabase, *, is_complete: bool = False) -> list[ClusterEvent]:
             database.add(events)
             if is_complete and gap in database.coverage.gaps:
                 database.coverage.gaps.remove(gap)
-                for remaining in gaps:
+                for remaining in their_gaps:
                     database.add_gap(remaining)
             if events:
                 database.save(self._clock.unix_ms())
@@ -213,14 +225,14 @@ class EventRecorder:
         async with aclosing(peers.events(address, request)) as stream:
             async for event in stream:
                 if event.HasField("gap"):
-                    if not event.gap.HasField("budget"):
+                    if gaps.is_missing(event):
                         event.gap.after_position = max(event.gap.after_position, gap.gap.after_position)
                         event.gap.since_unix_ms = max(event.gap.since_unix_ms, gap.gap.since_unix_ms)
                     event.timestamp_unix_ms = min(event.timestamp_unix_ms, gap.timestamp_unix_ms)
-                    gaps.append(event)
+                    their_gaps.append(event)
                 elif event.action:
                     events.append(event)
-                else:
+                else:  # the end, with the position that the other manager has reached
                     self._missing = await self.use(partial(write, is_complete=event.position == gap.position))
                 if len(events) == PAGE_EVENTS:
                     await self.use(write)
@@ -228,4 +240,4 @@ class EventRecorder:
 
 
 def _missing(database: EventDatabase) -> list[ClusterEvent]:
-    return [gap for gap in database.gaps() if not gap.gap.HasField("budget")]
+    return [gap for gap in database.gaps() if gaps.is_missing(gap)]

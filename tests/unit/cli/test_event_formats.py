@@ -31,7 +31,7 @@ class CrashLoop(FakeControl):
                 kind=OBJECT_KIND_TASK,
                 object_name="web.1",
                 action="failed",
-                reason="task: non-zero exit (1)",
+                reason="exit code 1",
                 output="\x1b[31mTraceback\nKeyError",
                 attributes={"service": "web", "node_name": "node-2"},
                 timestamp_unix_ms=1000 * (second + 1),
