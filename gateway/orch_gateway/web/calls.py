@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import aclosing, suppress
+import time
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from aiohttp import WSMsgType, web
 
@@ -26,10 +29,29 @@ from orch import (
 from orch_docker.documents import Json
 from orch_gateway.web.feed import Feed, encode
 from orch_proto import defaults
+from orch_rpc.rate_limit import RateLimit
 from orch_support import loggers
 
 _log = loggers.get("gateway")
 _RANK: Final = {role: rank for rank, role in enumerate(UserRole)}
+#: What a call is taken to cost, apart from its `metered` blocks.
+_CALL_S: Final = 0.002
+#: These three are by user, because one can open many pages.
+_cpu_s: Final = RateLimit(defaults.PAGE_USER_CPU_PERCENT / 100, 1)
+_turns: Final[WeakValueDictionary[str, asyncio.Lock]] = WeakValueDictionary()
+_held_bytes: Final[Counter[str]] = Counter()
+
+
+@asynccontextmanager
+async def metered(user: Principal) -> AsyncIterator[None]:
+    """Runs a block that does not wait, within a user's share of the event loop. That also serves the Docker API."""
+    async with _turns.setdefault(user.name, asyncio.Lock()):
+        await asyncio.sleep(_cpu_s.delay_s(user.name, time.monotonic()))  # even 0 lets others run
+        started_s = time.thread_time()
+        try:
+            yield
+        finally:
+            _cpu_s.charge(user.name, time.monotonic(), time.thread_time() - started_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,42 +121,62 @@ class CallServer:
         self._feed = feed
         self._routes = routes
         self._running: dict[int, tuple[Call, asyncio.Task[None]]] = {}
+        #: The size of each call's request and of its unread input.
+        self._held: dict[tuple[int, str], int] = {}
 
     async def run(self) -> None:
         """Serves until the socket closes or the browser breaks the protocol. Then it cancels the remaining calls."""
         try:
             async for message in self._socket:
-                if message.type is not WSMsgType.TEXT or (request := _parse(message.data)) is None:
+                async with metered(self._viewer.principal):
+                    request = _parse(message.data) if message.type is WSMsgType.TEXT else None
+                if request is None:
                     return
-                await self._receive(request)
-                await asyncio.sleep(0)  # buffered messages arrive without a pause, which would starve other pages
+                await self._receive(request, len(message.data))
         finally:
             tasks = [task for _, task in self._running.values()]
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _receive(self, request: Json) -> None:
-        number = request["id"]
+    async def _receive(self, request: Json, size: int) -> None:
+        number, user = request["id"], self._viewer.principal
+        has_room = _held_bytes[user.name] + size <= defaults.PAGE_USER_BYTES
         if running := self._running.get(number):
             call, task = running
             if "input" not in request:
                 task.cancel()
-            elif call.inputs.full():
+            elif call.inputs.full() or not has_room:
                 task.cancel()
                 await self._fail(number, ResourceExhausted("the call was ended", "its input arrived too fast"))
             else:
+                self._hold((number, "input"), size + (0 if call.inputs.empty() else self._held[number, "input"]))
                 call.inputs.put_nowait(request["input"])
         elif "call" not in request:
             return  # input for a call that has just ended
         elif len(self._running) >= defaults.PAGE_CALLS:
             why = f"this page already has {defaults.PAGE_CALLS} requests in progress"
             await self._fail(number, ResourceExhausted("cannot serve the request", why, "reload the page"))
+        elif not has_room:
+            why = "your requests in progress are too large"
+            await self._fail(number, ResourceExhausted("cannot serve the request", why, "try again in a moment"))
         else:
-            call = Call(self._viewer.principal, self._viewer.client, self._feed, request.get("arguments", {}))
+            _cpu_s.charge(user.name, time.monotonic(), _CALL_S)
+            self._hold((number, "call"), size)
+            call = Call(user, self._viewer.client, self._feed, request.get("arguments", {}))
             task = asyncio.create_task(self._serve(number, request["call"], call))
             self._running[number] = call, task
-            task.add_done_callback(lambda _: self._running.pop(number))
+            task.add_done_callback(lambda _: self._forget(number))
+
+    def _hold(self, key: tuple[int, str], size: int) -> None:
+        _held_bytes[self._viewer.principal.name] += size - self._held.pop(key, 0)
+        if size:
+            self._held[key] = size
+
+    def _forget(self, number: int) -> None:
+        del self._running[number]
+        self._hold((number, "call"), 0)
+        self._hold((number, "input"), 0)
 
     async def _serve(self, number: int, name: str, call: Call) -> None:
         try:

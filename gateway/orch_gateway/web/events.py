@@ -26,12 +26,20 @@ async def _events(call: Call) -> AsyncGenerator[Json]:
     read = partial(call.client.cluster.events, min_level=level, **where)
     last, started_ms = call.integer("last", 10 * defaults.PAGE_EVENTS) or defaults.PAGE_EVENTS, now_unix_ms()
     stored = read(since_unix_ms=call.integer("since"), until_unix_ms=call.integer("until"), last=last, follow=False)
-    past = [event_row(event) async for event in stored]
-    for first in range(0, len(past), _EVENTS_PER_MESSAGE):
-        yield {"events": past[first : first + _EVENTS_PER_MESSAGE]}
-    yield {"events": [], "more": len(past) == last}
+    rows: list[Json] = []
+    count, since_ms = 0, started_ms - _SKEW_MS
+    async with aclosing(stored):
+        async for event in stored:
+            count, since_ms = count + 1, event.timestamp_unix_ms
+            rows.append(event_row(event))
+            if len(rows) == _EVENTS_PER_MESSAGE:
+                yield {"events": rows}
+                rows = []
+    if rows:
+        yield {"events": rows}
+    yield {"events": [], "more": count == last}
     if call.flag("follow"):
-        async with aclosing(read(since_unix_ms=past[-1]["at"] if past else started_ms - _SKEW_MS)) as events:
+        async with aclosing(read(since_unix_ms=since_ms)) as events:
             async for event in events:
                 yield {"events": [event_row(event)]}
 

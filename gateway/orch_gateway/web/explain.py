@@ -8,7 +8,7 @@ from dataclasses import asdict
 from typing import Final
 
 from orch_docker.documents import Json
-from orch_gateway.web.calls import Call, Route
+from orch_gateway.web.calls import Call, Route, metered
 from orch_model.status.explanation import explain
 
 _PAUSE_S: Final = 2.0
@@ -16,8 +16,10 @@ _PAUSE_S: Final = 2.0
 
 async def _explain(call: Call) -> AsyncGenerator[Json]:
     while True:
-        snapshot = await call.feed.wait_loaded()
-        explanation = explain(snapshot, "node" if call.text("kind") == "node" else "service", call.text("id"))
+        await call.feed.wait_loaded()
+        async with metered(call.principal):
+            snapshot = call.feed.snapshot()
+            explanation = explain(snapshot, "node" if call.text("kind") == "node" else "service", call.text("id"))
         yield {"steps": [asdict(step) for step in explanation.steps]}
         await asyncio.sleep(_PAUSE_S)
 

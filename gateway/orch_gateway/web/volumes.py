@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 
 from orch import Client, Unavailable
 from orch_docker.documents import Json
-from orch_gateway.web.calls import Call, Route
+from orch_gateway.web.calls import Call, Route, metered
 from orch_gateway.web.feed import Feed
 from orch_model.status.snapshot import Snapshot
 from orch_model.volumes.copies import copy_state
@@ -60,7 +60,8 @@ async def _volumes(call: Call) -> AsyncGenerator[Json]:
     yield {"copies": [_row(volume, is_unreachable=volume.node_id in down) for volume in recorded], "checked": False}
     listings = _listings.setdefault(feed, {})
     while True:
-        occasion = _occasion(feed.snapshot())
+        async with metered(call.principal):
+            occasion = _occasion(feed.snapshot())
         latest, listing = listings.get(node, (None, None))
         if listing is None or (listing.done() and (listing.exception() or latest != occasion)):
             listing = asyncio.create_task(_list(feed.client, node))

@@ -11,6 +11,10 @@ PAGE_CONFIRM_MS: Final = _group.add(
 PAGE_EVENTS: Final = _group.add("recent events that a page keeps", 500, "count", "limit", "it asks for older ones")
 PAGE_CALLS: Final = _group.add("concurrent requests of a page", 32, "count", "limit", "a view needs about five")
 PAGE_CALL_INPUTS: Final = _group.add("unread messages of a request", 64, "count", "limit", "such as a shell's input")
+PAGE_USER_BYTES: Final = _group.add("requests in progress per user", 5 << 20, "bytes", "limit", "two of the largest")
+PAGE_USER_CPU_PERCENT: Final = _group.add(
+    "percent of a core for a user's requests", 25, "count", "limit", "after a burst; further requests wait"
+)
 PAGE_LOG_LINES: Final = _group.add("log lines that a page keeps", 2000, "count", "limit", "`orch logs` shows more")
 PAGE_LOG_LINE_BYTES: Final = _group.add("longest log line on a page", 4000, "bytes", "limit", "the rest is cut off")
 PAGE_LOG_BYTES_PER_S: Final = _group.add(
