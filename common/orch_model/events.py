@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from orch_model.bounds.kinds import as_size
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import is_standalone
+from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, ObjectEvent
 from orch_proto.objects_pb2 import Task
@@ -62,6 +64,15 @@ def failure_text(task: Task) -> str:
     return status.error or status.message
 
 
+def event_labels(labels: Mapping[str, str]) -> dict[str, str]:
+    """Returns the labels that fit into an event. An object's may take a megabyte."""
+    kept, left_bytes = {}, defaults.EVENT_LABELS_BYTES
+    for size_bytes, key in sorted((len(f"{key}={value}".encode()), key) for key, value in labels.items()):
+        if (left_bytes := left_bytes - size_bytes) >= 0:
+            kept[key] = labels[key]
+    return kept
+
+
 def container_event(task: Task, status: types.TaskStatus, action: str, time_unix_ms: int = 0) -> ObjectEvent:
     """Returns an event of a task's container. It outlives the task, so it has only what names and labels that."""
     event = ObjectEvent(kind=types.OBJECT_KIND_TASK, action=action, id=task.id, name=task.service_name)
@@ -70,9 +81,9 @@ def container_event(task: Task, status: types.TaskStatus, action: str, time_unix
     brief = event.task
     brief.id, brief.slot, brief.node_id, brief.status.state = task.id, task.slot, task.node_id, status.state
     brief.service_id, brief.service_name = task.service_id, task.service_name
-    brief.service_labels.MergeFrom(task.service_labels)
+    brief.service_labels.update(event_labels(task.service_labels))
     brief.spec.container.image = task.spec.container.image
-    brief.spec.container.labels.MergeFrom(task.spec.container.labels)
+    brief.spec.container.labels.update(event_labels(task.spec.container.labels))
     if is_standalone(task):
         brief.spec.standalone.SetInParent()
     if action == "die":

@@ -208,3 +208,39 @@ def test_every_rejection_is_audited(tmp_path: Path) -> None:
         assert [entry.method for entry in entries] == ["Node/StartTask"]
 
     run(scenario())
+
+
+def test_one_users_searches_do_not_hold_up_anothers(tmp_path: Path) -> None:
+    """One thread reads the store, and a search that matches nothing can take seconds there."""
+
+    async def scenario() -> None:
+        async with shop(tmp_path) as cluster:
+            finished: list[str] = []
+
+            async def search(user: str) -> None:
+                calling_as(Caller(CallerKind.USER, user, user_role=UserRole.READ))
+                request = EventsRequest(filters=[Filter(key="name", values=["nothing"])])
+                assert [event async for event in cluster.manager.control._events.events(request)]
+                finished.append(user)
+
+            await asyncio.gather(*map(search, ["eve"] * 20 + ["ann"]))
+            assert finished.index("ann") < 10
+
+    run(scenario())
+
+
+def test_events_do_not_grow_with_their_objects(tmp_path: Path) -> None:
+    """Managers and pages hold hundreds of events at once. Small labels stay, for filters."""
+
+    async def scenario() -> None:
+        async with shop(tmp_path) as cluster:
+            spec = service("big", 1)
+            for labels in (spec.annotations.labels, spec.task.container.labels):
+                labels.update({"a": "x" * 200_000, "team": "blue"})
+            await cluster.apply(stack(spec))
+            await cluster.converge()
+            events = await read(cluster, until_position=2**60, filters=[Filter(key="label", values=["team=blue"])])
+            assert any(event.swarm_events and event.kind == types.OBJECT_KIND_TASK for event in events)
+            assert max(event.ByteSize() for event in events) < 10_000
+
+    run(scenario())

@@ -10,10 +10,11 @@ from orch_manager.state import task_states
 from orch_manager.state.queries import labels_of, name_of
 from orch_manager.store.changes import Committed, Event
 from orch_manager.store.schema import SCHEMA, StoreObject
-from orch_model.events import failure_text
+from orch_model.events import event_labels, failure_text
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services.modes import is_job, is_standalone
 from orch_proto import control_pb2 as control
+from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, EventLevel
@@ -109,10 +110,10 @@ class EventDeriver:
                 object_name=name_of(item) or item.id,
                 level=level,
                 action=action,
-                reason=reason,
+                reason=reason[: defaults.EVENT_OUTPUT_BYTES],
                 author=transaction.author,
                 attributes=self._attributes(item),
-                labels=None if isinstance(item, Task) else labels_of(item),
+                labels=None if isinstance(item, Task) else event_labels(labels_of(item)),
             )
             for level, action, reason in facts or [(DETAIL, "updated", "")]
         ]

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, closing
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
+from weakref import WeakValueDictionary
 
 from orch_manager.authorization.ownership import covers_name
 from orch_manager.clock import Clock
@@ -24,6 +25,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_NODE, OBJECT_K
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, Unavailable
 
+_T = TypeVar("_T")
 #: How long a follower lets changes gather.
 _BATCH_S: Final = 0.05
 #: How long after its time an event may still be committed.
@@ -126,6 +128,7 @@ class EventReader:
         self._recorder = recorder
         self._clock = clock
         self._node_id = node_id
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def events(self, request: EventsRequest, condition: str = "TRUE") -> AsyncGenerator[ClusterEvent]:
         """Yields the past events, one without an action that carries the position reached, and then new events.
@@ -172,13 +175,19 @@ class EventReader:
                 end = await recorder.flush()
                 await recorder.wait_for_copies(after)
 
+    async def _search(self, function: Callable[[EventDatabase], _T]) -> _T:
+        """Gives each caller one place in the queue of the database's thread. Hanging up does not free it."""
+        turn = self._turns.setdefault(current_call().caller.id, asyncio.Lock())
+        await turn.acquire()
+        search = asyncio.create_task(self._recorder.use(function))
+        search.add_done_callback(lambda _: turn.release())
+        return await asyncio.shield(search)
+
     async def _start_of_last(self, selection: _Selection, after: int, end: int, count: int) -> int:
         """Returns the position that `count` selected events follow."""
         while True:
             limit = min(count + _SPARE_CANDIDATES, PAGE_EVENTS)
-            page = await self._recorder.use(
-                partial(selection.read, after=after, until=end, limit=limit, newest_first=True)
-            )
+            page = await self._search(partial(selection.read, after=after, until=end, limit=limit, newest_first=True))
             if not page:
                 return after
             for event in filter(selection.shows, page):
@@ -198,7 +207,7 @@ class EventReader:
             return selection.read(database, start, end, PAGE_EVENTS), database.gaps()
 
         while after < end:
-            page, all_gaps = await self._recorder.use(read)
+            page, all_gaps = await self._search(read)
             reached = page[-1].position if page else end
             found = [event for event in page if selection.shows(event)]
             for gap in all_gaps:

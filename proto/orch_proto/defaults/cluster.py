@@ -51,6 +51,7 @@ EVENT_COPY_WAIT_MS: Final = _group.add(
 )
 EVENT_OUTPUT_LINES: Final = _group.add("last lines of a failed task", 50, "count", "limit", "enough for a traceback")
 EVENT_OUTPUT_BYTES: Final = _group.add("size of those lines", 4096, "bytes", "limit", "they pass through the log")
+EVENT_LABELS_BYTES: Final = _group.add("labels in an event", 16 * 1024, "bytes", "limit", "the longest are left out")
 AGENT_BACKOFF_FIRST_MS: Final = _group.add("agent's first backoff", 100, "ms", "default", "as in Swarm")
 AGENT_BACKOFF_LAST_MS: Final = _group.add("agent's longest backoff", 8_000, "ms", "default", "as in Swarm")
 CONNECT_TIMEOUT_MS: Final = _group.add(
