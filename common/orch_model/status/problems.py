@@ -153,12 +153,12 @@ def _certificates(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> It
 
 def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[ClusterProblem]:
     """Yields the failed deploys that can be undone. For a first deploy, the problems of its services say it all."""
+    causes = {each.stack: each for each in reversed(services)}
     for stack in snapshot.stacks.values():
         name, version = stack.annotations.name, stack.current
         if version.outcome != RELEASE_OUTCOME_FAILED or stack.pending_delete:
             continue
-        cause = next((each for each in services if each.stack == name), None)
-        if cause and (earlier := next(filter(version_has_run, stack.history), None)):
+        if (cause := causes.get(name)) and (earlier := next(filter(version_has_run, stack.history), None)):
             yield ClusterProblem(
                 f"stack/{name}/deploy",
                 _WARNING,

@@ -34,11 +34,18 @@ def service_problems(snapshot: Snapshot, node_problems: Mapping[str, ClusterProb
     checks = [_Check(snapshot, node_problems, service, tasks) for service, tasks in (*services, *snapshot.containers)]
     found = {check.name: check.problems() for check in checks}
     waiting = [check for check in checks if check.service.waits_for and not check.service.pending_delete]
+    dependants: dict[str, list[_Check]] = {}
+    for check in waiting:
+        for each in check.service.spec.depends_on:
+            dependants.setdefault(each.service, []).append(check)
+    undecided = set(waiting)
     # Each pass finds the services that wait for those of the last one.
     while blocked := [(check, problem) for check in waiting if (problem := check.dependency_problem(found))]:
         for check, problem in blocked:
             found[check.name].append(problem)
-            waiting.remove(check)
+            undecided.remove(check)
+        following = dict.fromkeys(each for check, _ in blocked for each in dependants.get(check.name, ()))
+        waiting = [check for check in following if check in undecided]
     return [problem for problems in found.values() for problem in problems]
 
 
@@ -209,9 +216,12 @@ class _Check:
         has_volume = any(each.volume for each in task.refusals)
         is_only_choice = has_volume or all(each.filter == "ready" for each in task.refusals)
         if unready and not is_only_choice:
-            used = {each.node_id for each in self._tasks}
-            unready = [node_id for node_id in unready if node_id in used]
+            unready = [node_id for node_id in unready if node_id in self._used_node_ids]
         return self._first_node_problem(unready)
+
+    @cached_property
+    def _used_node_ids(self) -> set[str]:
+        return {task.node_id for task in self._tasks}
 
     def _slow(self, task: Task) -> Finding | None:
         """Catches whatever else keeps a task from running."""
@@ -290,6 +300,8 @@ class _Check:
         )
         if cause is None:
             return self._problem(replace(finding, severity=Severity.WARNING))
+        if cause.caused_by and cause.key.endswith("/dependency"):  # a chain may be too long to nest
+            return self._problem(replace(finding, command=cause.command, caused_by=cause.caused_by))
         return self._problem(replace(finding, command=f"orch explain {quote(cause.name)}", caused_by=cause.key))
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import cProfile
 import random
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, get_args
 
@@ -227,3 +229,41 @@ def test_no_objects_cause_an_exception(seed: int, share: float) -> None:
     for kind in get_args(Kind):
         for object_id in ("s", "n1", "n2", "t1", "t4", "gone"):
             explain(snapshot, kind, object_id)
+
+
+def _calls(snapshot: Snapshot) -> int:
+    """Returns how many function calls `find_problems` takes."""
+    profile = cProfile.Profile()
+    profile.runcall(find_problems, snapshot)
+    return sum(entry.callcount for entry in profile.getstats())
+
+
+def _waiting_chain(length: int) -> Snapshot:
+    snapshot = restarting(types.FAILURE_REASON_EXIT_CODE, types.TASK_STATE_FAILED)
+    services = dict(snapshot.services)
+    for number in range(length):
+        service = services[f"d{number}"] = Service(id=f"d{number}", waits_for="waits", waits_since_unix_ms=NOW)
+        service.spec.annotations.name = service.id
+        service.spec.depends_on.add(service=f"d{number - 1}" if number else "web")
+    return replace(snapshot, services=services)
+
+
+def _restarted_without_room(replicas: int) -> Snapshot:
+    snapshot = healthy(replicas=replicas)
+    for task in list(snapshot.tasks.values())[::2]:
+        task.status.state, task.status.unschedulable, task.node_id = types.TASK_STATE_PENDING, True, ""
+        task.refusals.extend([objects.Refusal(filter="ready", node_ids=["n1"]), objects.Refusal(filter="resource")])
+    for task in snapshot.tasks.values():
+        task.restart_count, task.status.container.started_at_unix_ms = 1, NOW
+    return snapshot
+
+
+@pytest.mark.parametrize("make", [_waiting_chain, _restarted_without_room])
+def test_the_cost_grows_linearly(make: Callable[[int], Snapshot]) -> None:
+    """Any deployer can create these states, and the gateway looks at them on its event loop."""
+    assert _calls(make(200)) < 2.2 * _calls(make(100))
+
+
+def test_a_chain_of_dependencies_follows_from_its_first_link() -> None:
+    """Nesting would be as deep as the chain, which the command and the page cannot print."""
+    assert {each.caused_by for each in find_problems(_waiting_chain(5))} == {"", "service/web/crash"}
