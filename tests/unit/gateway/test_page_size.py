@@ -19,6 +19,12 @@ def test_the_page_is_under_80_kb_without_the_terminal() -> None:
     assert sum(sizes.values()) < 80_000, sizes
 
 
+def test_no_line_is_longer_than_120_characters() -> None:
+    """The page has the same limit as the Python code."""
+    files = {path.name: path.read_text().splitlines() for path in STATIC.glob("*.*")}
+    assert not [f"{name}:{n}" for name, lines in files.items() for n, line in enumerate(lines, 1) if len(line) > 120]
+
+
 def test_third_party_files_have_their_recorded_digests() -> None:
     """Nobody edits a library, or replaces it without updating its version and licence."""
     for directory in (STATIC / "vendor", Path(__file__).parents[2] / "web" / "vendor"):

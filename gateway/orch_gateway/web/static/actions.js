@@ -45,6 +45,13 @@ export function ActionButton({ action, name, version, task, label, primary }) {
   return html`<button class=${primary ? "main" : null} disabled=${!isLive.value} onclick=${open}>${label}</button>`;
 }
 
+/** The buttons for the object `name`. `offers` is a list of `[action, label, whether it applies]`. */
+export function ActionButtons({ name, offers, primary }) {
+  const button = ([action, label]) =>
+    html`<${ActionButton} key=${action} action=${action} name=${name} label=${label} primary=${action === primary} />`;
+  return offers.filter(([, , applies]) => applies).map(button);
+}
+
 /** The dialog of the current action, if any. */
 export function ActionDialog() {
   if (!current.value) return null;

@@ -1,11 +1,14 @@
 // The first view: what needs attention, what has just happened, and where everything runs.
 import { EventList } from "./events.js";
 import { byName, bytes, link, percent, plural } from "./format.js";
-import { Choice, Command, Empty, Mark, Meter, memo } from "./parts.js";
+import { Choice, Command, Empty, Mark, Meter, ShowAll, memo } from "./parts.js";
 import { ProblemList, underCauses } from "./problems.js";
 import { PortLinks, replicaCount } from "./service.js";
-import { cluster, currentTasks, events, hasRole, isLive, isUpdating, nodeName, nodes } from "./state.js";
-import { problems, serviceLevel, services, shortName, sorted } from "./state.js";
+import { DeployLink } from "./stack.js";
+import {
+  cluster, currentTasks, events, hasRole, isLive, isRunning, isUpdating, mostNotable, nodeName, nodes, problems,
+  serviceLevel, services, shortName, sorted,
+} from "./state.js";
 import { Sparkline, useUsage } from "./usage.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "./vendor/preact.js";
 
@@ -15,7 +18,11 @@ const FOLD_ABOVE = 60;
 /** The narrowest column, in pixels, that has room for a node's name and for marks side by side. */
 const WIDE_COLUMN = 48;
 const MARK_PITCH = 14;
-const FILTERS = { all: () => true, changing: (level) => level === "change", problems: (level) => /fail|wait/.test(level) };
+const FILTERS = {
+  all: () => true,
+  changing: (level) => level === "change",
+  problems: (level) => level === "fail" || level === "wait",
+};
 const LEGEND = [
   ["running", "running"],
   ["running old", "older version"],
@@ -67,13 +74,14 @@ function Attention() {
   const calm = isLive.value ? "Nothing needs attention." : "Nothing needed attention when the page was last current.";
   return html`<section aria-label="Problems">
     ${all.length ? html`<${ProblemList} problems=${shown} />` : html`<${Empty}>${calm}<//>`}
-    ${shown.length < all.length && html`<button class="more" onclick=${() => showAll(true)}>Show all ${all.length}</button>`}
+    <${ShowAll} shown=${shown} all=${all} onClick=${() => showAll(true)} />
   </section>`;
 }
 
 /** Returns the columns of the table: a node's position by its ID, with one for tasks without a node if needed. */
 function useLayout(room) {
-  const hasUnplaced = sorted(services).some((service) => service.tasks.some((task) => task.state === "pending" && !task.node));
+  const isUnplaced = (task) => task.state === "pending" && !task.node;
+  const hasUnplaced = [...services.value.values()].some((service) => service.tasks.some(isUnplaced));
   const zone = (node) => ({ name: node.labels.zone ?? "" });
   const list = sorted(nodes).sort((a, b) => byName(zone(a), zone(b)));
   const ids = [...(hasUnplaced ? [undefined] : []), ...list.map((node) => node.id)];
@@ -99,39 +107,48 @@ function Placement() {
   const size = room < 600 ? "small" : room < 1000 ? "medium" : "";
   const style = { "--width": `${layout.width}px`, "--columns": layout.ids.length };
   const options = Object.keys(FILTERS).map((key) => [key, key]);
-  return html`<section class="board ${size} ${layout.isNarrow ? "narrow" : ""}" ref=${section} style=${style} aria-labelledby="placement">
+  const look = `board ${size} ${layout.isNarrow ? "narrow" : ""}`;
+  return html`<section class=${look} ref=${section} style=${style} aria-labelledby="placement">
     <div class="tools">
       <h2 id="placement">Services and nodes</h2>
       <${Choice} label="Services to show" options=${options} value=${filter} onChange=${setFilter} />
-      <span class="legend" aria-hidden="true">${LEGEND.map(([look, text]) => html`<span><i class="pip ${look}"></i>${text}</span>`)}</span>
+      <${Legend} />
     </div>
-    ${room > 0 && html`<ul><${Headings} layout=${layout} usage=${usage.nodes} /><${Rows} layout=${layout} filter=${filter} usage=${usage.services} /></ul>`}
+    ${room > 0 && html`<ul>
+      <${Headings} layout=${layout} usage=${usage.nodes} />
+      <${Rows} layout=${layout} filter=${filter} usage=${usage.services} />
+    </ul>`}
     ${services.value.size === 0 && html`<${FirstStack} />`}
   </section>`;
+}
+
+function Legend() {
+  const entry = ([look, text]) => html`<span><i class="pip ${look}"></i>${text}</span>`;
+  return html`<span class="legend" aria-hidden="true">${LEGEND.map(entry)}</span>`;
 }
 
 function FirstStack() {
   return html`<div class="first-stack">
     <h2>No services yet</h2>
-    ${hasRole("deploy") && html`<p><a class="button main" href="#/deploy">Deploy a stack</a></p>
-      <${Command} command="orch deploy stack.yml" />`}
+    ${hasRole("deploy") && html`<p><${DeployLink} /></p><${Command} command="orch deploy stack.yml" />`}
   </div>`;
 }
 
 function Headings({ layout, usage }) {
-  const left = (index) => ({ left: `${index * layout.width}px` });
-  const zones = layout.ids.map((id) => nodes.value.get(id)?.labels.zone);
+  const { ids, width, isNarrow } = layout;
+  const left = (index) => ({ left: `${index * width}px` });
+  function heading(id, index) {
+    const [node, style] = [nodes.value.get(id), left(index)];
+    if (!node) return html`<span class="node none" style=${style} title="no node"><span>no node</span></span>`;
+    return html`<${NodeHeading} key=${id} node=${node} used=${usage[id]} isNarrow=${isNarrow} style=${style} />`;
+  }
+  const zones = ids.map((id) => nodes.value.get(id)?.labels.zone);
+  const zoneStart = (zone, index) =>
+    zone && zone !== zones[index - 1] && html`<span class="zone" style=${left(index)}>${zone}</span>`;
   return html`<li class="row heads">
     <span class="stack">stack</span><span class="name">service</span><span class="tag">version</span>
     <span class="count">tasks</span>
-    <span class="cells">
-      ${layout.ids.map((id, index) =>
-        id
-          ? html`<${NodeHeading} key=${id} node=${nodes.value.get(id)} used=${usage[id]} isNarrow=${layout.isNarrow} style=${left(index)} />`
-          : html`<span class="node none" style=${left(index)} title="no node"><span>no node</span></span>`,
-      )}
-      ${layout.isNarrow && zones.map((zone, index) => zone && zone !== zones[index - 1] && html`<span class="zone" style=${left(index)}>${zone}</span>`)}
-    </span>
+    <span class="cells">${ids.map(heading)}${isNarrow && zones.map(zoneStart)}</span>
     <span class="cpu">CPU</span><span class="memory">memory</span><span class="ports">ports</span>
   </li>`;
 }
@@ -143,12 +160,15 @@ function NodeHeading({ node, used, isNarrow, style }) {
   if (isNarrow) {
     // Too small a target for a link. The list of nodes has the same links for keyboards and fingers.
     const open = () => (location.hash = link("nodes", node.name));
-    const fill = html`<i class="fill" style=${{ height: `${Math.min(1, Math.max(cpu, memory)) * 100}%` }}></i>`;
-    return html`<span class="node ${node.state}" style=${style} title=${title} onclick=${open}>${!state && fill}</span>`;
+    const height = `${Math.min(1, Math.max(cpu, memory)) * 100}%`;
+    const fill = !state && html`<i class="fill" style=${{ height }}></i>`;
+    return html`<span class="node ${node.state}" style=${style} title=${title} onclick=${open}>${fill}</span>`;
   }
+  const loads = used && html`<span class="loads">
+    <${Meter} share=${cpu} label="CPU" /><${Meter} share=${memory} label="memory" />
+  </span>`;
   return html`<a class="node ${node.state}" href=${link("nodes", node.name)} style=${style} title=${title}>
-    <b>${node.name}</b>
-    ${state ? html`<em>${state}</em>` : used && html`<span class="loads"><${Meter} share=${cpu} label="CPU" /><${Meter} share=${memory} label="memory" /></span>`}
+    <b>${node.name}</b>${state ? html`<em>${state}</em>` : loads}
   </a>`;
 }
 
@@ -161,33 +181,40 @@ function Rows({ layout, filter, usage }) {
     const levels = new Map(group.map((service) => [service, serviceLevel(service)]));
     const isQuiet = group.length > 1 && group.every((service) => levels.get(service) === "fine");
     if (filter === "all" && services.value.size > FOLD_ABOVE && isQuiet && !unfolded.includes(stack)) {
-      return html`<${FoldedRow} key="/${stack}" stack=${stack} layout=${layout} onUnfold=${setUnfolded} ...${{ ...group }} size=${group.length} />`;
+      return html`<${FoldedRow} key="/${stack}" stack=${stack} layout=${layout} onUnfold=${setUnfolded}
+        size=${group.length} ...${{ ...group }} />`;
     }
-    return group
-      .filter((service) => FILTERS[filter](levels.get(service)))
-      .map((service, index) => html`<${Row} key=${service.id} service=${service} level=${levels.get(service)} isFirst=${index === 0} layout=${layout} used=${usage[service.id]} />`);
+    const row = (service, index) => html`<${Row} key=${service.id} service=${service} level=${levels.get(service)}
+      isFirst=${index === 0} layout=${layout} used=${usage[service.id]} />`;
+    return group.filter((service) => FILTERS[filter](levels.get(service))).map(row);
   });
   return rows.length || filter === "all" ? rows : html`<li class="row first dim"><p>No service matches.</p></li>`;
 }
 
 const Row = memo(({ service, level, isFirst, layout, used }) => {
   const current = currentTasks(service);
-  const places = new Set(current.filter((task) => task.state === "running").map((task) => nodeName(task.node)));
+  const places = new Set(current.filter(isRunning).map((task) => nodeName(task.node)));
   const where = places.size > 8 ? plural(places.size, "node") : [...places].join(", ") || "no node";
-  const limit = service.memoryLimit;
+  const summary = `${service.running} of ${service.desired} running, on ${where}`;
   return html`<li class="row ${level} ${isFirst ? "first" : ""}">
     <${StackCell} stack=${isFirst ? service.stack : null} />
     <a class="name" href=${link("services", service.name)} title=${service.name}>${shortName(service)}</a>
     <span class="tag ${isUpdating(service) ? "new" : ""}" title=${service.image}>${service.tag}</span>
     <span class="count">${replicaCount(service)}</span>
-    <span class="cells" role="img" aria-label="${service.running} of ${service.desired} running, on ${where}">${marks(current, layout)}</span>
+    <span class="cells" role="img" aria-label=${summary}>${marks(current, layout)}</span>
     <span class="cpu">${used?.cpu && html`<${Sparkline} values=${used.cpu} />`}</span>
-    <span class="memory dim" title=${used?.memory ? `The largest task uses ${bytes(used.memory)}${limit ? ` of ${bytes(limit)}` : ""}` : null}>
-      ${used?.memory > 0 && (limit ? html`<${Meter} share=${used.memory / limit} label="memory of the largest task" />` : bytes(used.memory))}
-    </span>
+    <${MemoryCell} used=${used?.memory} limit=${service.memoryLimit} />
     <span class="ports"><${PortLinks} service=${service} /></span>
   </li>`;
 });
+
+function MemoryCell({ used, limit }) {
+  if (!used) return html`<span class="memory"></span>`;
+  const title = `The largest task uses ${bytes(used)}${limit ? ` of ${bytes(limit)}` : ""}`;
+  return html`<span class="memory dim" title=${title}>
+    ${limit ? html`<${Meter} share=${used / limit} label="memory of the largest task" />` : bytes(used)}
+  </span>`;
+}
 
 function StackCell({ stack }) {
   if (stack) return html`<a class="stack" href=${link("stacks", stack)} title=${stack}>${stack}</a>`;
@@ -196,14 +223,16 @@ function StackCell({ stack }) {
 
 /** The services arrive as numbered properties, so that `memo` compares them one by one. */
 const FoldedRow = memo(({ stack, layout, onUnfold, size, ...group }) => {
-  const running = Object.values(group).flatMap((service) => service.tasks.filter((task) => task.state === "running"));
+  const running = Object.values(group).flatMap((service) => service.tasks.filter(isRunning));
+  const unfold = () => onUnfold((before) => [...before, stack]);
   const heap = ([node, here]) => {
-    const style = { left: `${layout.columns.get(node) * layout.width}px`, opacity: Math.min(1, 0.25 + here.length / 8) };
+    const opacity = Math.min(1, 0.25 + here.length / 8);
+    const style = { left: `${layout.columns.get(node) * layout.width}px`, opacity };
     return layout.columns.has(node) && html`<i class="heap" style=${style}></i>`;
   };
   return html`<li class="row first folded">
     <${StackCell} stack=${stack} />
-    <button class="name" aria-expanded="false" onclick=${() => onUnfold((before) => [...before, stack])}>${size} services</button>
+    <button class="name" aria-expanded="false" onclick=${unfold}>${size} services</button>
     <span class="tag"></span><span class="count"><b>${running.length}</b></span>
     <span class="cells">${[...Map.groupBy(running, (task) => task.node)].map(heap)}</span>
   </li>`;
@@ -211,21 +240,20 @@ const FoldedRow = memo(({ stack, layout, onUnfold, size, ...group }) => {
 
 /** The marks of a service, each in the column of its node. A full cell shows those that are not running first. */
 function marks(tasks, { columns, width, isNarrow }) {
-  const isCalm = (task) => task.state === "running";
   return [...Map.groupBy(tasks, (task) => task.node)].flatMap(([node, all]) => {
     if (!columns.has(node)) return [];
     const left = columns.get(node) * width;
     const room = isNarrow ? 3 : Math.floor((width - 6) / MARK_PITCH);
-    const shown = all.length > room ? all.toSorted((a, b) => isCalm(a) - isCalm(b)).slice(0, isNarrow ? room : room - 2 || 1) : all;
+    const needsCounter = !isNarrow && all.length > room;
+    const shown = mostNotable(all, needsCounter ? room - 2 || 1 : room);
     const height = 15 / shown.length;
     const style = (index) =>
       isNarrow
         ? { left: `${left}px`, top: `${5 + index * height}px`, height: `${height - 1}px` }
         : { left: `${left + 5 + index * MARK_PITCH}px` };
-    const hidden = isNarrow ? 0 : all.length - shown.length;
     return [
       ...shown.map((task, index) => html`<${Mark} key=${task.id} task=${task} style=${style(index)} />`),
-      hidden > 0 && html`<small style=${style(shown.length)}>+${hidden}</small>`,
+      needsCounter && html`<small style=${style(shown.length)}>+${all.length - shown.length}</small>`,
     ];
   });
 }

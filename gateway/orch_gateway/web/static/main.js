@@ -9,7 +9,7 @@ import { Node, Nodes } from "./nodes.js";
 import { Dot, Failure, Heading, Loading } from "./parts.js";
 import { Search } from "./search.js";
 import { Service } from "./service.js";
-import { SignIn, signOut } from "./session.js";
+import { SignIn } from "./session.js";
 import { Settings, shortcuts, toggleTheme } from "./settings.js";
 import { connect, connection } from "./socket.js";
 import { NewStack, Stack, Stacks } from "./stack.js";
@@ -33,7 +33,11 @@ const route = signal(readRoute());
 const dialog = signal("");
 const closeDialog = () => (dialog.value = "");
 const focusContent = () => document.querySelector("main")?.focus({ preventScroll: true });
-const level = computed(() => (!isLive.value ? "idle" : problems.value.length ? problemLevel(problems.value[0]) : "fine"));
+const level = computed(() => {
+  const [worst] = problems.value;
+  if (!isLive.value) return "idle";
+  return worst ? problemLevel(worst) : "fine";
+});
 
 addEventListener("hashchange", () => {
   const isSameObject = readRoute().slice(0, 2).join() === route.value.slice(0, 2).join();
@@ -65,8 +69,8 @@ function parentLink() {
 
 effect(() => {
   const [view, name] = route.value;
-  const badge = !cluster.value ? "" : !isLive.value ? "(stale) " : problems.value.length ? `(${problems.value.length}) ` : "";
-  document.title = `${badge}${name || view || "board"} · ${cluster.value?.name || "orch"}`;
+  const badge = cluster.value && (isLive.value ? problems.value.length : "stale");
+  document.title = `${badge ? `(${badge}) ` : ""}${name || view || "board"} · ${cluster.value?.name || "orch"}`;
 });
 
 effect(() => {
@@ -103,13 +107,15 @@ class Guard extends Component {
 function TopBar() {
   const [view] = route.value;
   const current = view === "services" || view === "deploy" ? "stacks" : view;
-  const section = ([text, key]) => html`<a href=${link(key)} aria-current=${key === current ? "page" : null}>${text}</a>`;
+  const section = ([text, key]) =>
+    html`<a href=${link(key)} aria-current=${key === current ? "page" : null}>${text}</a>`;
+  const offline = cluster.value ? "stale" : "connecting";
   return html`<header class="bar">
     <button class="skip" onclick=${focusContent}>Skip to the content</button>
     <a class="cluster" href="#/"><${Dot} look=${level.value} label="" /><b>${cluster.value?.name || "orch"}</b></a>
     <nav aria-label="Views">${Object.entries(SECTIONS).map(section)}</nav>
     <button class="find" onclick=${() => (dialog.value = "search")}>Search <kbd aria-hidden="true">/</kbd></button>
-    <span class="live ${isLive.value ? "" : "off"}">${isLive.value ? "live" : cluster.value ? "stale" : "connecting"}</span>
+    <span class="live ${isLive.value ? "" : "off"}">${isLive.value ? "live" : offline}</span>
     ${user.value && html`<button class="plain user" title="Settings" onclick=${() => (dialog.value = "settings")}>
       ${user.value.name} <span class="dim">${user.value.role}</span>
     </button>`}
@@ -118,8 +124,10 @@ function TopBar() {
 
 function StaleNotice() {
   if (isLive.value || (!cluster.value && !connection.value.reason)) return null;
-  const asOf = currentAt.value ? `This page shows the cluster as of ${clock(currentAt.value)}.` : "This page may be out of date.";
-  return html`<p class="stale">${cluster.value && html`<b>${asOf}</b> `}${sentence(staleReason.value)} Reconnecting…</p>`;
+  const asOf = currentAt.value ? `shows the cluster as of ${clock(currentAt.value)}` : "may be out of date";
+  return html`<p class="stale">
+    ${cluster.value && html`<b>This page ${asOf}.</b> `}${sentence(staleReason.value)} Reconnecting…
+  </p>`;
 }
 
 /** Tells screen readers when the number of problems changes. Their text changes too often for that. */
@@ -132,8 +140,6 @@ function Announcement() {
 function App() {
   const { state, reason } = connection.value;
   if (state === "signed-out") return html`<${SignIn} reason=${reason} />`;
-  const { name, role, prefix } = user.value ?? {};
-  const identity = `Signed in as ${name} (${role}${prefix ? `, stacks ${prefix}*` : ""})`;
   return html`<${TopBar} />
     <div class="notice" role="status"><${StaleNotice} /></div>
     <main tabindex="-1" class=${isLive.value ? null : "outdated"}>
@@ -141,7 +147,7 @@ function App() {
     </main>
     <${Announcement} /><${TaskHover} /><${ActionDialog} />
     ${dialog.value === "search" && html`<${Search} onClose=${closeDialog} />`}
-    ${dialog.value === "settings" && html`<${Settings} title=${identity} onClose=${closeDialog} onSignOut=${signOut} />`}`;
+    ${dialog.value === "settings" && html`<${Settings} onClose=${closeDialog} />`}`;
 }
 
 connect();

@@ -1,13 +1,14 @@
 // The list of nodes, and one node: what it uses, what runs on it, and what became of its tasks if it is down.
-import { ActionButton } from "./actions.js";
+import { ActionButtons } from "./actions.js";
 import { RecentEvents } from "./events.js";
 import { Explanation } from "./explain.js";
 import { bytes, link, percent, plural, sentence } from "./format.js";
 import { Age, At, Dot, Empty, Facts, Heading, Meter, Missing, NodeLink, Table } from "./parts.js";
 import { ProblemCards } from "./problems.js";
-import { taskNote } from "./service.js";
-import { cluster, currentTasks, named, nodes, problemLevel, problems, problemsOf } from "./state.js";
-import { services, sorted, taskName } from "./state.js";
+import { TaskState, taskNote } from "./service.js";
+import {
+  cluster, currentTasks, named, nodes, problemLevel, problems, problemsOf, services, sorted, taskName,
+} from "./state.js";
 import { UsageChart, useUsage } from "./usage.js";
 import { html } from "./vendor/preact.js";
 import { Volumes } from "./volumes.js";
@@ -30,11 +31,11 @@ export function Nodes() {
   const placed = tasksByNode();
   const list = sorted(nodes).sort((a, b) => (b.state === "down") - (a.state === "down"));
   const columns = ["node", "role", "state", ["tasks", "num"], "CPU", "memory", "disk", "address", "version"];
+  const row = (node) =>
+    html`<${NodeRow} key=${node.id} node=${node} tasks=${placed.get(node.id) ?? []} used=${usage[node.id]} />`;
   return html`<${Heading} title="Nodes" />
     <${ProblemCards} problems=${problems.value.filter((problem) => problem.kind === "cluster")} />
-    <${Table} label="List of nodes" columns=${columns}>
-      ${list.map((node) => html`<${NodeRow} key=${node.id} node=${node} tasks=${placed.get(node.id) ?? []} used=${usage[node.id]} />`)}
-    <//>`;
+    <${Table} label="List of nodes" columns=${columns}>${list.map(row)}<//>`;
 }
 
 function NodeRow({ node, tasks, used }) {
@@ -45,20 +46,21 @@ function NodeRow({ node, tasks, used }) {
     <td>${roleOf(node)}</td>
     <td class=${isDown ? "bad" : null}>${stateOf(node)}${isDown && html` for <${Age} at=${node.since} />`}</td>
     <td class="num">${!isDown && tasks.length}</td>
-    <td><${Use} label="CPU" used=${used?.cpu} size=${node.cpus} reserved=${reserved("cpuReserved")} format=${(count) => plural(count, "core")} /></td>
-    <td><${Use} label="memory" used=${used?.memory} size=${node.memory} reserved=${reserved("memoryReserved")} format=${bytes} /></td>
-    <td><${Use} label="disk" used=${used?.disk} size=${used?.diskSize} reserved=${0} format=${bytes} /></td>
+    <td><${Use} label="CPU" used=${used?.cpu} size=${node.cpus} reserved=${reserved("cpuReserved")} /></td>
+    <td><${Use} label="memory" used=${used?.memory} size=${node.memory} reserved=${reserved("memoryReserved")} /></td>
+    <td><${Use} label="disk" used=${used?.disk} size=${used?.diskSize} /></td>
     <td class="tag">${node.address}</td>
     <td class="tag">${node.version}</td>
   </tr>`;
 }
 
 /** What is used of a resource, with a tick at what is reserved: the scheduler counts only that. */
-function Use({ label, used, size, reserved, format }) {
+function Use({ label, used, size, reserved = 0 }) {
   if (!size) return null;
-  if (used === undefined) return html`<span class="dim">${format(size)}</span>`;
+  const total = label === "CPU" ? plural(size, "core") : bytes(size);
+  if (used === undefined) return html`<span class="dim">${total}</span>`;
   return html`<${Meter} share=${used / size} tick=${reserved / size} label=${label} /> ${percent(used / size)}${" "}
-    <span class="dim">of ${format(size)}${reserved > 0 && `, ${percent(reserved / size)} reserved`}</span>`;
+    <span class="dim">of ${total}${reserved > 0 && `, ${percent(reserved / size)} reserved`}</span>`;
 }
 
 export function Node({ name }) {
@@ -77,11 +79,11 @@ export function Node({ name }) {
     orch: node.version,
     labels: Object.entries(node.labels).map((label) => label.join("=")).join(", "),
   };
+  const state = isDown
+    ? html`Down since <${At} at=${node.since} />.`
+    : sentence(`${stateOf(node)}, with ${plural(here.length, "task")}`);
   return html`<${Heading} path=${[["nodes", "#/nodes"]]} title=${node.name}><${Actions} node=${node} /><//>
-    <p class="lead">
-      <${Dot} look=${levelOf(node)} label="" />
-      ${isDown ? html`Down since <${At} at=${node.since} />.` : sentence(`${stateOf(node)}, with ${plural(here.length, "task")}`)}
-    </p>
+    <p class="lead"><${Dot} look=${levelOf(node)} label="" />${state}</p>
     <${ProblemCards} problems=${[...own, ...consequences]} />
     <${Explanation} kind="node" id=${node.id} />
     <${Facts} facts=${facts} />
@@ -101,9 +103,7 @@ function Actions({ node }) {
     ["drain", "Drain", node.availability !== "drain"],
     ["remove-node", "Remove", node.state === "down" && node.role === "worker"],
   ];
-  return offers
-    .filter(([, , applies]) => applies)
-    .map(([action, label]) => html`<${ActionButton} key=${action} action=${action} name=${node.name} label=${label} />`);
+  return html`<${ActionButtons} name=${node.name} offers=${offers} />`;
 }
 
 function Tasks({ tasks }) {
@@ -112,7 +112,7 @@ function Tasks({ tasks }) {
       <${Dot} look=${task.state} label="" />
       <a href=${link("services", services.value.get(task.service).name)}>${taskName(task)}</a>
     </th>
-    <td>${task.state} ${task.state !== "unreachable" && html`<span class="dim"><${Age} at=${task.started ?? task.created} /></span>`}</td>
+    <td>${task.state === "unreachable" ? task.state : html`<${TaskState} task=${task} />`}</td>
     <td class="tag">${task.tag}</td>
     <td class="note">${task.state === "unreachable" ? html`<${Replacement} task=${task} />` : taskNote(task)}</td>
   </tr>`;
@@ -124,6 +124,7 @@ function Replacement({ task }) {
   if (!task.slot) return "a global service has one task per node, so it does not move";
   const next = currentTasks(services.value.get(task.service)).findLast((other) => other.slot === task.slot);
   if (next.state === "unreachable") return "not replaced";
-  if (!next.node) return html`<span class="warn">its replacement is pending${next.reason && `: ${next.reason}`}</span>`;
+  const reason = next.reason && `: ${next.reason}`;
+  if (!next.node) return html`<span class="warn">its replacement is pending${reason}</span>`;
   return html`its replacement is ${next.state} on <${NodeLink} id=${next.node} />`;
 }

@@ -17,7 +17,7 @@ export function memo(component) {
   };
 }
 
-/** A level ("fail", "wait", "change", "fine") or a task's state, as shape and colour. `label=""` makes it decorative. */
+/** One of the `LEVELS` or a task's state, as shape and colour. `label=""` makes it decorative. */
 export function Dot({ look, label = LEVELS[look] ?? look }) {
   return html`<i class="dot ${look}" role=${label ? "img" : null} aria-label=${label || null}></i>`;
 }
@@ -60,9 +60,9 @@ export function Heading({ path = [], title, children }) {
 
 /** A group of buttons of which one is pressed. `options` is a list of `[value, text]`. */
 export function Choice({ label, options, value, onChange }) {
-  return html`<span class="choice" role="group" aria-label=${label}>
-    ${options.map(([key, text]) => html`<button aria-pressed=${key === value} onclick=${() => onChange(key)}>${text}</button>`)}
-  </span>`;
+  const button = ([key, text]) =>
+    html`<button aria-pressed=${key === value} onclick=${() => onChange(key)}>${text}</button>`;
+  return html`<span class="choice" role="group" aria-label=${label}>${options.map(button)}</span>`;
 }
 
 /** A button that is on or off. */
@@ -74,7 +74,8 @@ export function Toggle({ value, onChange, children, ...attributes }) {
 export function Table({ label, columns, children, ...attributes }) {
   const heading = (column) => {
     const [text, look] = [column].flat();
-    return html`<th scope="col" class=${look === "sr" ? null : look}><span class=${look === "sr" ? look : null}>${text}</span></th>`;
+    if (look === "sr") return html`<th scope="col"><span class="sr">${text}</span></th>`;
+    return html`<th scope="col" class=${look}>${text}</th>`;
   };
   return html`<div class="wide" role="region" aria-label=${label} tabindex="0">
     <table ...${attributes}><thead><tr>${columns.map(heading)}</tr></thead><tbody>${children}</tbody></table>
@@ -83,8 +84,13 @@ export function Table({ label, columns, children, ...attributes }) {
 
 /** Names and values in a row. Those whose value is empty are left out. */
 export function Facts({ facts }) {
-  const shown = Object.entries(facts).filter(([, value]) => value);
-  return html`<dl class="facts">${shown.map(([name, value]) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}</dl>`;
+  const fact = ([name, value]) => value && html`<div key=${name}><dt>${name}</dt><dd>${value}</dd></div>`;
+  return html`<dl class="facts">${Object.entries(facts).map(fact).filter(Boolean)}</dl>`;
+}
+
+/** The button below a list of which only `shown` of `all` entries are drawn. */
+export function ShowAll({ shown, all, onClick }) {
+  return shown.length < all.length && html`<button class="more" onclick=${onClick}>Show all ${all.length}</button>`;
 }
 
 export const Loading = ({ what = "" }) => html`<p class="quiet" role="status">Loading${what && ` ${what}`}…</p>`;

@@ -15,8 +15,9 @@ const lastLine = (text) => plain(text).trimEnd().split("\n").at(-1);
 /** The button that returns a stack to the last earlier version that ran, if there is one. */
 export function RollBackStack({ stack }) {
   const version = stack.versions.slice(1).find((each) => each.hasRun)?.number;
+  if (!version) return null;
   const label = `Roll back to version ${version}`;
-  return version && html`<${ActionButton} action="rollback-stack" name=${stack.name} version=${version} label=${label} />`;
+  return html`<${ActionButton} action="rollback-stack" name=${stack.name} version=${version} label=${label} />`;
 }
 
 /** Orders problems so that each is followed by its consequences. */
@@ -64,15 +65,21 @@ export function ProblemCards({ problems }) {
     if (cards.at(-1)?.some(({ key }) => key === problem.caused_by)) cards.at(-1).push(problem);
     else cards.push([problem]);
   }
-  const details = (problem) => html`<${Details} key=${problem.key} problem=${problem} />`;
-  return cards.map((card) => html`<div key=${card[0].key} class="cause ${problemLevel(card[0])}">${card.map(details)}</div>`);
+  return cards.map((card) => html`<${Card} key=${card[0].key} problems=${card} />`);
+}
+
+function Card({ problems }) {
+  return html`<div class="cause ${problemLevel(problems[0])}">
+    ${problems.map((problem) => html`<${Details} key=${problem.key} problem=${problem} />`)}
+  </div>`;
 }
 
 function Details({ problem }) {
+  const remedy = problem.command && html`<code class="remedy">${problem.command}</code>`;
   return html`<div>
     <h2><${Dot} look=${problemLevel(problem)} /><a href=${pageOf(problem)}>${problem.name}</a> ${problem.summary}</h2>
     ${problem.cause && html`<p class="foreign">${withCode(plain(problem.cause))}</p>`}
     ${problem.output && html`<${Output} text=${problem.output} />`}
-    <p class="dim">${withCode(problem.advice)} ${problem.command && html`<code class="remedy">${problem.command}</code>`}</p>
+    <p class="dim">${withCode(problem.advice)} ${remedy}</p>
   </div>`;
 }

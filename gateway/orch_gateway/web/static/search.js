@@ -13,12 +13,13 @@ function entries() {
   const ofTask = (service) => (task) =>
     entry(taskName(task), `task on ${nodeName(task.node) ?? "no node"}`, link("services", service.name), task.id);
   const portsOf = (service) => service.ports.map((port) => port.published).join(" ");
+  const volumes = new Set(all.flatMap((service) => service.volumes).filter(Boolean));
   return [
     ...sorted(stacks).map(({ name }) => entry(name, "stack", link("stacks", name))),
     ...all.map((each) => entry(each.name, "service", link("services", each.name), `${each.image} ${portsOf(each)}`)),
     ...sorted(nodes).map(({ name, address, role }) => entry(name, "node", link("nodes", name), `${address} ${role}`)),
     ...[...sorted(stacks), ...all].map(({ name }) => entry(name, "logs", link("logs", name))),
-    ...[...new Set(all.flatMap((service) => service.volumes))].filter(Boolean).map((name) => entry(name, "volume", link("volumes"))),
+    ...[...volumes].map((name) => entry(name, "volume", link("volumes"))),
     ...all.flatMap((service) => currentTasks(service).map(ofTask(service))),
   ];
 }
@@ -52,9 +53,8 @@ export function Search({ onClose }) {
     setText(event.target.value);
     setPosition(0);
   }
-  const option = (entry, index) => html`<li id="found-${index}" role="option" aria-selected=${index === position} onclick=${() => open(entry)}>
-    ${entry.name}<span class="dim">${entry.kind}</span>
-  </li>`;
+  const option = (entry, index) => html`<li id="found-${index}" role="option" aria-selected=${index === position}
+    onclick=${() => open(entry)}>${entry.name}<span class="dim">${entry.kind}</span></li>`;
   return html`<${Dialog} label="Search" class="search" closedby="any" onClose=${onClose}>
     <input
       autofocus

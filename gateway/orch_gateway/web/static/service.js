@@ -1,12 +1,14 @@
 // A service: its problems, its tasks and what they use, and why the earlier ones ended.
-import { ActionButton } from "./actions.js";
+import { ActionButtons } from "./actions.js";
 import { RecentEvents } from "./events.js";
 import { Explanation } from "./explain.js";
 import { bytes, cores, duration, link, plural, sentence } from "./format.js";
-import { Age, At, Dot, Empty, Facts, Heading, Meter, Missing, NodeLink, Table } from "./parts.js";
+import { Age, At, Dot, Empty, Facts, Heading, Meter, Missing, NodeLink, ShowAll, Table } from "./parts.js";
 import { ProblemCards } from "./problems.js";
-import { currentTasks, hasEnded, isUpdating, named, nodes, now, problemsOf } from "./state.js";
-import { serviceLevel, services, shortName, sorted, taskName } from "./state.js";
+import {
+  currentTasks, hasEnded, isRunning, isUpdating, mostNotable, named, nodes, now, problemsOf, serviceLevel, services,
+  shortName, sorted, taskName,
+} from "./state.js";
 import { UsageChart, useTaskUsage } from "./usage.js";
 import { html, useState } from "./vendor/preact.js";
 
@@ -24,7 +26,8 @@ export function serviceNote(service) {
   if (service.removing) return "being removed";
   if (service.waitsFor) return service.waitsFor;
   if (isUpdating(service)) {
-    return `${service.update === "updating" ? "updating" : "rolling back"}: ${service.upToDate} of ${service.desired} up to date`;
+    const activity = service.update === "updating" ? "updating" : "rolling back";
+    return `${activity}: ${service.upToDate} of ${service.desired} up to date`;
   }
   return service.update.endsWith("paused") ? service.updateMessage : "";
 }
@@ -46,7 +49,8 @@ export function Service({ name }) {
   const service = named(services, name);
   if (!service) return html`<${Missing} kind="service" name=${name} />`;
   const path = [["stacks", "#/stacks"], ...(service.stack ? [[service.stack, link("stacks", service.stack)]] : [])];
-  const count = service.completed === null ? `${service.running} of ${service.desired} running` : `${service.completed} of ${service.desired} completed`;
+  const [done, state] = service.completed === null ? [service.running, "running"] : [service.completed, "completed"];
+  const count = `${done} of ${service.desired} ${state}`;
   return html`<${Heading} path=${path} title=${shortName(service)}>
       <a class="button" href=${link("logs", service.name)}>Logs</a>
       <${Actions} service=${service} />
@@ -71,9 +75,7 @@ function Actions({ service }) {
     ["restart", "Restart", !isContainer],
     ["scale", "Scale", service.mode === "replicated"],
   ];
-  return offers
-    .filter(([, , applies]) => applies && !service.removing)
-    .map(([action, label]) => html`<${ActionButton} key=${action} action=${action} name=${service.name} label=${label} primary=${action === "scale"} />`);
+  return !service.removing && html`<${ActionButtons} name=${service.name} offers=${offers} primary="scale" />`;
 }
 
 function factsOf(service) {
@@ -99,33 +101,45 @@ export function taskNote(task) {
   const failures = services.value.get(task.service)?.tasks.filter((other) => hasEnded(other) && isSameSlot(other));
   const last = failures?.sort((a, b) => a.created - b.created).at(-1);
   const wait = task.nextStart - now.value;
-  return [last && briefReason(last), task.restarts > 1 && `${task.restarts} times in a row`, wait > 0 && `next start in ${duration(wait)}`]
-    .filter(Boolean)
-    .join("; ");
+  const notes = [
+    last && briefReason(last),
+    task.restarts > 1 && `${task.restarts} times in a row`,
+    wait > 0 && `next start in ${duration(wait)}`,
+  ];
+  return notes.filter(Boolean).join("; ");
+}
+
+/** "running 3 min". */
+export function TaskState({ task }) {
+  return html`${task.state} <span class="dim"><${Age} at=${task.started ?? task.created} /></span>`;
 }
 
 function CurrentTasks({ service }) {
   const usage = useTaskUsage(service.mode !== "container" && service.id);
   const [showsAll, showAll] = useState(false);
   const all = currentTasks(service);
-  const isCalm = (task) => task.state === "running";
-  const shown = showsAll || all.length <= SHOWN_TASKS ? all : all.toSorted((a, b) => isCalm(a) - isCalm(b)).slice(0, SHOWN_TASKS);
+  const shown = showsAll ? all : mostNotable(all, SHOWN_TASKS);
   const columns = ["task", "node", "state", "version", ["CPU", "num"], "memory", ["note", "sr"]];
-  const row = (task) => {
-    const used = isCalm(task) && usage[task.id];
-    return html`<tr key=${task.id} class=${task.state}>
-      <th scope="row"><${Dot} look=${task.state} label="" />${taskName(task)}</th>
-      <td><${NodeLink} id=${task.node} /></td>
-      <td>${task.state} <span class="dim"><${Age} at=${task.started ?? task.created} /></span></td>
-      <td class="tag">${task.tag}</td>
-      <td class="num">${used && cores(used.cpu)}</td>
-      <td>${used && service.memoryLimit > 0 && html`<${Meter} share=${used.memory / service.memoryLimit} label="memory" />`} ${used && bytes(used.memory)}</td>
-      <td class="note">${taskNote(task)}</td>
-    </tr>`;
-  };
+  const row = (task) =>
+    html`<${TaskRow} key=${task.id} task=${task} used=${usage[task.id]} limit=${service.memoryLimit} />`;
+  if (!all.length) return html`<h2>Tasks</h2><${Empty}>No task is running.<//>`;
   return html`<h2>Tasks</h2>
-    ${all.length ? html`<${Table} label="Tasks" columns=${columns}>${shown.map(row)}<//>` : html`<${Empty}>No task is running.<//>`}
-    ${shown.length < all.length && html`<button class="more" onclick=${() => showAll(true)}>Show all ${all.length}</button>`}`;
+    <${Table} label="Tasks" columns=${columns}>${shown.map(row)}<//>
+    <${ShowAll} shown=${shown} all=${all} onClick=${() => showAll(true)} />`;
+}
+
+function TaskRow({ task, used, limit }) {
+  const hasFigures = isRunning(task) && used;
+  const meter = hasFigures && limit > 0 && html`<${Meter} share=${used.memory / limit} label="memory" />`;
+  return html`<tr class=${task.state}>
+    <th scope="row"><${Dot} look=${task.state} label="" />${taskName(task)}</th>
+    <td><${NodeLink} id=${task.node} /></td>
+    <td><${TaskState} task=${task} /></td>
+    <td class="tag">${task.tag}</td>
+    <td class="num">${hasFigures && cores(used.cpu)}</td>
+    <td>${meter} ${hasFigures && bytes(used.memory)}</td>
+    <td class="note">${taskNote(task)}</td>
+  </tr>`;
 }
 
 function EndedTasks({ service }) {
@@ -139,5 +153,6 @@ function EndedTasks({ service }) {
     <td class="note" title=${task.reason}><span class="brief">${briefReason(task) ?? task.state}</span></td>
   </tr>`;
   const columns = ["task", "node", "ended", "ran for", "version", "reason"];
-  return ended.length > 0 && html`<h2>Earlier tasks</h2><${Table} label="Earlier tasks" columns=${columns}>${ended.map(row)}<//>`;
+  if (!ended.length) return null;
+  return html`<h2>Earlier tasks</h2><${Table} label="Earlier tasks" columns=${columns}>${ended.map(row)}<//>`;
 }

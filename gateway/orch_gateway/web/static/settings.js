@@ -1,7 +1,11 @@
 // What a user chooses for this browser: the theme, and whether single keys are shortcuts.
 import { Choice, Dialog } from "./parts.js";
+import { signOut } from "./session.js";
+import { user } from "./state.js";
 import { effect, html, signal } from "./vendor/preact.js";
 
+const THEMES = [["light dark", "system"], ["light", "light"], ["dark", "dark"]];
+const SWITCH = [["on", "on"], ["off", "off"]];
 const KEYS = {
   "/": "Search",
   "b s n v l e": "Board, stacks, nodes, volumes, logs, events",
@@ -28,14 +32,29 @@ export function toggleTheme() {
   theme.value = isDark ? "light" : "dark";
 }
 
-export function Settings({ title, onClose, onSignOut }) {
-  const themes = [["light dark", "system"], ["light", "light"], ["dark", "dark"]];
-  const switches = [["on", "on"], ["off", "off"]];
-  const key = ([keys, text]) => html`<div><dt>${keys.split(" ").map((each) => html`<kbd>${each}</kbd>`)}</dt><dd>${text}</dd></div>`;
+/** `setting` is the signal that holds the choice. */
+function Setting({ label, options, setting }) {
+  const choose = (value) => (setting.value = value);
+  return html`<p class="setting">
+    ${label} <${Choice} label=${label} options=${options} value=${setting.value} onChange=${choose} />
+  </p>`;
+}
+
+function Shortcut({ keys, text }) {
+  return html`<div><dt>${keys.split(" ").map((key) => html`<kbd>${key}</kbd>`)}</dt><dd>${text}</dd></div>`;
+}
+
+/** The dialog with the user, the settings and the shortcuts. */
+export function Settings({ onClose }) {
+  const { name, role, prefix } = user.value;
+  const title = `Signed in as ${name} (${role}${prefix ? `, stacks ${prefix}*` : ""})`;
   return html`<${Dialog} title=${title} label="Settings" onClose=${onClose}>
-    <p class="setting">Theme <${Choice} label="Theme" options=${themes} value=${theme.value} onChange=${(value) => (theme.value = value)} /></p>
-    <p class="setting">Shortcuts <${Choice} label="Shortcuts" options=${switches} value=${shortcuts.value} onChange=${(value) => (shortcuts.value = value)} /></p>
-    <dl class="keys">${Object.entries(KEYS).map(key)}</dl>
-    <footer><button onclick=${onSignOut}>Sign out</button><button class="main" autofocus onclick=${onClose}>Close</button></footer>
+    <${Setting} label="Theme" options=${THEMES} setting=${theme} />
+    <${Setting} label="Shortcuts" options=${SWITCH} setting=${shortcuts} />
+    <dl class="keys">${Object.entries(KEYS).map(([keys, text]) => html`<${Shortcut} keys=${keys} text=${text} />`)}</dl>
+    <footer>
+      <button onclick=${signOut}>Sign out</button>
+      <button class="main" autofocus onclick=${onClose}>Close</button>
+    </footer>
   <//>`;
 }

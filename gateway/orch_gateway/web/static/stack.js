@@ -6,24 +6,32 @@ import { link } from "./format.js";
 import { Age, Dot, Empty, Heading, Mark, Missing, Table } from "./parts.js";
 import { ProblemCards, RollBackStack } from "./problems.js";
 import { replicaCount, serviceNote } from "./service.js";
-import { currentTasks, hasRole, named, problemLevel, problems, problemsOf, serviceLevel } from "./state.js";
-import { servicesOf, shortName, sorted, stacks } from "./state.js";
+import {
+  currentTasks, hasRole, named, problemLevel, problems, problemsOf, serviceLevel, servicesOf, shortName, sorted, stacks,
+} from "./state.js";
 import { UsageChart } from "./usage.js";
 import { html } from "./vendor/preact.js";
 
 const SHOWN_MARKS = 30;
+const STACK_COLUMNS = [
+  "stack", ["version", "num"], "deployed", "by", ["services", "num"], ["tasks", "num"], ["note", "sr"],
+];
 
 const stackProblems = (name) => problems.value.filter((problem) => problem.stack === name);
 
 /** The user can do nothing about a monitor period, so it is not worth a word of its own. */
 const outcomeOf = ({ outcome }) => (outcome === "monitored" ? "succeeded" : outcome);
 
+/** A link to an editor, for those who may deploy. */
+export const DeployLink = ({ to = "#/deploy", label = "Deploy a stack" }) =>
+  hasRole("deploy") && html`<a class="button main" href=${to}>${label}</a>`;
+
 export function Stacks() {
   const others = servicesOf("");
-  const columns = ["stack", ["version", "num"], "deployed", "by", ["services", "num"], ["tasks", "num"], ["note", "sr"]];
-  return html`<${Heading} title="Stacks">${hasRole("deploy") && html`<a class="button main" href="#/deploy">Deploy a stack</a>`}<//>
-    ${stacks.value.size
-      ? html`<${Table} label="List of stacks" columns=${columns}>${sorted(stacks).map((stack) => html`<${StackRow} key=${stack.id} stack=${stack} />`)}<//>`
+  const rows = sorted(stacks).map((stack) => html`<${StackRow} key=${stack.id} stack=${stack} />`);
+  return html`<${Heading} title="Stacks"><${DeployLink} /><//>
+    ${rows.length
+      ? html`<${Table} label="List of stacks" columns=${STACK_COLUMNS}>${rows}<//>`
       : html`<${Empty}>No stacks yet. Deploy one with <code>orch deploy stack.yml</code>.<//>`}
     ${others.length > 0 && html`<h2>Outside stacks</h2><${ServiceTable} services=${others} />`}`;
 }
@@ -58,16 +66,18 @@ export function Stack({ name, tab = "" }) {
   const [current] = stack.versions;
   const tabs = { "": ["Services", Overview], file: ["File", StackFile], history: ["History", History] };
   const [, Tab] = Object.hasOwn(tabs, tab) ? tabs[tab] : tabs[""];
+  const linkTo = (key) => (key ? link("stacks", name, key) : link("stacks", name));
   const tabLink = ([key, [text]]) =>
-    html`<a href=${key ? link("stacks", name, key) : link("stacks", name)} aria-current=${key === tab ? "page" : null}>${text}</a>`;
+    html`<a href=${linkTo(key)} aria-current=${key === tab ? "page" : null}>${text}</a>`;
+  const author = current.author && ` by ${current.author}`;
   return html`<${Heading} path=${[["stacks", "#/stacks"]]} title=${stack.name}>
       <a class="button" href=${link("logs", stack.name)}>Logs</a>
       <${ActionButton} action="remove-stack" name=${stack.name} label="Remove" />
       <${RollBackStack} stack=${stack} />
-      ${hasRole("deploy") && tab !== "file" && html`<a class="button main" href=${link("stacks", name, "file")}>Edit and deploy</a>`}
+      ${tab !== "file" && html`<${DeployLink} to=${linkTo("file")} label="Edit and deploy" />`}
     <//>
     <p class="lead">
-      Version ${current.number}, deployed${current.author && ` by ${current.author}`} <${Age} at=${current.at} /> ago:${" "}
+      Version ${current.number}, deployed${author} <${Age} at=${current.at} /> ago:${" "}
       ${stack.removing ? "being removed" : outcomeOf(current)}. ${current.message && html`<q>${current.message}</q>`}
     </p>
     <${ProblemCards} problems=${stackProblems(stack.name)} />
@@ -78,13 +88,15 @@ export function Stack({ name, tab = "" }) {
 function Overview({ stack }) {
   return html`<${ServiceTable} services=${servicesOf(stack.name)} />
     <div class="pair">
-      <${StackChanges} name=${stack.name} version=${stack.versions[0].number} /><${RecentEvents} stack=${stack.name} />
+      <${StackChanges} name=${stack.name} version=${stack.versions[0].number} />
+      <${RecentEvents} stack=${stack.name} />
     </div>
     <${UsageChart} kind="stack" id=${stack.id} />`;
 }
 
 function ServiceTable({ services }) {
-  return html`<${Table} label="Services" class="rollout" columns=${["service", "version", "slots", ["tasks", "num"], ["note", "sr"]]}>
+  const columns = ["service", "version", "slots", ["tasks", "num"], ["note", "sr"]];
+  return html`<${Table} label="Services" class="rollout" columns=${columns}>
     ${services.map((service) => html`<${ServiceRow} key=${service.id} service=${service} />`)}
   <//>`;
 }
@@ -92,8 +104,8 @@ function ServiceTable({ services }) {
 /** A mark for each slot, filled when its task has the current version. */
 function ServiceRow({ service }) {
   const all = currentTasks(service);
-  const isReplaced = (task) => task.state === "unreachable" && all.findLast(({ slot }) => slot === task.slot) !== task;
-  const slots = all.filter((task) => !task.slot || !isReplaced(task));
+  const isReplaced = (task) => task.slot && all.findLast(({ slot }) => slot === task.slot) !== task;
+  const slots = all.filter((task) => !(task.state === "unreachable" && isReplaced(task)));
   const level = serviceLevel(service);
   const oldTag = slots.find((task) => task.old && task.tag !== service.tag)?.tag;
   return html`<tr class=${level}>
@@ -109,15 +121,15 @@ function ServiceRow({ service }) {
 }
 
 function History({ stack }) {
+  const rollBack = ({ number }) => html`<${ActionButton} action="rollback-stack" name=${stack.name}
+    version=${number} label="Roll back to ${number}" />`;
   const row = (version, index) => html`<tr key=${version.number}>
     <th scope="row">${version.number}</th>
     <td><${Age} at=${version.at} /> ago</td>
     <td>${version.author}</td>
     <td class=${/failed|paused|rolled/.test(version.outcome) ? "bad" : null}>${outcomeOf(version)}</td>
     <td class="note">${version.message}</td>
-    <td class="end">${index === 0
-      ? html`<span class="dim">current</span>`
-      : html`<${ActionButton} action="rollback-stack" name=${stack.name} version=${version.number} label="Roll back to ${version.number}" />`}</td>
+    <td class="end">${index === 0 ? html`<span class="dim">current</span>` : rollBack(version)}</td>
   </tr>`;
   const columns = ["version", "deployed", "by", "outcome", "message", ["action", "sr"]];
   return html`<${Table} label="Versions" columns=${columns}>${stack.versions.map(row)}<//>`;

@@ -81,8 +81,14 @@ export const servicesOf = (stackName) => sorted(services).filter((service) => se
 export const hasEnded = (task) => task.state === "failed" || task.state === "finished";
 
 /** The tasks that have not ended, ordered by slot. */
-export const currentTasks = (service) =>
-  service.tasks.filter((task) => !hasEnded(task)).sort((a, b) => (a.slot ?? 0) - (b.slot ?? 0) || a.created - b.created);
+export const currentTasks = (service) => service.tasks.filter((task) => !hasEnded(task)).sort(bySlot);
+const bySlot = (a, b) => (a.slot ?? 0) - (b.slot ?? 0) || a.created - b.created;
+
+export const isRunning = (task) => task.state === "running";
+
+/** At most `count` tasks. If some must be left out, they are running ones, which are the least interesting. */
+export const mostNotable = (all, count) =>
+  all.length > count ? all.toSorted((a, b) => isRunning(a) - isRunning(b)).slice(0, count) : all;
 
 export const nodeName = (id) => nodes.value.get(id)?.name ?? id?.slice(0, 12);
 
