@@ -19,6 +19,7 @@ from orch._convergence.removal import RemovalTimeoutError
 from orch._convergence.wait import NotConvergedError, Outcome, Progress
 from orch._daemon import Daemon, connect_daemon
 from orch._datastore import Datastore
+from orch._deployments import Deployment, ServiceVersion, StackRemoval
 from orch._examination import Examination
 from orch._images.delivery import DeliveryResult
 from orch._images.handle import BuildStatus, Images
@@ -34,7 +35,7 @@ from orch._registries import Registries
 from orch._secrets_configs import Configs, DataObjects, Secrets
 from orch._services import Services
 from orch._stack_files import StackFileError, check_stack, load_stack
-from orch._stacks import Deployment, ServiceVersion, StackRemoval, Stacks
+from orch._stacks import Stacks
 from orch._tasks.handle import Tasks
 from orch._tasks.process import ExecResult, Process
 from orch._tasks.stats import StatsSample

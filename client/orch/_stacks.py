@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-import enum
 import os
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Final, Literal
 
 from orch._cluster import ClusterHandle
@@ -24,6 +23,14 @@ from orch._convergence.wait import (
     follow_progress,
     require_converged,
 )
+from orch._deployments import (
+    Deployment,
+    ServiceVersion,
+    StackRemoval,
+    deployment_of,
+    latest_deployment,
+    service_version,
+)
 from orch._images.handle import BuildStatus, Images
 from orch._images.transfer import TransferProgress
 from orch._objects import Objects, as_filters
@@ -35,7 +42,6 @@ from orch_compose.loader import LoadedStack
 from orch_model.access.privileges import normalize
 from orch_model.builds.events import BuildEvent
 from orch_model.limits import stack_size_problems
-from orch_model.services.releases import ROLLBACK_STATES
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
     CHANGE_KIND_NONE,
@@ -50,7 +56,7 @@ from orch_proto.control_pb2 import (
     RemoveStackRequest,
     StackRollback,
 )
-from orch_proto.objects_pb2 import Service, Stack, StackVersion
+from orch_proto.objects_pb2 import Stack, StackVersion
 from orch_proto.specs_pb2 import ClusterSpec, StackSpec
 from orch_proto.types_pb2 import (
     OBJECT_KIND_NETWORK,
@@ -72,57 +78,6 @@ _SOURCE_BYTES: Final = 256 * 1024  # larger stack files are not stored in the hi
 _PRUNE_TIMEOUT_S: Final = defaults.DEPLOY_PRUNE_WAIT_MS / 1000
 _AWAITED: Final = (OBJECT_KIND_SERVICE, OBJECT_KIND_NETWORK)
 _LEFT_OR_REMOVED: Final = (CHANGE_KIND_NONE, CHANGE_KIND_REMOVE)
-
-
-@dataclass(frozen=True)
-class Deployment:
-    """A version of a stack that the cluster has stored. Its tasks may not be running yet."""
-
-    #: The stack's name.
-    name: str
-    #: The stack's ID.
-    id: str
-    #: The number of the version in the stack's history.
-    version: int
-    #: The full names of the services that the file declares.
-    services: tuple[str, ...]
-    #: When the deploy began, in milliseconds since the Unix epoch.
-    started_at_unix_ms: int
-    #: What happened to each object.
-    changes: Sequence[ObjectChange] = ()
-    #: The manager's warnings about the stack, as sentences for the user.
-    warnings: tuple[str, ...] = ()
-    #: The privileges beyond the default policy that its services have because an administrator deployed them.
-    grants: Sequence[Grant] = ()
-    #: The last version that ran before this one, which `Stacks.rollback` returns to. 0 if there is none.
-    last_good_version: int = 0
-    #: For a rollback, the version that it has restored.
-    restored_version: int = 0
-
-
-class ServiceVersion(enum.Enum):
-    """Which version of a service runs after a deploy that was meant to change it."""
-
-    #: No task of an earlier version is left.
-    NEW = "new"
-    #: Its update has stopped halfway.
-    MIXED = "partly new"
-    #: It was rolled back, or its update has not begun.
-    OLD = "old"
-
-
-@dataclass(frozen=True)
-class StackRemoval:
-    """The removal of a stack."""
-
-    #: The stack's name.
-    name: str
-    #: The stack's ID.
-    id: str
-    #: The objects whose removal has begun.
-    changes: Sequence[ObjectChange]
-    #: The names of the stack's volumes. They and their data are kept.
-    kept_volumes: tuple[str, ...]
 
 
 class Stacks(Objects[Stack]):
@@ -182,7 +137,7 @@ class Stacks(Objects[Stack]):
                 raise FailedPrecondition(f"cannot deploy stack {spec.name}", "its privileges were not granted")
             request.confirm_grants = False
             response = await self._apply(request, time.monotonic() + left_s)
-        return _deployment(spec.name, response, started_at_unix_ms)
+        return deployment_of(spec.name, response, started_at_unix_ms)
 
     async def rollback(
         self, stack: str | Deployment, *, to: int = 0, force: bool = False, if_version: int = 0
@@ -216,7 +171,7 @@ class Stacks(Objects[Stack]):
             specs = [spec for version in await self.history(name) for spec in version.spec.services]
             await wait_for_release(self._connection, specs, RELEASE_TIMEOUT_S)
         response = await self._apply(request, time.monotonic() + APPLY_TIMEOUT_S)
-        return _deployment(name, response, started_at_unix_ms)
+        return deployment_of(name, response, started_at_unix_ms)
 
     async def plan_rollback(self, name: str, *, to: int = 0, force: bool = False) -> PlanStackResponse:
         """Returns what `rollback` would change and where new tasks would run. It has the same errors."""
@@ -252,7 +207,7 @@ class Stacks(Objects[Stack]):
             if task.status.state == task.desired_state == TASK_STATE_RUNNING:
                 running.setdefault(task.service_id, set()).add(task.spec_version)
         return {
-            service.spec.annotations.name: _service_version(service, running.get(service.id, set()))
+            service.spec.annotations.name: service_version(service, running.get(service.id, set()))
             for service in await Services(self._connection).list(stack=deployment.id)
             if service.id in changed
         }
@@ -291,7 +246,7 @@ class Stacks(Objects[Stack]):
             Unavailable: contact with the managers was lost and not restored in time.
         """
         if isinstance(stack, str):
-            stack = _latest_deployment(await self.get(stack))
+            stack = latest_deployment(await self.get(stack))
         removed = (change for change in stack.changes if change.change == CHANGE_KIND_REMOVE)
         pruned = [change.id for change in removed if change.kind == OBJECT_KIND_SERVICE]
         goal = Goal(stack.services, stack.started_at_unix_ms, pruned)
@@ -468,38 +423,3 @@ async def _request(stack: LoadedStack, *, prune: bool, resolve_image: str, regis
     for problem in stack_size_problems(request.spec):
         raise InvalidArgument(f"cannot deploy stack {stack.spec.name}", problem, "fix the stack file and try again")
     return request
-
-
-def _deployment(name: str, response: ApplyStackResponse, started_at_unix_ms: int) -> Deployment:
-    services = (each for each in response.changes if each.kind == OBJECT_KIND_SERVICE)
-    return Deployment(
-        name=name,
-        id=response.stack_id,
-        version=response.version,
-        services=tuple(change.name for change in services if change.change != CHANGE_KIND_REMOVE),
-        started_at_unix_ms=started_at_unix_ms,
-        changes=response.changes,
-        warnings=tuple(response.warnings),
-        grants=response.grants,
-        last_good_version=response.last_good_version if response.last_good_version != response.version else 0,
-        restored_version=response.restored_version,
-    )
-
-
-def _service_version(service: Service, running: set[int]) -> ServiceVersion:
-    """Classifies a service by the spec versions of its running tasks."""
-    is_rolled_back = service.update_status.state in ROLLBACK_STATES
-    has_old = any((number == service.spec_version) == is_rolled_back for number in running)
-    has_new = any((number == service.spec_version) != is_rolled_back for number in running)
-    if has_old and has_new:
-        return ServiceVersion.MIXED
-    is_waiting = service.waits_for and service.HasField("previous_spec")
-    return ServiceVersion.OLD if has_old or is_rolled_back or is_waiting else ServiceVersion.NEW
-
-
-def _latest_deployment(stack: Stack) -> Deployment:
-    name, version = stack.annotations.name, stack.current
-    if stack.pending_delete:
-        raise NotFound(f"cannot wait for the stack {name}", "it is being removed")
-    services = tuple(service.annotations.name for service in version.spec.services)
-    return Deployment(name, stack.id, version.number, services, version.deployed_at_unix_ms)

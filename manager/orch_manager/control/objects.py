@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import hashlib
 from functools import partial
-from itertools import islice
 from typing import Any, Final
 
-from orch_manager.admission import validation
 from orch_manager.admission.network_drivers import check_data_path_port
 from orch_manager.admission.policies import audit_grants, check_volume, describe_grants
 from orch_manager.admission.ports import check_host_ports, ports_to_try
@@ -20,16 +18,16 @@ from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.node_data import apply_availability, check_node_removal
 from orch_manager.control.nodes import NodeRules, removal_problem
+from orch_manager.control.object_checks import check_credentials, check_name_is_free, check_spec, check_version
 from orch_manager.control.plans import plan_write
 from orch_manager.control.references import check_not_removed, removal_obstacle, users_of
+from orch_manager.control.service_changes import restart_or_rollback_spec, write_scales
 from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.images import apply_pins, check_restorable, pins_of, resolve_images
 from orch_manager.control.stacks.membership import StackMembership, current_author
 from orch_manager.control.stacks.specs import without_labels, without_tunables
 from orch_manager.control.stacks.versions import (
-    rollback_spec,
     with_new_spec,
-    with_replicas,
     with_update_paused,
     with_update_running,
 )
@@ -45,14 +43,9 @@ from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.state.registry_credentials import check_mountable, credentials_for, credentials_owner, own_credentials
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
-from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.cluster_settings import cluster_problems, policy_problems
 from orch_model.images.image_mounts import all_images
-from orch_model.images.registries import login_name
-from orch_model.limits import spec_size_problems
-from orch_model.services.modes import is_global, is_job
-from orch_model.services.releases import ROLLBACK_STATES
+from orch_model.services.modes import is_job
 from orch_proto.control_pb2 import (
     CreateRequest,
     PlanStackResponse,
@@ -75,7 +68,7 @@ from orch_proto.objects_pb2 import (
 from orch_proto.specs_pb2 import SecretSpec, ServiceSpec, VolumeSpec
 from orch_proto.types_pb2 import UpdateState
 from orch_rpc.authorization import current_call
-from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, OutOfDate
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from orch_support import loggers
 
 _log = loggers.get("control")
@@ -88,16 +81,7 @@ _KINDS: Final[dict[str, Kind]] = {
     "node": Node,
     "cluster": Cluster,
 }
-_CHECKS: Final[dict[str, Any]] = {
-    "service": validation.service,
-    "network": validation.network,
-    "secret": validation.secret,
-    "config": validation.config,
-    "volume": validation.volume,
-    "cluster": cluster_problems,
-    "node": lambda spec: policy_problems(spec.policy),
-}
-_USER_CREATABLE: Final = frozenset(_CHECKS) - {"cluster", "node"}
+_USER_CREATABLE: Final = frozenset(_KINDS) - {"cluster", "node"}
 
 
 class ObjectApi:
@@ -135,8 +119,8 @@ class ObjectApi:
         spec = getattr(request.spec, label)
         noun = "container" if request.spec.service.task.HasField("standalone") else label
         what = f"cannot create {noun} {spec.annotations.name}"
-        await in_thread(self._store, partial(_check, label, spec, what))
-        await in_thread(self._store, partial(_check_credentials, request, spec, what))
+        await in_thread(self._store, partial(check_spec, label, spec, what))
+        await in_thread(self._store, partial(check_credentials, request, spec, what))
         warnings: list[str] = []
         if label == "service":
             spec, warnings = await self._prepare_service(spec, None, request.credentials, what)
@@ -167,7 +151,7 @@ class ObjectApi:
         if label == "volume":
             check_volume(transaction, spec, VolumeSpec(), what)
         if label == "service":
-            _check_name_is_free(transaction, spec, what)
+            check_name_is_free(transaction, spec, what)
             check_not_removed(transaction, spec, ServiceSpec(), what)
             admit_services(transaction, [ServiceWrite(spec)], what)
             item = Service(id=object_id, spec=spec, spec_version=1)
@@ -213,7 +197,7 @@ class ObjectApi:
         def check() -> tuple[ServiceSpec, list[str]]:
             spec = completed_spec(self._store, desired, current, partial(self._find_stored, what))
             if current is None:
-                _check_name_is_free(self._store, spec, what)
+                check_name_is_free(self._store, spec, what)
             Protection(self._store, current_call().caller).check_pins(
                 spec.task.container, (current or Service()).spec.task.container
             )
@@ -261,16 +245,16 @@ class ObjectApi:
             return await self._pause_or_resume(request, current), []
         what = _cannot_update(request, current)
         owner = request.spec.service if request.spec.HasField("service") else getattr(current, "spec", None)
-        await in_thread(self._store, partial(_check_credentials, request, owner, what))
+        await in_thread(self._store, partial(check_credentials, request, owner, what))
         spec: Any = None
         image_warnings: list[str] = []
         if request.rollback or request.restart:
             # Only a check. The spec is computed again in the transaction, in case the service is scaled first.
-            restored = self._restart_or_rollback_spec(current, request, what)
+            restored = restart_or_rollback_spec(current, request, what)
             await check_restorable(self._calls, [restored.task], [current.spec.task], what)
         else:
             spec = self._new_spec(request.spec, kind, what)
-            await in_thread(self._store, partial(_check, label_of(kind), spec, what, is_update=True))
+            await in_thread(self._store, partial(check_spec, label_of(kind), spec, what, is_update=True))
             if kind is Service:
                 spec, image_warnings = await self._prepare_service(spec, current, request.credentials, what)
         author = current_author()
@@ -305,7 +289,7 @@ class ObjectApi:
 
         def write(transaction: Transaction) -> Service:
             service = transaction.edit(Service, current.id)
-            _check_version(service, request.version_index, what)
+            check_version(service, request.version_index, what)
             if request.pause:
                 edited = with_update_paused(service, author, what)
             else:
@@ -325,31 +309,13 @@ class ObjectApi:
             raise InvalidArgument(what, f"the spec describes a {label}" if label else "the spec is empty")
         return getattr(spec, label)
 
-    @staticmethod
-    def _restart_or_rollback_spec(current: StoreObject, request: UpdateRequest, what: str) -> ServiceSpec:
-        """Returns the spec for a restart or rollback, which keeps the current replica count."""
-        if not isinstance(current, Service):
-            raise InvalidArgument(what, "only services can be restarted or rolled back")
-        if request.restart:
-            spec = copy_spec(current.spec)
-            spec.task.force_update += 1
-            return spec
-        if not current.HasField("previous_spec"):
-            raise FailedPrecondition(what, "there is no previous specification to roll back to")
-        if current.update_status.state in ROLLBACK_STATES and not request.force:
-            reason = "it has been rolled back already, so another rollback would restore the abandoned version"
-            raise FailedPrecondition(what, reason, "deploy the version that you want")
-        if current.previous_never_ran:
-            raise FailedPrecondition(what, "its previous version never ran", "deploy the version that you want")
-        return rollback_spec(current)
-
     def _write_update(
         self, transaction: Transaction, request: UpdateRequest, item: Any, *, spec: Any, what: str
     ) -> StoreObject:
-        _check_version(item, request.version_index, what)
+        check_version(item, request.version_index, what)
         if isinstance(item, Service):
             if request.rollback or request.restart:
-                spec = self._restart_or_rollback_spec(item, request, what)
+                spec = restart_or_rollback_spec(item, request, what)
             return self._update_service(transaction, item, spec, what, rollback=request.rollback)
         if isinstance(item, Secret) and item.spec.registry and spec.registry == item.spec.registry and spec.data:
             item.spec.CopyFrom(spec)  # credentials can change in place because no running task uses them
@@ -414,34 +380,15 @@ class ObjectApi:
             InvalidArgument: a count is too large, or a service is global.
         """
         what = _cannot_scale(request)
-        write = partial(self._write_scales, request, what)
+
+        def write(transaction: Transaction) -> list[str]:
+            return write_scales(transaction, request, what, self._clock.unix_ms())
+
         with translate_errors(what):
             ids = await self._store.update(rechecked(request, write), reason="scale", in_thread=True)
         for scale in request.scales:
             _log.info("service.scaled", service=scale.service, replicas=scale.replicas)
         return [service for item in ids if (service := self._store.get(Service, item)) is not None]
-
-    def _write_scales(self, request: ScaleServicesRequest, what: str, transaction: Transaction) -> list[str]:
-        scaled: dict[str, Service] = {}
-        for scale in request.scales:
-            found: Service = resolve(transaction, Service, scale.service)
-            _check_version(found, scale.version_index, what)
-            if is_global(found):
-                raise InvalidArgument(
-                    what,
-                    f"service {scale.service} is global: it runs one task on every eligible node",
-                    "use placement constraints to select the nodes",
-                )
-            edited = with_replicas(found, scale.replicas, self._clock.unix_ms())
-            _check("service", edited.spec, what)
-            if edited.spec.mode != found.spec.mode or found.pending_delete:
-                admit_services(transaction, [ServiceWrite(edited.spec, found)], what)
-            scaled[found.id] = edited
-        check_quotas(transaction, scaled.values(), what)
-        for edited in scaled.values():
-            if edited != transaction.get(Service, edited.id):
-                transaction.update(edited)
-        return list(scaled)
 
     # ---- plan ----------------------------------------------------------------------------------------
 
@@ -450,7 +397,7 @@ class ObjectApi:
         what = _cannot_scale(request)
 
         def write(transaction: Transaction) -> list[str]:
-            self._write_scales(request, what, transaction)
+            write_scales(transaction, request, what, self._clock.unix_ms())
             return []
 
         with translate_errors(what):
@@ -463,11 +410,11 @@ class ObjectApi:
         what = _cannot_update(request, current)
         spec: Any = None
         if request.rollback or request.restart:
-            restored = self._restart_or_rollback_spec(current, request, what)
+            restored = restart_or_rollback_spec(current, request, what)
             await check_restorable(self._calls, [restored.task], [current.spec.task], what)
         elif kind is Node:
             spec = self._new_spec(request.spec, kind, what)
-            await in_thread(self._store, partial(_check, "node", spec, what))
+            await in_thread(self._store, partial(check_spec, "node", spec, what))
         elif kind is not Service or not request.resume:
             raise InvalidArgument(what, "only restarting, rolling back, resuming and changing a node can be planned")
 
@@ -542,35 +489,6 @@ def _cannot_update(request: UpdateRequest, current: StoreObject) -> str:
 
 def _cannot_scale(request: ScaleServicesRequest) -> str:
     return f"cannot scale {', '.join(scale.service for scale in request.scales) or 'nothing'}"
-
-
-def _check_version(item: StoreObject, version_index: int, what: str) -> None:
-    if version_index and item.meta.version_index != version_index:
-        raise OutOfDate(what, "it has changed since it was read", "read it again and retry")
-
-
-def _check_credentials(request: CreateRequest | UpdateRequest, spec: object, what: str) -> None:
-    if not request.HasField("credentials"):
-        return
-    credentials, owner = request.credentials, credentials_owner(spec) if isinstance(spec, ServiceSpec) else ""
-    if not owner or credentials.annotations.name != login_name(credentials.registry, owner):
-        raise InvalidArgument(what, "the registry credentials do not belong to the service or its stack")
-    _check("secret", credentials, what)
-
-
-def _check_name_is_free(reader: StoreReader, spec: ServiceSpec, what: str) -> None:
-    if any(other.pending_delete for other in reader.find(Service, name=spec.annotations.name)):
-        raise AlreadyExists(what, "a service with this name is being removed", "wait until its tasks stop")
-
-
-def _check(label: str, spec: Any, what: str, *, is_update: bool = False) -> None:
-    found = _CHECKS[label](spec) if label in _CHECKS else ()
-    problems = [*spec_size_problems(spec)] or [*islice(found, validation.MAX_PROBLEMS)]
-    if is_update:
-        # A request that only updates labels carries no content.
-        problems = [problem for problem in problems if problem != validation.NO_CONTENT]
-    if problems:
-        raise InvalidArgument(what, "; ".join(problems), "fix the spec and try again")
 
 
 def _remove_container(transaction: Transaction, task: Task) -> None:

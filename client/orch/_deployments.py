@@ -1,0 +1,110 @@
+"""The results of deploying and removing stacks."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from orch_model.services.releases import ROLLBACK_STATES
+from orch_proto.control_pb2 import (
+    CHANGE_KIND_REMOVE,
+    ApplyStackResponse,
+    Grant,
+    ObjectChange,
+)
+from orch_proto.objects_pb2 import Service, Stack
+from orch_proto.types_pb2 import (
+    OBJECT_KIND_SERVICE,
+)
+from orch_rpc.errors import (
+    NotFound,
+)
+
+
+@dataclass(frozen=True)
+class Deployment:
+    """A version of a stack that the cluster has stored. Its tasks may not be running yet."""
+
+    #: The stack's name.
+    name: str
+    #: The stack's ID.
+    id: str
+    #: The number of the version in the stack's history.
+    version: int
+    #: The full names of the services that the file declares.
+    services: tuple[str, ...]
+    #: When the deploy began, in milliseconds since the Unix epoch.
+    started_at_unix_ms: int
+    #: What happened to each object.
+    changes: Sequence[ObjectChange] = ()
+    #: The manager's warnings about the stack, as sentences for the user.
+    warnings: tuple[str, ...] = ()
+    #: The privileges beyond the default policy that its services have because an administrator deployed them.
+    grants: Sequence[Grant] = ()
+    #: The last version that ran before this one, which `Stacks.rollback` returns to. 0 if there is none.
+    last_good_version: int = 0
+    #: For a rollback, the version that it has restored.
+    restored_version: int = 0
+
+
+class ServiceVersion(enum.Enum):
+    """Which version of a service runs after a deploy that was meant to change it."""
+
+    #: No task of an earlier version is left.
+    NEW = "new"
+    #: Its update has stopped halfway.
+    MIXED = "partly new"
+    #: It was rolled back, or its update has not begun.
+    OLD = "old"
+
+
+@dataclass(frozen=True)
+class StackRemoval:
+    """The removal of a stack."""
+
+    #: The stack's name.
+    name: str
+    #: The stack's ID.
+    id: str
+    #: The objects whose removal has begun.
+    changes: Sequence[ObjectChange]
+    #: The names of the stack's volumes. They and their data are kept.
+    kept_volumes: tuple[str, ...]
+
+
+def deployment_of(name: str, response: ApplyStackResponse, started_at_unix_ms: int) -> Deployment:
+    """Returns the version that a deploy or a rollback has stored."""
+    services = (each for each in response.changes if each.kind == OBJECT_KIND_SERVICE)
+    return Deployment(
+        name=name,
+        id=response.stack_id,
+        version=response.version,
+        services=tuple(change.name for change in services if change.change != CHANGE_KIND_REMOVE),
+        started_at_unix_ms=started_at_unix_ms,
+        changes=response.changes,
+        warnings=tuple(response.warnings),
+        grants=response.grants,
+        last_good_version=response.last_good_version if response.last_good_version != response.version else 0,
+        restored_version=response.restored_version,
+    )
+
+
+def service_version(service: Service, running: set[int]) -> ServiceVersion:
+    """Classifies a service by the spec versions of its running tasks."""
+    is_rolled_back = service.update_status.state in ROLLBACK_STATES
+    has_old = any((number == service.spec_version) == is_rolled_back for number in running)
+    has_new = any((number == service.spec_version) != is_rolled_back for number in running)
+    if has_old and has_new:
+        return ServiceVersion.MIXED
+    is_waiting = service.waits_for and service.HasField("previous_spec")
+    return ServiceVersion.OLD if has_old or is_rolled_back or is_waiting else ServiceVersion.NEW
+
+
+def latest_deployment(stack: Stack) -> Deployment:
+    """Returns the current version of a stack. Raises `NotFound` if the stack is being removed."""
+    name, version = stack.annotations.name, stack.current
+    if stack.pending_delete:
+        raise NotFound(f"cannot wait for the stack {name}", "it is being removed")
+    services = tuple(service.annotations.name for service in version.spec.services)
+    return Deployment(name, stack.id, version.number, services, version.deployed_at_unix_ms)

@@ -1,0 +1,66 @@
+"""Checks the requests that change individual objects. `what` begins the message of each error."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Any, Final
+
+from orch_manager.admission import validation
+from orch_manager.state.registry_credentials import credentials_owner
+from orch_manager.store.schema import StoreObject
+from orch_manager.store.tables import StoreReader
+from orch_model.cluster_settings import cluster_problems, policy_problems
+from orch_model.images.registries import login_name
+from orch_model.limits import spec_size_problems
+from orch_proto.control_pb2 import (
+    CreateRequest,
+    UpdateRequest,
+)
+from orch_proto.objects_pb2 import (
+    Service,
+)
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_rpc.errors import AlreadyExists, InvalidArgument, OutOfDate
+
+_CHECKS: Final[dict[str, Any]] = {
+    "service": validation.service,
+    "network": validation.network,
+    "secret": validation.secret,
+    "config": validation.config,
+    "volume": validation.volume,
+    "cluster": cluster_problems,
+    "node": lambda spec: policy_problems(spec.policy),
+}
+
+
+def check_version(item: StoreObject, version_index: int, what: str) -> None:
+    """Refuses a write to an object that has changed since the version in the request, if it has one."""
+    if version_index and item.meta.version_index != version_index:
+        raise OutOfDate(what, "it has changed since it was read", "read it again and retry")
+
+
+def check_credentials(request: CreateRequest | UpdateRequest, spec: object, what: str) -> None:
+    """Refuses registry credentials that are not valid, or are not those of the service."""
+    if not request.HasField("credentials"):
+        return
+    credentials, owner = request.credentials, credentials_owner(spec) if isinstance(spec, ServiceSpec) else ""
+    if not owner or credentials.annotations.name != login_name(credentials.registry, owner):
+        raise InvalidArgument(what, "the registry credentials do not belong to the service or its stack")
+    check_spec("secret", credentials, what)
+
+
+def check_name_is_free(reader: StoreReader, spec: ServiceSpec, what: str) -> None:
+    """Refuses the name of a service that is still being removed."""
+    if any(other.pending_delete for other in reader.find(Service, name=spec.annotations.name)):
+        raise AlreadyExists(what, "a service with this name is being removed", "wait until its tasks stop")
+
+
+def check_spec(label: str, spec: Any, what: str, *, is_update: bool = False) -> None:
+    """Refuses a spec that is too large or not valid. `label` is its kind."""
+    found = _CHECKS[label](spec) if label in _CHECKS else ()
+    problems = [*spec_size_problems(spec)] or [*islice(found, validation.MAX_PROBLEMS)]
+    if is_update:
+        # A request that only updates labels carries no content.
+        problems = [problem for problem in problems if problem != validation.NO_CONTENT]
+    if problems:
+        raise InvalidArgument(what, "; ".join(problems), "fix the spec and try again")

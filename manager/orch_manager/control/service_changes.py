@@ -1,0 +1,68 @@
+"""Scales, restarts and rolls back services. Both the writes and their plans use this."""
+
+from __future__ import annotations
+
+from orch_manager.admission.quotas import check_quotas
+from orch_manager.admission.services import ServiceWrite, admit_services
+from orch_manager.authorization.lookup import resolve
+from orch_manager.control.object_checks import check_spec, check_version
+from orch_manager.control.stacks.versions import (
+    rollback_spec,
+    with_replicas,
+)
+from orch_manager.state.objects import copy_spec
+from orch_manager.store.schema import StoreObject
+from orch_manager.store.transaction import Transaction
+from orch_model.services.modes import is_global
+from orch_model.services.releases import ROLLBACK_STATES
+from orch_proto.control_pb2 import (
+    ScaleServicesRequest,
+    UpdateRequest,
+)
+from orch_proto.objects_pb2 import (
+    Service,
+)
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
+
+
+def restart_or_rollback_spec(current: StoreObject, request: UpdateRequest, what: str) -> ServiceSpec:
+    """Returns the spec for a restart or rollback, which keeps the current replica count."""
+    if not isinstance(current, Service):
+        raise InvalidArgument(what, "only services can be restarted or rolled back")
+    if request.restart:
+        spec = copy_spec(current.spec)
+        spec.task.force_update += 1
+        return spec
+    if not current.HasField("previous_spec"):
+        raise FailedPrecondition(what, "there is no previous specification to roll back to")
+    if current.update_status.state in ROLLBACK_STATES and not request.force:
+        reason = "it has been rolled back already, so another rollback would restore the abandoned version"
+        raise FailedPrecondition(what, reason, "deploy the version that you want")
+    if current.previous_never_ran:
+        raise FailedPrecondition(what, "its previous version never ran", "deploy the version that you want")
+    return rollback_spec(current)
+
+
+def write_scales(transaction: Transaction, request: ScaleServicesRequest, what: str, now_ms: int) -> list[str]:
+    """Sets replica counts, and returns the IDs of the services."""
+    scaled: dict[str, Service] = {}
+    for scale in request.scales:
+        found: Service = resolve(transaction, Service, scale.service)
+        check_version(found, scale.version_index, what)
+        if is_global(found):
+            raise InvalidArgument(
+                what,
+                f"service {scale.service} is global: it runs one task on every eligible node",
+                "use placement constraints to select the nodes",
+            )
+        edited = with_replicas(found, scale.replicas, now_ms)
+        check_spec("service", edited.spec, what)
+        if edited.spec.mode != found.spec.mode or found.pending_delete:
+            admit_services(transaction, [ServiceWrite(edited.spec, found)], what)
+        scaled[found.id] = edited
+    check_quotas(transaction, scaled.values(), what)
+    for edited in scaled.values():
+        if edited != transaction.get(Service, edited.id):
+            transaction.update(edited)
+    return list(scaled)
