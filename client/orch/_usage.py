@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -59,10 +60,10 @@ async def read_usage(connection: Connection, call: UsageCall, span_ms: int, node
     """Fits at most `call.steps` steps to a period that ends now and to the nodes' resolution, and asks the nodes."""
     span_ms = min(max(span_ms, 1), defaults.USAGE_COARSE_KEPT_MS)
     unit_ms = defaults.USAGE_FINE_STEP_MS if span_ms <= defaults.USAGE_FINE_KEPT_MS else defaults.USAGE_COARSE_STEP_MS
-    call.step_ms = -(-span_ms // (max(call.steps, 1) * unit_ms)) * unit_ms
-    call.steps = min(call.steps, -(-span_ms // call.step_ms))
+    call.step_ms = math.ceil(span_ms / (max(call.steps, 1) * unit_ms)) * unit_ms
+    call.steps = min(call.steps, math.ceil(span_ms / call.step_ms))
     recorded_until = (now_unix_ms() - _SAMPLING_MS) // defaults.USAGE_FINE_STEP_MS * defaults.USAGE_FINE_STEP_MS
-    call.since_unix_ms = -(-recorded_until // unit_ms) * unit_ms - call.steps * call.step_ms
+    call.since_unix_ms = math.ceil(recorded_until / unit_ms) * unit_ms - call.steps * call.step_ms
     usage = Usage(call.since_unix_ms, call.step_ms, call.steps)
     for response in await ask_nodes(connection, NodeCall(usage=call), "read the history of usage", node):
         result = response.result.usage

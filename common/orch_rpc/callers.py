@@ -41,6 +41,11 @@ class UserRole(StrEnum):
     DEPLOY = "deploy"
     ADMIN = "admin"
 
+    def includes(self, other: UserRole) -> bool:
+        """Returns whether this role may do everything that another one may."""
+        roles = list(UserRole)
+        return roles.index(self) >= roles.index(other)
+
 
 USER_ROLES: Final = {
     CertificateRole.USER_READ: UserRole.READ,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from array import array
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -63,7 +64,7 @@ class _Track:
     tiers: list[_Tier] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        count = len(COLUMNS) - bool(self.about.service_id)  # only the node has a disk
+        count = len(COLUMNS) - 1 if self.about.service_id else len(COLUMNS)  # only the node has a disk
         for step_ms, kept_ms in (
             (_STEP_MS, defaults.USAGE_FINE_KEPT_MS),
             (defaults.USAGE_COARSE_STEP_MS, defaults.USAGE_COARSE_KEPT_MS),
@@ -78,10 +79,13 @@ class _Track:
 
     def series(self, call: UsageCall, lifetime: UsageSeries) -> UsageSeries:
         """Returns the requested steps. CPU is averaged over the part of each step that lies within `lifetime`."""
-        coarse_ms = defaults.USAGE_COARSE_STEP_MS
-        tier = self.tiers[call.step_ms % coarse_ms == call.since_unix_ms % coarse_ms == 0]
-        width, offset = max(call.step_ms // tier.step_ms, 1), call.since_unix_ms // tier.step_ms - tier.first
-        steps = range(max(-offset // width, 0), min(-((offset - len(tier.columns[0])) // width), call.steps))
+        fine, coarse = self.tiers
+        tier = coarse if call.step_ms % coarse.step_ms == 0 and call.since_unix_ms % coarse.step_ms == 0 else fine
+        # A requested step covers `width` values of a column, and the first one begins at the index `offset`.
+        width = max(call.step_ms // tier.step_ms, 1)
+        offset = call.since_unix_ms // tier.step_ms - tier.first
+        recorded_steps = math.ceil((len(tier.columns[0]) - offset) / width)
+        steps = range(max(-offset // width, 0), min(recorded_steps, call.steps))
         parts = [slice(max(offset + step * width, 0), offset + (step + 1) * width) for step in steps]
         starts = (call.since_unix_ms + step * call.step_ms for step in steps)
         spans = (min(at + call.step_ms, lifetime.until_unix_ms) - max(at, lifetime.since_unix_ms) for at in starts)
@@ -91,7 +95,9 @@ class _Track:
             sum(tier.columns[0][part]) * _STEP_MS / max(span_ms, _STEP_MS)
             for part, span_ms in zip(parts, spans, strict=True)
         )
-        for name, column in () if call.only_cpu else zip(COLUMNS[1:], tier.columns[1:], strict=False):
+        if call.only_cpu:
+            return series
+        for name, column in zip(COLUMNS[1:], tier.columns[1:], strict=False):
             setattr(series, name, pack(max(column[part], default=0) for part in parts))
         return series
 

@@ -18,7 +18,6 @@ from orch import (
     OutcomeUnknown,
     PermissionDenied,
     Unavailable,
-    UserRole,
 )
 from orch_docker.documents import InvalidDocumentError
 from orch_gateway.backend import Backend, NoLeader
@@ -55,7 +54,6 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
     # The first route that matches wins.
 )
 _log = loggers.get("gateway")
-_RANK: Final = {role: rank for rank, role in enumerate(UserRole)}
 
 Authenticate = Callable[[web.Request], Backend]
 
@@ -114,7 +112,7 @@ def _as_orch_error(error: Exception, route: ApiRoute) -> OrchError:
 
 def _authorize(route: ApiRoute, request: ApiRequest) -> None:
     principal = request.backend.principal
-    if _RANK[principal.role] < _RANK[route.role]:
+    if not principal.role.includes(route.role):
         raise PermissionDenied(
             f"{route.method} {request.http.path} is denied",
             f"it needs the role {route.role}, and {principal.name} has the role {principal.role}",

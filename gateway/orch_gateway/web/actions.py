@@ -109,7 +109,7 @@ async def _change_node(words: str, change: specs.NodeSpec, call: Call, target: _
     plan = await nodes.plan(target.item, spec, force=is_drain)
     risks = list(plan.warnings) if is_drain else []  # the data that stays behind
     del plan.warnings[: len(risks)]
-    command = ["node", *words.split(), *["--force"] * bool(risks), target.name]
+    command = ["node", *words.split(), *_flags(force=bool(risks)), target.name]
     return _Proposal(command, plan, partial(nodes.update, target.item, spec, force=bool(risks)), risks)
 
 
@@ -119,9 +119,10 @@ async def _roll_back_stack(call: Call, target: _Target) -> _Proposal:
     force = any(version.number == number and not version_has_run(version) for version in versions)
     plan = await stacks.plan_rollback(target.name, to=number, force=force)
     number = plan.restored_version
-    command = ["stack", "rollback", target.name, "--to", str(number), *["--force"] * force]
+    command = ["stack", "rollback", target.name, "--to", str(number), *_flags(force=force)]
     run = partial(stacks.rollback, target.name, to=number, force=force, if_version=target.version)
-    return _Proposal(command, plan, run, [f"version {number} never ran"] * force + _risky(plan), {"version": number})
+    risks = [f"version {number} never ran"] if force else []
+    return _Proposal(command, plan, run, risks + _risky(plan), {"version": number})
 
 
 async def _deploy(call: Call, target: _Target) -> _Proposal:
@@ -131,7 +132,7 @@ async def _deploy(call: Call, target: _Target) -> _Proposal:
     plan.warnings.extend(map(str, loaded.warnings))
     risks = _risky(plan)
     command = ["deploy", f"{target.name}.yml", "--stack", target.name, "--resolve-image", "changed"]
-    command += ["--prune"] * prune + ["--grant"] * bool(risks)
+    command += _flags(prune=prune, grant=bool(risks))
     if target.item.id and target.state != (opened := call.text("opened")):
         what = "since you opened the file" if opened else "of a stack with this name"
         risks.append(f"{await _last_change(call, target, opened)} {what}; your file replaces that")
@@ -153,8 +154,12 @@ async def _remove_stack(call: Call, target: _Target) -> _Proposal:
     return _Proposal(["stack", "rm", target.name], plan, partial(call.client.stacks.remove, target.name, wait=False))
 
 
+def _flags(**flags: bool) -> list[str]:
+    return [f"--{name}" for name, is_set in flags.items() if is_set]
+
+
 def _granted(grant: Grant) -> str:
-    danger = ", with which it can take over a node" * grant.amounts_to_root
+    danger = ", with which it can take over a node" if grant.amounts_to_root else ""
     return f"{grant.service} is granted the privilege “{grant.privilege}”{danger}"
 
 

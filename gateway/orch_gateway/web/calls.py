@@ -33,7 +33,6 @@ from orch_rpc.rate_limit import RateLimit
 from orch_support import loggers
 
 _log = loggers.get("gateway")
-_RANK: Final = {role: rank for rank, role in enumerate(UserRole)}
 #: What a call is taken to cost, apart from its `metered` blocks.
 _CALL_S: Final = 0.002
 #: These three are by user, because one can open many pages.
@@ -201,7 +200,7 @@ class CallServer:
         if (route := self._routes.get(name)) is None:
             raise NotFound("cannot serve the request", "this version of orch does not know it", "reload the page")
         principal = self._viewer.principal
-        if _RANK[principal.role] < _RANK[route.role]:
+        if not principal.role.includes(route.role):
             with suppress(OrchError):
                 await self._viewer.client.cluster.report_refusal(f"request {name} on the page", name, Denial.ROLE)
             why = f"it needs the role {route.role}, and {principal.name} has the role {principal.role}"

@@ -27,7 +27,6 @@ ROUTES: Final = {
     route.name: route
     for route in (
         Route("state", _state),
-        # One line for each module, in alphabetical order.
         *actions.ROUTES,
         *events.ROUTES,
         *explain.ROUTES,

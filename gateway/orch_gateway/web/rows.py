@@ -74,7 +74,8 @@ class RowTables:
         }
         message = {key: value for key, value in values.items() if value != self._values.get(key)}
         self._previous, self._values = new, values
-        self._events = [*self._events, *events][len(self._events) + len(events) - len(new.events) :]
+        self._events = [*self._events, *events]
+        del self._events[: len(self._events) - len(new.events)]  # those that the feed has dropped
         return message | {name: rows for name, rows in tables.items() if rows}
 
     def _convert(
@@ -213,10 +214,10 @@ def _task_row(task: Task, service: Service | None, down: Container[str]) -> Json
         tag=image_tag(task.spec.container.image),
         created=task.meta.created_at_unix_ms,
         started=container.started_at_unix_ms,
-        ended=has_ended and (container.finished_at_unix_ms or status.timestamp_unix_ms),
+        ended=(container.finished_at_unix_ms or status.timestamp_unix_ms) if has_ended else 0,
         reason=status.error or status.notice,
         restarts=task.restart_count,
-        nextStart=not has_ended and task.not_before_unix_ms,
+        nextStart=0 if has_ended else task.not_before_unix_ms,
     )
 
 

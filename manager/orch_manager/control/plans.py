@@ -48,7 +48,8 @@ def _affected_services(reader: StoreReader, old: Node, new: Node) -> set[str]:
     """Returns the services that may lose tasks on a node, or get some, when its spec changes."""
     found = {task.service_id for task in reader.find(Task, node_id=new.id) if task_states.should_run(task)}
     is_relabelled = old.spec.annotations != new.spec.annotations
-    if is_relabelled or old.spec.availability != new.spec.availability == NODE_AVAILABILITY_ACTIVE:
+    is_activated = new.spec.availability == NODE_AVAILABILITY_ACTIVE and old.spec.availability != new.spec.availability
+    if is_relabelled or is_activated:
         waiting = {task.service_id for task in reader.all(Task) if task.status.unschedulable}
         return found | waiting | {service.id for service in reader.all(Service) if is_global(service)}
     return found if new.spec.availability == NODE_AVAILABILITY_DRAIN else set()

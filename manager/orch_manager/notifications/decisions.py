@@ -53,7 +53,8 @@ def decide(record: NotificationRecord, timers: Timers, problems: Sequence[Cluste
     def due_roots(early_ms: int) -> set[str]:
         return {roots[key] for key, ms in waits.items() if now_ms - timers[subjects[key], True] >= ms - early_ms}
 
-    due = due_roots(0) and due_roots(defaults.NOTIFY_GATHER_MS)
+    # Once one problem is due, those that soon would be join its message. The same goes for clearing.
+    due = due_roots(defaults.NOTIFY_GATHER_MS) if due_roots(0) else set()
     rank = {root: index for index, root in enumerate(dict.fromkeys(roots.values()))}
     announce = [problem for problem in problems if roots[problem.key] in due]
     announce.sort(key=lambda problem: (rank[roots[problem.key]], roots[problem.key] != problem.key))
@@ -68,7 +69,7 @@ def decide(record: NotificationRecord, timers: Timers, problems: Sequence[Cluste
         for_ms = defaults.NOTIFY_FLAPPING_CLEAR_MS if each.is_flapping else for_ms
         return now_ms - timers.get((each.subject, False), now_ms) >= for_ms
 
-    clear = _over(known.values(), is_gone, 0) and _over(known.values(), is_gone, defaults.NOTIFY_GATHER_MS)
+    clear = _over(known.values(), is_gone, defaults.NOTIFY_GATHER_MS) if _over(known.values(), is_gone, 0) else []
     cleared += [Announcement(key=each.key, at_unix_ms=now_ms) for each in clear if not each.is_consequence]
     # A consequence that ends long before its cause, such as a replaced task, is not worth a message.
     ended = {each.key for each in clear} | {
@@ -81,7 +82,8 @@ def _root(problem: ClusterProblem, present: Mapping[str, ClusterProblem]) -> str
     """Returns the key of the first cause of a problem, which may be the problem itself."""
     seen = {problem.key}
     while problem.caused_by in present and problem.caused_by not in seen:
-        seen.add((problem := present[problem.caused_by]).key)
+        problem = present[problem.caused_by]
+        seen.add(problem.key)
     return problem.key
 
 

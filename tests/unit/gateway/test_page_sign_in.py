@@ -172,7 +172,7 @@ def test_every_role_signs_in_once_and_out_for_good(tmp_path: Path) -> None:
 
 
 async def is_kept_to_its_role(page: Any, role: UserRole) -> None:
-    denied = [name for name, route in ROUTES.items() if route.role in list(UserRole)[list(UserRole).index(role) + 1 :]]
+    denied = [name for name, route in ROUTES.items() if not role.includes(route.role)]
     for number, name in enumerate(denied, 2):
         await page.send_json({"id": number, "call": name})
         while (answer := await page.receive_json())["id"] != number:
