@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from orch_manager.ca import roots, users
+from orch_manager.ca.page_sessions import retain_sessions
 from orch_manager.state.faults import attempt, tolerate
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
@@ -87,6 +88,8 @@ class CertificateRotation:
             edited_cluster.root_ca.CopyFrom(roots.next_phase(cluster.root_ca))
             issuers = roots.trusted_key_ids(edited_cluster.root_ca)
             users.retain_certificates(edited_cluster, lambda each: each.issuer_key_id in issuers)
+            if phase == RootPhase.ROOT_PHASE_RENEWING:  # the other sessions end with their certificates
+                retain_sessions(edited_cluster, lambda each: bool(each.serial))
             transaction.stage(edited_cluster)
             ended = enum_word(RootPhase, phase)
             _log.info("ca.rotation_advanced", cluster=cluster.id, ended=ended)
