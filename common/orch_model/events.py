@@ -34,6 +34,8 @@ _PHRASES: Final = {
         for state in "new pending preparing ready starting running orphaned waiting down disconnected unhealthy".split()  # noqa: SIM905
     },
 }
+#: The messages of tasks that add nothing to their actions.
+_PLATITUDES: Final = ("ready to start", "started", "finished")
 
 
 def describe_event(event: ClusterEvent) -> str:
@@ -46,7 +48,7 @@ def describe_event(event: ClusterEvent) -> str:
     if event.author:
         text += f" by {event.author}"
     reason = " ".join(event.reason.split())
-    return f"{text}: {reason}" if reason and reason not in text else text
+    return f"{text}: {reason}" if reason not in text and reason not in _PLATITUDES else text
 
 
 def failure_text(task: Task) -> str:

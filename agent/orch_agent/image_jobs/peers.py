@@ -87,7 +87,8 @@ class ImagePeers:
         except TimeoutError:
             raise FetchFailed(f"{what}: it took more than {FETCH_TIMEOUT_S:g} s; try again") from None
         except grpc.aio.AioRpcError as error:
-            reason = str(from_status(error.code(), error.details() or "")).replace("\n", ": ")
+            refusal = from_status(error.code(), error.details() or "")
+            reason = str(refusal).removeprefix(f"cannot fetch the image {reference}: ").replace("\n", ": ")
             raise FetchFailed(f"{what}: {reason}") from error
         except (RelayFailed, OSError) as error:
             raise FetchFailed(f"{what}: {error}") from error

@@ -6,6 +6,7 @@ import argparse
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
+from shlex import quote
 from typing import Final
 
 import orch
@@ -80,7 +81,7 @@ async def _run_explain(arguments: argparse.Namespace) -> int:
         lines.append(f"{format_time(step.time_unix_ms) or 'now':<22}{step.text}{until}")
         lines += [" " * 22 + line for line in _last_lines(step.output) if step.output not in shown]
     print(*map(escape_line, lines if explanation.steps else lines[:1]), sep="\n")
-    print_problems(explanation.problems)
+    print_problems(explanation.problems, f"orch explain {quote(explanation.name)}")
     return EXIT_OK
 
 
@@ -88,8 +89,8 @@ def _as_json(problem: orch.ClusterProblem) -> dict[str, object]:
     return asdict(problem) | {"severity": _STATUSES[problem.severity]}
 
 
-def print_problems(problems: Sequence[orch.ClusterProblem]) -> None:
-    """Prints consequences under their cause. A cause ranks as high as its worst consequence."""
+def print_problems(problems: Sequence[orch.ClusterProblem], own_command: str = "") -> None:
+    """Prints consequences under their cause, which ranks as high as the worst of them. Never offers `own_command`."""
     effects: dict[str, list[orch.ClusterProblem]] = {}
     for each in problems:
         effects.setdefault(each.caused_by, []).append(each)
@@ -105,7 +106,8 @@ def print_problems(problems: Sequence[orch.ClusterProblem]) -> None:
         for number, line in enumerate(_last_lines(problem.output)):
             yield f"{margin}{'' if number else 'Output:':<8}{line}"
         yield f"{margin}Advice: {problem.advice}"
-        yield f"{margin}Run:    {problem.command}"
+        if problem.command != own_command:
+            yield f"{margin}Run:    {problem.command}"
         for effect in effects.get(problem.key, ()):
             yield from lines(effect, depth + 1)
 

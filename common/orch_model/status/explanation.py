@@ -32,6 +32,12 @@ from orch_proto.types_pb2 import TASK_STATE_RUNNING
 Kind = Literal["service", "task", "node", "stack"]
 _PAST_STEPS: Final = 15
 _PRESENT_STEPS: Final = 25
+_ENDINGS: Final = {
+    types.TASK_STATE_COMPLETE: "has completed",
+    types.TASK_STATE_SHUTDOWN: "has stopped",
+    types.TASK_STATE_FAILED: "has failed",
+    types.TASK_STATE_REJECTED: "was rejected",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +100,7 @@ def explain(snapshot: Snapshot, kind: Kind, object_id: str) -> Explanation:
         since_ms, stack_id = service.meta.created_at_unix_ms, service.stack_id
     elif kind == "task" and (task := snapshot.tasks.get(object_id)):
         name, owner, stack_id = snapshot.task_name(task), task.service_name, task.stack_id
-        state = f"({task.id[:12]}) is {_state(snapshot, task)}"
+        state = f"({task.id[:12]}) {_state(snapshot, task)}"
         slot = (task.service_id, slot_of(task))
         tasks = [each for each in snapshot.tasks.values() if (each.service_id, slot_of(each)) == slot]
         present = _waits(snapshot, tasks)
@@ -170,7 +176,7 @@ def _state_name(task: Task) -> str:
 def _state(snapshot: Snapshot, task: Task) -> str:
     is_unknown = is_on_node(task) and task.node_id in snapshot.down
     where = f" on {snapshot.node_name(task.node_id)}" if task.node_id else ""
-    return ("unreachable" if is_unknown else _state_name(task)) + where
+    return ("is unreachable" if is_unknown else _ENDINGS.get(task.status.state, f"is {_state_name(task)}")) + where
 
 
 def _service_state(snapshot: Snapshot, service: Service) -> str:
@@ -210,18 +216,26 @@ def _waits(snapshot: Snapshot, tasks: Sequence[Task]) -> Iterator[Step]:
     """Yields what each task waits for, and the task that it replaces."""
     previous: dict[object, Task] = {}
     told: list[Sequence[object]] = []
+    stranded: Counter[str] = Counter()
     for task in sorted(tasks, key=lambda task: (task.service_name, task.slot, task.meta.created_at_unix_ms)):
         name, status, slot = snapshot.task_name(task), task.status, (task.service_id, slot_of(task))
         before, previous[slot] = previous.get(slot), task
-        if is_on_node(task) and task.node_id in snapshot.down:
-            yield _unreachable(snapshot, task)
+        restart = f" (restart {task.restart_count})" if task.restart_count else ""
+        if restart and before and task.desired_state <= TASK_STATE_RUNNING:
+            yield Step(0, DETAIL, f"{name} replaces task {before.id[:12]}, which ended: {failure_text(before)}")
+        is_unreachable = is_on_node(task) and task.node_id in snapshot.down
+        if is_unreachable and task.desired_state > TASK_STATE_RUNNING:
+            stranded[task.node_id] += 1
+        elif is_unreachable:
+            text = f"{name} {_state(snapshot, task)}, and is not replaced"
+            yield Step(0, WARNING, text, until_unix_ms=snapshot.replaced_at_unix_ms(task))
         elif is_stopping(task):
             yield Step(0, DETAIL, f"{name} is stopping on {snapshot.node_name(task.node_id)}: {status.message}")
         elif task.desired_state > TASK_STATE_RUNNING:
             continue
         elif task.not_before_unix_ms > snapshot.now_unix_ms:
             delay = as_duration(backoff_ms(task.spec.restart, task.restart_count))
-            text = f"{name}{_restart(task, before)} waits for a restart delay of {delay}"
+            text = f"{name}{restart} waits for a delay of {delay}"
             yield Step(0, WARNING, text, until_unix_ms=task.not_before_unix_ms)
         elif task.refusals in told:
             yield Step(0, WARNING, f"{name} has no node, for the same reasons")
@@ -233,24 +247,15 @@ def _waits(snapshot: Snapshot, tasks: Sequence[Task]) -> Iterator[Step]:
             told.append(task.refusals)
         elif status.state != TASK_STATE_RUNNING:
             why = status.error or status.health.last_output.strip() or status.message
-            yield Step(0, DETAIL, f"{name} is {_state(snapshot, task)}{_restart(task, before)}: {why}")
+            yield Step(0, DETAIL, f"{name}{restart} {_state(snapshot, task)}: {why}")
         elif task.restart_count:
-            yield Step(0, DETAIL, f"{name} is {_state(snapshot, task)}{_restart(task, before)}")
+            yield Step(0, DETAIL, f"{name}{restart} {_state(snapshot, task)}")
+    yield from (_stranded(snapshot, node_id, count) for node_id, count in stranded.items())
 
 
-def _restart(task: Task, before: Task | None) -> str:
-    if not task.restart_count:
-        return ""
-    cause = f", after task {before.id[:12]} ended with {failure_text(before)}" if before else ""
-    return f" (restart {task.restart_count}{cause})"
-
-
-def _unreachable(snapshot: Snapshot, task: Task) -> Step:
-    text = f"{snapshot.task_name(task)} is {_state(snapshot, task)}"
-    if task.desired_state <= TASK_STATE_RUNNING:
-        return Step(0, WARNING, f"{text}, and keeps its slot", until_unix_ms=snapshot.replaced_at_unix_ms(task))
-    until_ms = snapshot.down[task.node_id].status.since_unix_ms + defaults.ORPHANED_AFTER_MS
-    return Step(0, DETAIL, f"the old task {text}; in case the node returns, it is not orphaned", until_unix_ms=until_ms)
+def _stranded(snapshot: Snapshot, node_id: str, count: int) -> Step:
+    text = f"{snapshot.node_name(node_id)} must still stop {counted(count, 'old task')}; orch waits for that"
+    return Step(0, DETAIL, text, until_unix_ms=snapshot.down[node_id].status.since_unix_ms + defaults.ORPHANED_AFTER_MS)
 
 
 def _node_steps(snapshot: Snapshot, node: Node) -> Iterator[Step]:
@@ -262,6 +267,6 @@ def _node_steps(snapshot: Snapshot, node: Node) -> Iterator[Step]:
         is_waiting = any(node.id in each.node_ids for each in task.refusals)
         if task.node_id != node.id and is_active(task) and (is_waiting or (task.service_id, slot_of(task)) in slots):
             reasons = (refusal_text(snapshot, task, each) for each in task.refusals if node.id in each.node_ids)
-            text = ": ".join([f"{snapshot.task_name(task)} is now {_state(snapshot, task)}", *reasons])
+            text = ": ".join([f"{snapshot.task_name(task)} {_state(snapshot, task)}", *reasons])
             yield Step(0, WARNING if is_waiting else DETAIL, text)
     yield from _waits(snapshot, tasks)

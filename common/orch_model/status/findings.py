@@ -29,6 +29,7 @@ class Finding:
     summary: str
     cause: str
     advice: str
+    #: It must be safe to paste: one that can lose data or spread a failure belongs in `advice`.
     #: The default is `orch explain`.
     command: str = ""
     #: The default is critical if no replica serves, and otherwise a warning.
@@ -70,8 +71,10 @@ def _failure_by_reason(service: Service, task: Task, cause: str, *, is_repeated:
         return unhealthy(service, cause)
     if status.reason == types.FAILURE_REASON_IMAGE:
         image = task.spec.container.image
-        advice = "Check its name and tag, and run `orch login` if it is private. Build or load a local image again."
-        return Finding("image", f"cannot get its image {image}", cause, advice, f"orch pull {quote(image)}")
+        advice, command = "Check its name and tag, and run `orch login` if it is private.", f"orch pull {quote(image)}"
+        if task.spec.container.image_digest.startswith("sha256:"):  # it came from no registry
+            advice, command = "Bring back a node that has it, or build or load it and deploy again.", "orch image ls"
+        return Finding("image", f"cannot get its image {image}", cause, advice, command)
     if status.state == types.TASK_STATE_REJECTED or not status.container.started_at_unix_ms:
         command = "orch cluster policy" if status.reason == types.FAILURE_REASON_POLICY else ""
         return Finding("rejected", "cannot start", cause, "Correct this on the node, or in the stack file.", command)
@@ -101,7 +104,9 @@ def out_of_memory(service: Service, cause: str) -> Finding:
     if not limit or is_standalone(service):
         advice, command = "Give it more memory, or make it use less.", "orch stats --no-stream"
     else:
-        advice = "Raise deploy.resources.limits.memory in the stack file, or use less. This doubles the limit for now."
+        advice = "Give it more memory, or make it use less. This command doubles its limit."
+        if service.stack_id:
+            advice += " To keep that, set deploy.resources.limits.memory in the stack file."
         command = f"orch service update --limit-memory {math.ceil(2 * limit / _MIB)}M {_name(service)}"
     return Finding("memory", "ran out of memory", cause, advice, command)
 
@@ -113,8 +118,8 @@ def given_up(snapshot: Snapshot, service: Service, task: Task, summary: str) -> 
         "failed",
         summary,
         f"{cause}; its restart policy allows no more attempts",
-        "Remove the cause, then start it again.",
-        f"orch service restart {_name(service)}",
+        f"Remove the cause, then run `orch service restart {_name(service)}`.",
+        _logs_command(service) if task.status.container.started_at_unix_ms else "",
         task=task,
         since_unix_ms=task.status.timestamp_unix_ms,
     )
@@ -131,8 +136,8 @@ def on_down_node(snapshot: Snapshot, task: Task) -> Finding:
         "node",
         "is affected by a node failure",
         f"{snapshot.task_name(task)} is on {node}, which is down",
-        f"If the node is not back in {duration(left_ms)}, orch gives up the task. To do that now, drain it.",
-        f"orch node drain {quote(node)}",
+        f"If the node is not back in {duration(left_ms)}, orch gives up the task. "
+        f"`orch node drain {quote(node)}` does that at once.",
     )
 
 
@@ -182,12 +187,13 @@ def unplaced(snapshot: Snapshot, task: Task, caused_by: str) -> Finding:
 def _waiting_for_data(snapshot: Snapshot, task: Task, volume: str, cause: str) -> Finding:
     if down := [node_id for node_id in unready_node_ids(task) if node_id in snapshot.down]:
         node = snapshot.node_name(down[0])
-        advice = f"Bring {node} back, and the task starts. Only to start it elsewhere WITHOUT its data, force a drain."
-        command = f"orch node drain --force {quote(node)}"
+        advice = (
+            f"Bring {node} back, and the task starts. If the node is lost for good, "
+            f"`orch node drain --force {quote(node)}` starts the task elsewhere WITHOUT its data."
+        )
     else:
-        advice = "Let that node take the task, or move the data."
-        command = f"orch volume move {quote(volume)} NODE"
-    return Finding("volume", "is waiting for its data", cause, advice, command)
+        advice = f"Let that node take the task, or move the data with `orch volume move {quote(volume)} NODE`."
+    return Finding("volume", "is waiting for its data", cause, advice)
 
 
 def _without_node(task: Task, cause: str) -> Finding:
@@ -211,8 +217,10 @@ def paused_update(service: Service, caused_by: str) -> Finding:
     is_update = status.state == types.UPDATE_STATE_PAUSED
     advice, command = "Continue it when you are ready.", f"orch service resume {_name(service)}"
     if caused_by and is_update and can_roll_back(service):
-        advice = f"Deploy a corrected version, continue with `{command}`, or roll back."
+        advice = f"Roll back, or deploy a corrected version. `{command}` continues despite the failure."
         command = f"orch service rollback {_name(service)}"
+    elif caused_by:
+        advice, command = f"Deploy a corrected version. `{command}` continues despite the failure.", ""
     return Finding(
         "update",
         "has a paused update" if is_update else "has a paused rollback",

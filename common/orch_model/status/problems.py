@@ -107,7 +107,7 @@ def _managers(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterat
             "cluster",
             "cluster",
             f"cannot tolerate the loss of {'another' if lost else 'a'} manager",
-            f"{available}, and {info.managers_needed} must be",
+            f"{available}, and a quorum needs {info.managers_needed}",
             "Bring the others back." if lost else "Add a third with `orch node promote`, or demote one.",
             "orch cluster info" if lost else "orch node ls",
             caused_by=next((nodes[each].key for each in lost if each in nodes), ""),

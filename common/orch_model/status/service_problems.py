@@ -204,7 +204,10 @@ class _Check:
             return replace(findings.on_down_node(self._snapshot, task), caused_by=caused_by)
         exits = self._exits(task)
         if exits and not _is_periodic(exits[0]):
-            return findings.failure(self._snapshot, self.service, exits[0], _exit_count(task))
+            finding = findings.failure(self._snapshot, self.service, exits[0], _exit_count(task))
+            if (wait_ms := task.not_before_unix_ms - self._now_ms) > 0:
+                return replace(finding, cause=f"{finding.cause}; the next attempt is in {duration(wait_ms)}")
+            return finding
         if task.restart_count and not exits:
             cause = f"{self._snapshot.task_name(task)} has ended {counted(task.restart_count, 'time')} in a row"
             return findings.crash(self.service, cause, is_repeated=True)

@@ -153,6 +153,9 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
     spec, update = service.spec, service.update_status
     container, resources = spec.task.container, spec.task.resources
     counts = count_tasks(service, tasks, down)
+    ports: Sequence[types.PortConfig | types.PortStatus] = service.endpoint.ports or spec.endpoint.ports
+    if is_standalone(service):
+        ports = next((task.status.ports for task in tasks if task.desired_state <= types.TASK_STATE_RUNNING), ())
     return {
         "name": spec.annotations.name,
         "stack": spec.annotations.labels.get(NAMESPACE_LABEL, "") if service.stack_id else "",
@@ -173,7 +176,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "cpuReserved": resources.reservations.nano_cpus / 1e9,
         "memoryReserved": resources.reservations.memory_bytes,
         "volumes": [mount.source for mount in container.mounts if mount.type == types.MOUNT_TYPE_VOLUME],
-        "constraints": list(spec.task.placement.constraints),
+        "constraints": [] if is_standalone(service) else list(spec.task.placement.constraints),
         "ports": [
             {
                 "published": port.published_port,
@@ -181,7 +184,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
                 "protocol": enum_word(types.PortProtocol, port.protocol) if port.protocol else "tcp",
                 "onEveryNode": port.mode != types.PUBLISH_MODE_HOST,
             }
-            for port in service.endpoint.ports or spec.endpoint.ports
+            for port in ports
         ],
     }
 

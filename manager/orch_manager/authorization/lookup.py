@@ -53,7 +53,7 @@ def find_target(reader: StoreReader, target: str) -> tuple[str, list[Task]]:
         NotFound: nothing that the caller may see matches.
         InvalidArgument: the target is ambiguous.
     """
-    found = _one(reader, Task, target)
+    found = _one(reader, Task, target, "service or task")
     if isinstance(found, Service):
         return found.id, reader.find(Task, service_id=found.id)
     assert isinstance(found, Task)
@@ -73,16 +73,16 @@ def find_for_audit(reader: StoreReader, kind: ObjectKind.ValueType, reference: s
     return found
 
 
-def _one(reader: StoreReader, kind: Kind, reference: str) -> StoreObject:
+def _one(reader: StoreReader, kind: Kind, reference: str, label: str = "") -> StoreObject:
     """Returns the only match. Services and tasks are searched together, so that neither can shadow the other."""
-    what = f"cannot find {label_of(kind)} '{reference}'"
+    what = f"cannot find {label or label_of(kind)} '{reference}'"
     if not reference:
         raise InvalidArgument(what, "no reference was given", _advice(kind))
     search = partial(_workloads if kind in (Service, Task) else partial(_objects, kind=kind), reader, reference)
     found = search(partial(is_visible, reader))
     if not found:
         is_hidden = current_call().caller.stack_prefix and search(lambda _item: True)
-        raise _not_found(kind, reference, Denial.SCOPE if is_hidden else None)
+        raise _not_found(kind, reference, Denial.SCOPE if is_hidden else None, label)
     if len(found) > 1:
         names = sorted(f"{label_of(type(item))} {name_of(item)} ({short_id(item.id)})" for item in found)
         shown = ", ".join(names[:_NAMED_MATCHES]) + (", ..." if len(names) > _NAMED_MATCHES else "")
@@ -145,11 +145,12 @@ def _advice(kind: Kind) -> str:
     return f"list them with {_LIST_COMMANDS.get(label_of(kind), f'orch {label_of(kind)} ls')}"
 
 
-def _not_found(kind: Kind, reference: str, denial: Denial | None = None) -> NotFound:
+def _not_found(kind: Kind, reference: str, denial: Denial | None = None, label: str = "") -> NotFound:
     """Returns the same error whether an object is missing or hidden. Only the audit log can tell."""
-    why, advice = f"no {label_of(kind)} has this name or ID", _advice(kind)
+    label = label or label_of(kind)
+    why, advice = f"no {label} has this name or ID", _advice(kind)
     if (prefix := current_call().caller.stack_prefix) and kind not in (Node, Cluster):
         if kind is Network and not prefix_covers(prefix, reference) and not may_be_id(reference):
             advice = not_shared(prefix, reference).advice
         why += f", or it is not part of your stacks ({covered_stacks(prefix)})"
-    return NotFound(f"cannot find {label_of(kind)} '{reference}'", why, advice, denial=denial)
+    return NotFound(f"cannot find {label} '{reference}'", why, advice, denial=denial)

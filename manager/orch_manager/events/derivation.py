@@ -168,7 +168,10 @@ class EventDeriver:
             level, action = _OUTCOMES[version.outcome]
             services = (item for item in self._known.values() if isinstance(item, Service) and item.stack_id == new.id)
             causes = (f"{name_of(item)}: {cause}" for item in services if (cause := _failure_of(item)))
-            yield level, action, "" if level == SUCCESS else min(causes, default="")
+            if level != SUCCESS:
+                yield level, action, min(causes, default="")
+            else:  # `docker stack deploy` creates the networks first
+                yield level if version.spec.services else DETAIL, action, ""
 
 
 def _is_notable(item: StoreObject, *, by_user: bool) -> bool:
@@ -244,7 +247,9 @@ def _task_facts(old: Task, new: Task) -> Iterator[_Fact]:
         action = task_states.state_name(after.state)
         has_failed = task_states.has_failed(new) and after.reason != types.FAILURE_REASON_NODE_DOWN
         if has_failed:
-            yield FAILURE, action, failure_text(new)
+            # A node that returns reports the loss of the tasks that were replaced long ago.
+            is_old_news = after.reason == types.FAILURE_REASON_LOST and old.desired_state > types.TASK_STATE_RUNNING
+            yield DETAIL if is_old_news else FAILURE, action, failure_text(new)
         elif after.state not in _PASSING_STATES:
             yield DETAIL, action, after.error or after.message
     elif old.desired_state != new.desired_state:
@@ -254,7 +259,7 @@ def _task_facts(old: Task, new: Task) -> Iterator[_Fact]:
     elif before.paused != after.paused:
         yield DETAIL, "paused" if after.paused else "resumed", after.notice
     elif after.oom_kills not in (0, before.oom_kills):
-        yield WARNING, "out of memory", after.notice
+        yield WARNING, "out of memory", "a process was killed"
     elif before.limits != after.limits and not after.limits.error:
         yield DETAIL, "limits changed", after.notice
     elif before.message != after.message:

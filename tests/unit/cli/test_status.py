@@ -26,6 +26,12 @@ def test_consequences_follow_their_cause_and_foreign_text_forges_no_line(capsys:
     assert output.replace("\n", "").isprintable()
 
 
+def test_explain_does_not_offer_itself(capsys: pytest.CaptureFixture[str]) -> None:
+    """The user has just run it."""
+    print_problems([ClusterProblem("k", Severity.WARNING, "node", "n", "", "", "", "orch explain n")], "orch explain n")
+    assert "Run:" not in capsys.readouterr().out
+
+
 def test_the_status_is_unknown_without_a_manager(tmp_path: Path) -> None:
     """A monitor reads the exit status and standard output."""
     result = asyncio.run(orch("--host", f"unix://{tmp_path}/none.sock", "status", "--format=json"))

@@ -92,3 +92,12 @@ def test_a_change_sends_only_its_own_rows() -> None:
 def test_the_version_of_an_image(image: str, tag: str) -> None:
     """A registry's port is not a tag."""
     assert image_tag(image) == tag
+
+
+def test_a_container_shows_its_ports() -> None:
+    """Only its task knows them. Its node is a fact of the task, and not a constraint that the user wrote."""
+    task = Task(id="t", service_id="s", desired_state=types.TASK_STATE_RUNNING, spec={"standalone": {}})
+    task.spec.placement.constraints.append("node.id==n")
+    task.status.ports.add(published_port=8085, target_port=80, mode=types.PUBLISH_MODE_HOST)
+    row = _opened(Snapshot(1, tasks={"t": task}))["services"]["s"]
+    assert ([port["published"] for port in row["ports"]], row["constraints"]) == ([8085], [])

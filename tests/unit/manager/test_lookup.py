@@ -102,3 +102,9 @@ def test_a_limited_user_finds_only_what_they_may_see(state: State) -> None:
             assert (hidden.value.denial, missing.value.denial) == (Denial.SCOPE, None)
 
     copy_context().run(scenario)
+
+
+def test_an_unknown_target_may_have_been_a_service(state: State) -> None:
+    """Most people name a service."""
+    with pytest.raises(NotFound, match="cannot find service or task 'nope': no service or task has"):
+        found(state, "nope")

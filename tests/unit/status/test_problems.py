@@ -111,8 +111,47 @@ def test_each_kind_of_failure_has_its_cause_and_command(
     assert command in problem.command
     explanation = explain(snapshot, "service", "s")
     assert explanation.problems == [problem]
-    assert "task t2" in explanation.steps[-1].text
+    assert explanation.steps[-2].text.startswith("web.2 replaces task t2, which ended: ")
+    assert problem.cause.endswith("; the next attempt is in 5 seconds")
     assert explanation.steps[-1].until_unix_ms == NOW + 5000
+
+
+def test_a_local_image_is_not_pulled() -> None:
+    """A registry may have a stranger's image of the same name."""
+    snapshot = restarting(types.FAILURE_REASON_IMAGE, types.TASK_STATE_REJECTED)
+    snapshot.tasks["t2"].spec.container.image_digest = "sha256:" + "0" * 64
+    assert only(snapshot).command == "orch image ls"
+
+
+def test_a_failed_update_is_not_resumed() -> None:
+    """That would spread the failure, even if there is nothing to roll back to."""
+    snapshot = restarting(types.FAILURE_REASON_EXIT_CODE, types.TASK_STATE_FAILED)
+    snapshot.services["s"].update_status.state = types.UPDATE_STATE_PAUSED
+    assert [each.command for each in find_problems(snapshot)] == ["orch logs --tail 20 web", "orch explain web"]
+
+
+def test_a_drain_is_only_named_in_the_advice() -> None:
+    """The command must be safe to paste."""
+    snapshot = healthy()
+    snapshot.nodes["n2"].status.state = objects.NODE_STATE_DOWN
+    for has_volume in (False, True):
+        if has_volume:
+            task = snapshot.tasks["t2"]
+            task.node_id, task.status.state = "", types.TASK_STATE_PENDING
+            task.refusals.add(filter="ready", volume="data", node_ids=["n2"], node_count=1)
+        _, problem = find_problems(replace(snapshot))
+        assert problem.command == "orch explain web"
+        assert f"`orch node drain {'--force ' * has_volume}node-2`" in problem.advice
+
+
+def test_the_replaced_tasks_of_a_dead_node_take_one_step() -> None:
+    """They all wait for the same thing."""
+    snapshot = healthy(replicas=6)
+    snapshot.nodes["n2"].status.state = objects.NODE_STATE_DOWN
+    for key in ("t2", "t5"):
+        snapshot.tasks[key].desired_state = types.TASK_STATE_SHUTDOWN
+    (step,) = explain(snapshot, "node", "n2").steps
+    assert step.text == "node-2 must still stop 2 old tasks; orch waits for that"
 
 
 def test_three_memory_kills_in_an_hour_need_attention() -> None:

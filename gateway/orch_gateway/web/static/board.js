@@ -7,7 +7,7 @@ import { PortLinks, replicaCount } from "./service.js";
 import { DeployLink } from "./stack.js";
 import {
   cluster, currentTasks, events, hasRole, isLive, isRunning, isUpdating, mostNotable, nodeName, nodes, problems,
-  serviceLevel, services, shortName, sorted,
+  problemCount, serviceLevel, services, shortName, sorted,
 } from "./state.js";
 import { Sparkline, useUsage } from "./usage.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "./vendor/preact.js";
@@ -59,7 +59,7 @@ function Summary() {
     managers > 1 && `${managers} managers, ${tolerates || "none"} can fail`,
     updating.length > 0 && `updating ${updating.length > 3 ? `${updating.length} services` : updating.join(", ")}`,
   ];
-  const count = problems.value.length;
+  const count = problemCount.value;
   const calm = isLive.value ? "All is well" : "The current state is unknown";
   return html`<header class="head"><div>
     <h1>${count ? `${plural(count, "problem needs", "problems need")} attention` : calm}</h1>

@@ -13,7 +13,9 @@ import { SignIn } from "./session.js";
 import { Settings, shortcuts, toggleTheme } from "./settings.js";
 import { connect, connection } from "./socket.js";
 import { NewStack, Stack, Stacks } from "./stack.js";
-import { cluster, currentAt, isLive, named, problemLevel, problems, services, staleReason, user } from "./state.js";
+import {
+  cluster, currentAt, isLive, named, problemCount, problemLevel, problems, services, staleReason, user,
+} from "./state.js";
 import { Component, computed, effect, html, render, signal } from "./vendor/preact.js";
 import { Volumes } from "./volumes.js";
 
@@ -69,7 +71,7 @@ function parentLink() {
 
 effect(() => {
   const [view, name] = route.value;
-  const badge = cluster.value && (isLive.value ? problems.value.length : "stale");
+  const badge = cluster.value && (isLive.value ? problemCount.value : "stale");
   document.title = `${badge ? `(${badge}) ` : ""}${name || view || "board"} · ${cluster.value?.name || "orch"}`;
 });
 
@@ -132,7 +134,7 @@ function StaleNotice() {
 
 /** Tells screen readers when the number of problems changes. Their text changes too often for that. */
 function Announcement() {
-  const count = problems.value.length;
+  const count = problemCount.value;
   const text = count ? `${plural(count, "problem needs", "problems need")} attention` : "No problems";
   return html`<div class="sr" aria-live="polite">${isLive.value && text}</div>`;
 }

@@ -7,7 +7,7 @@ import { Age, At, Dot, Empty, Facts, Heading, Meter, Missing, NodeLink, Table } 
 import { ProblemCards } from "./problems.js";
 import { TaskState, taskNote } from "./service.js";
 import {
-  cluster, currentTasks, named, nodes, problemLevel, problems, problemsOf, services, sorted, taskName,
+  cluster, currentTasks, hasEnded, named, nodes, problemLevel, problems, problemsOf, services, sorted, taskName,
 } from "./state.js";
 import { UsageChart, useUsage } from "./usage.js";
 import { html } from "./vendor/preact.js";
@@ -122,9 +122,10 @@ function Tasks({ tasks }) {
 /** What has taken the place of a task whose node is down. */
 function Replacement({ task }) {
   if (!task.slot) return "a global service has one task per node, so it does not move";
-  const next = currentTasks(services.value.get(task.service)).findLast((other) => other.slot === task.slot);
+  const ofSlot = services.value.get(task.service).tasks.filter((other) => other.slot === task.slot);
+  const next = ofSlot.reduce((newest, other) => (other.created > newest.created ? other : newest), task);
   if (next.state === "unreachable") return "not replaced";
   const reason = next.reason && `: ${next.reason}`;
   if (!next.node) return html`<span class="warn">its replacement is pending${reason}</span>`;
-  return html`its replacement is ${next.state} on <${NodeLink} id=${next.node} />`;
+  return html`its replacement ${hasEnded(next) ? "has" : "is"} ${next.state} on <${NodeLink} id=${next.node} />`;
 }

@@ -19,6 +19,8 @@ export const services = signal(new Map());
 export const tasks = signal(new Map());
 /** What needs attention, worst first. */
 export const problems = signal([]);
+/** How many problems there are, not counting those that follow from others. `orch status` counts the same way. */
+export const problemCount = computed(() => problems.value.filter((problem) => !problem.caused_by).length);
 /** Recent events, newest first. */
 export const events = signal([]);
 
