@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import copy
+import re
 from collections.abc import Collection, Iterator, MutableMapping
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -13,6 +15,9 @@ from orch_proto.objects_pb2 import Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
 from orch_rpc.errors import InvalidArgument
+
+#: A mount option with a password that is not a variable. The specs lack the volumes that no service uses.
+_WRITTEN_PASSWORD: Final = re.compile(r"\b(pass|password2?|secret)=(?!\$)")
 
 
 def inherit_drivers(reader: StoreReader, container: ContainerSpec, *, defined: Collection[str] = ()) -> None:
@@ -42,7 +47,8 @@ def hide_passwords(item: Message) -> None:
     for options in _driver_options(item):
         redact(options)
     for version in (item.current, *item.history) if isinstance(item, Stack) else ():
-        if any(REDACTED in value for options in _driver_options(version) for value in options.values()):
+        is_in_specs = any(REDACTED in value for options in _driver_options(version) for value in options.values())
+        if is_in_specs or ("driver_opts" in version.source and _WRITTEN_PASSWORD.search(version.source)):
             version.source = "# hidden: the file may contain a volume's password"
 
 

@@ -1,0 +1,20 @@
+"""Readers see a stack's file, unless it may hold the password of a volume."""
+
+from __future__ import annotations
+
+import pytest
+
+from orch_manager.state.volume_options import hide_passwords
+from orch_proto.objects_pb2 import Stack, StackVersion
+
+
+@pytest.mark.parametrize(
+    ("options", "is_hidden"),
+    [("username=ann,password=hunter2", True), ("username=ann,password=${PASSWORD}", False), ("addr=nas", False)],
+)
+def test_the_password_of_an_unused_volume_is_hidden(options: str, *, is_hidden: bool) -> None:
+    """The loader drops such a volume, so only the file has its options."""
+    source = f"volumes:\n  share:\n    driver_opts: {{type: cifs, o: '{options}'}}\n"
+    stack = Stack(current=StackVersion(source=source))
+    hide_passwords(stack)
+    assert (options not in stack.current.source) == is_hidden
