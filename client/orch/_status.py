@@ -23,7 +23,6 @@ from orch_support.clock import now_unix_ms
 
 #: Returns past events, given the options of `ClusterHandle.events`.
 _EventReader = Callable[..., Awaitable[list[ClusterEvent]]]
-_FAILURES: Final = 1000
 _EXPLAINED_EVENTS: Final = 200
 
 
@@ -43,7 +42,7 @@ async def read_snapshot(connection: Connection, info: ClusterInfoResponse, read_
     nodes, stacks = await _Kind(connection, Node).by_id(), await _Kind(connection, Stack).by_id()
     services, tasks = await _Kind(connection, Service).by_id(), await _Kind(connection, Task).by_id()
     # A task that failed for good keeps its output however long ago that was, so the events are limited by number.
-    events = await read_events(last=_FAILURES, min_level=EVENT_LEVEL_WARNING)
+    events = await read_events(last=defaults.STATUS_EVENTS, min_level=EVENT_LEVEL_WARNING)
     return Snapshot(now_unix_ms(), info, nodes, stacks, services, tasks, events)
 
 

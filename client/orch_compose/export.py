@@ -94,8 +94,10 @@ class _Writer:
         if mode.startswith("replicated") and "replicas" not in table.get("deploy", ()):
             _put(table, "deploy.replicas", 0)
         for key, is_set in (("entrypoint", container.entrypoint_set), ("command", container.args_set)):
-            table |= {key: []} if is_set and key not in table else {}
-        for item in () if task.placement.platforms_from_image else task.placement.platforms[:1]:
+            if is_set:
+                table.setdefault(key, [])
+        if task.placement.platforms and not task.placement.platforms_from_image:
+            item = task.placement.platforms[0]
             table["platform"] = "/".join(filter(None, (item.os, item.architecture, item.variant)))
         for device in task.resources.limits.blkio_devices:
             for key, (value_key, field) in BY_DEVICE.items():
@@ -133,7 +135,7 @@ class _Writer:
         is_short = mount.bind.create_on_only_node or (entry.get("type") == "volume" and "volume" not in entry)
         if not is_short or not mount.source or ":" in mount.source + mount.target:
             return entry
-        flags = ",".join(filter(None, ("ro" * mount.read_only, mount.bind.propagation)))
+        flags = ",".join(filter(None, ("ro" if mount.read_only else "", mount.bind.propagation)))
         return ":".join(filter(None, (entry["source"], mount.target, flags)))
 
 
@@ -179,8 +181,12 @@ def _port(entry: _Table) -> object:
 
 def _tmpfs(mount: types.Mount) -> str:
     size, mode = mount.tmpfs.size_bytes, mount.tmpfs.mode
-    words = ("ro" * mount.read_only, f"size={size}" * bool(size), f"mode={mode:o}" * bool(mode), *mount.tmpfs.options)
-    return f"{mount.target}:{','.join(filter(None, words))}"
+    words = ["ro"] if mount.read_only else []
+    if size:
+        words.append(f"size={size}")
+    if mode:
+        words.append(f"mode={mode:o}")
+    return f"{mount.target}:{','.join([*words, *mount.tmpfs.options])}"
 
 
 def _security_options(spec: ServiceSpec) -> Iterator[str]:

@@ -146,8 +146,9 @@ def hide_other_stacks(result: NodeCallResult, tasks: Iterable[Task]) -> None:
     for stats in list(result.task_stats.stats):
         if stats.task_id not in visible:
             result.task_stats.stats.remove(stats)
+    service_ids = set(visible.values())
     for index in reversed(range(len(result.usage.series))):
-        if result.usage.series[index].service_id not in visible.values():
+        if result.usage.series[index].service_id not in service_ids:
             del result.usage.series[index]
     for usage in result.disk_usage.usages:
         usage.ClearField("item_bytes")

@@ -55,6 +55,6 @@ class PageCertificate:
         issued = await self._sockets.client().cluster.issue_server_certificate(*names, for_browsers=True)
         digest = hashlib.sha256(issued.roots_pem + " ".join(names).encode()).hexdigest()
         path = self._sockets.manager_socket.with_name(f"page-{digest[:16]}.pem")
-        if not path.exists() or time.time() - path.stat().st_mtime > defaults.PAGE_CERTIFICATE_MS / 2000:
+        if not path.exists() or time.time() - path.stat().st_mtime > defaults.PAGE_CERTIFICATE_MS / 1000 / 2:
             write_file(path, issued.key_pem + issued.certificate_pem)
         return path

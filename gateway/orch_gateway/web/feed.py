@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from orch import Client, OrchError, Principal, UserRole
 from orch_gateway.web.rows import RowTables
+from orch_gateway.web.shared_reads import SharedReads
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
@@ -45,6 +46,7 @@ class Feed:
     def __init__(self, client: Client) -> None:
         #: For reads whose results all pages of this feed share.
         self.client: Final = client
+        self.reads: Final = SharedReads()
         self._objects: dict[str, dict[str, Any]] = {kind: {} for kind in _KINDS}
         self._events: deque[ClusterEvent] = deque(maxlen=defaults.PAGE_EVENTS)
         self._info = ClusterInfoResponse()

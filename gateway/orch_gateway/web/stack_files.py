@@ -57,7 +57,7 @@ async def load(user: str, stored: StackSpec, text: str) -> LoadedStack:
 
 
 def _problems(rows: list[Any]) -> tuple[Problem, ...]:
-    return tuple(Problem(mark and Mark(*mark), *rest) for mark, *rest in rows)
+    return tuple(Problem(Mark(*mark) if mark else None, *rest) for mark, *rest in rows)
 
 
 async def _in_child(user: str, job: str, stored: StackSpec, text: str) -> Any:
@@ -79,10 +79,8 @@ async def _in_child(user: str, job: str, stored: StackSpec, text: str) -> Any:
                 if not child.returncode:
                     return json.loads(output)
                 # Only the exception's name: its message may quote the file.
-                if (
-                    child.returncode > 0
-                    and (name := errors.rstrip().rpartition(b"\n")[2].partition(b":")[0]) != b"MemoryError"
-                ):
+                name = errors.rstrip().rpartition(b"\n")[2].partition(b":")[0]
+                if child.returncode > 0 and name != b"MemoryError":
                     raise ChildProcessError(name.decode(errors="replace"))
         finally:
             with suppress(ProcessLookupError):

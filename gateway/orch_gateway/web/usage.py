@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from functools import partial
 from operator import add
 from typing import Final
-from weakref import WeakKeyDictionary
 
 from orch import InvalidArgument, NotFound, OrchError, Usage, UsageCurve
 from orch_docker.documents import Json
@@ -31,8 +31,6 @@ _HOUR_MS: Final = 3_600_000
 
 #: Takes the feed, an object's ID, the period and the wait for slow nodes.
 _Reader = Callable[[Feed, str, int, int], Awaitable[Json]]
-#: The reads of each feed by round. Each returns its JSON, and whether all nodes have answered.
-_reads: Final[WeakKeyDictionary[Feed, dict[int, dict[object, asyncio.Task[tuple[str, bool]]]]]] = WeakKeyDictionary()
 
 
 async def _poll(feed: Feed, reader: _Reader, object_id: str = "", span_ms: int = 0) -> AsyncGenerator[Json | str]:
@@ -45,16 +43,11 @@ async def _poll(feed: Feed, reader: _Reader, object_id: str = "", span_ms: int =
             answer = {"error": {"what": error.what, "why": error.why, "advice": error.advice}}
         return encode(answer), not answer.get("silent")
 
-    key, wait_ms = (reader, object_id, span_ms), _FIRST_WAIT_MS
+    wait_ms = _FIRST_WAIT_MS
     while True:
         number = (now_unix_ms() - _LAG_MS) // _PERIOD_MS
-        reads = _reads.get(feed, {}).get(number, {})
-        _reads[feed] = {number: reads}
-        if (key, _WAIT_MS) in reads and reads[key, _WAIT_MS].done():
-            wait_ms = _WAIT_MS
-        if (key, wait_ms) not in reads:
-            reads[key, wait_ms] = asyncio.create_task(read(wait_ms))
-        answer, is_complete = await asyncio.shield(reads[key, wait_ms])
+        key = (reader, object_id, span_ms, wait_ms)
+        answer, is_complete = await feed.reads.result(key, number, partial(read, wait_ms))
         yield answer
         if is_complete or wait_ms == _WAIT_MS:
             await asyncio.sleep(min((number + 1) * _PERIOD_MS + _LAG_MS + 1 - now_unix_ms(), _PERIOD_MS) / 1000)

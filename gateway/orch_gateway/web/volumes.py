@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
+from functools import partial
 from typing import Final
-from weakref import WeakKeyDictionary
 
 from orch import Client, Unavailable
 from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route, metered
-from orch_gateway.web.feed import Feed
 from orch_model.status.snapshot import Snapshot
 from orch_model.volumes.copies import copy_state
 from orch_proto import defaults
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
-
-#: By feed and node: the latest listing, and the `_occasion` for it.
-_listings: WeakKeyDictionary[Feed, dict[str, tuple[object, asyncio.Task[list[Json]]]]] = WeakKeyDictionary()
 
 
 def _row(volume: LocalVolume, *, is_unreachable: bool) -> Json:
@@ -58,16 +54,13 @@ async def _volumes(call: Call) -> AsyncGenerator[Json]:
     down = (await feed.wait_loaded()).down
     recorded = await call.client.volumes.recorded(node=node)
     yield {"copies": [_row(volume, is_unreachable=volume.node_id in down) for volume in recorded], "checked": False}
-    listings = _listings.setdefault(feed, {})
     while True:
         async with metered(call.principal):
             occasion = _occasion(feed.snapshot())
-        latest, listing = listings.get(node, (None, None))
-        if listing is None or (listing.done() and (listing.exception() or latest != occasion)):
-            listing = asyncio.create_task(_list(feed.client, node))
-            listings[node] = occasion, listing
-        if (copies := await asyncio.shield(listing)) != sent:
-            yield {"copies": (sent := copies), "checked": True}
+        copies = await feed.reads.result(("volumes", node), occasion, partial(_list, feed.client, node))
+        if copies != sent:
+            yield {"copies": copies, "checked": True}
+            sent = copies
         await asyncio.sleep(1)
 
 

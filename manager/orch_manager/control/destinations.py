@@ -73,7 +73,10 @@ class DestinationApi:
             new.name = next(name for name in names if name not in taken)
             edited.destinations.append(new)
             edited.urls[new.id] = url
-            (transaction.update if exists else transaction.create)(edited)
+            if exists:
+                transaction.update(edited)
+            else:
+                transaction.create(edited)
             return new
 
         with translate_errors(_ADD):
@@ -134,7 +137,7 @@ def _scheme_and_mask(url: str) -> tuple[str, str]:
         parts = urlsplit(url)
         # An unescaped / in a password makes the user look like the host.
         if scheme in _SCHEMES_WITH_HOST and (scheme in _WEB or "@" not in parts.path + parts.fragment):
-            host, _ = parts.hostname or "", parts.port
+            host, _ = parts.hostname or "", parts.port  # reading the port checks it
     except ValueError:
         host = ""
     if scheme in _WEB and (not host or " " in url):

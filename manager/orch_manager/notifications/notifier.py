@@ -33,8 +33,6 @@ _PERIOD_S: Final = 2.0
 #: How often to look at a state that has not changed. Some problems arise only because time passes.
 _IDLE_PERIOD_S: Final = 10.0
 _FIRST_RETRY_S: Final = 5.0
-#: How many events to look at.
-_FAILURES: Final = 1000
 
 
 class Notifier:
@@ -128,7 +126,7 @@ class Notifier:
         if self._clock.monotonic_s() >= self._events_due_s:
             self._events_due_s = self._clock.monotonic_s() + _IDLE_PERIOD_S
             since_ms = self._clock.unix_ms() - defaults.STATUS_RECENT_MS
-            request = EventsRequest(since_unix_ms=since_ms, last=_FAILURES, min_level=EVENT_LEVEL_WARNING)
+            request = EventsRequest(since_unix_ms=since_ms, last=defaults.STATUS_EVENTS, min_level=EVENT_LEVEL_WARNING)
             with suppress(Unavailable):  # the tasks show most of it
                 self._events = [event async for event in self._event_reader.events(request)]
         return self._events

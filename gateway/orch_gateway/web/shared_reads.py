@@ -1,0 +1,41 @@
+"""Lets the pages of a feed share the results of what no watch covers, such as usage and volumes."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine, Hashable
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+_T = TypeVar("_T")
+#: Pages repeat their reads more often than this, so an older one has lost its readers.
+_KEPT_S: Final = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Read:
+    occasion: object
+    started_s: float
+    task: asyncio.Task[Any]
+
+    def serves(self, occasion: object) -> bool:
+        if not self.task.done():
+            return True
+        return self.occasion == occasion and not self.task.cancelled() and self.task.exception() is None
+
+
+class SharedReads:
+    """The latest read of each key."""
+
+    def __init__(self) -> None:
+        self._reads: dict[Hashable, _Read] = {}
+
+    async def result(self, key: Hashable, occasion: object, read: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+        """Returns the result of the read that is running or was made on the same occasion, or else of a new one."""
+        if key not in self._reads or not self._reads[key].serves(occasion):
+            now_s = time.monotonic()
+            self._reads = {other: each for other, each in self._reads.items() if now_s - each.started_s < _KEPT_S}
+            self._reads[key] = _Read(occasion, now_s, asyncio.create_task(read()))
+        result: _T = await asyncio.shield(self._reads[key].task)
+        return result
