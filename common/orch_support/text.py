@@ -20,6 +20,11 @@ def base_name(path: str) -> str:
     return parts[-1] if parts and parts[-1] != ".." else "."
 
 
+def counted(number: int, noun: str) -> str:
+    """Returns ``1 replica`` or ``2 replicas``."""
+    return f"1 {noun}" if number == 1 else f"{number} {noun}s"
+
+
 def format_duration(seconds: float) -> str:
     """Formats a duration in a single unit: ``5 seconds``, ``About a minute``, ``3 hours``.
 

@@ -19,6 +19,7 @@ from orch_cli.output.listing import natural_key
 from orch_cli.output.objects import to_json
 from orch_cli.output.units import format_time
 from orch_proto.control_pb2 import ClusterInfoResponse
+from orch_support.text import counted
 
 
 @dataclass(slots=True)
@@ -78,7 +79,7 @@ async def _add_network(report: _Report, cluster: orch.Client) -> None:
     report.findings += diagnose(examination)
     names = sorted((node.hostname for node in examination.nodes), key=natural_key)
     paths = sum(len(result.probes) for result in examination.probed.values())
-    report.examined.append(f"{len(names)} node{'s' * (len(names) != 1)} examined, {paths} paths tested")
+    report.examined.append(f"{counted(len(names), 'node')} examined, {paths} paths tested")
     report.document |= {"nodes": names, "ways": paths}
 
 

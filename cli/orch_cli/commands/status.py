@@ -16,9 +16,10 @@ from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import escape_line, strip_sequences
 from orch_cli.output.units import format_time
 from orch_model.enums import enum_word
-from orch_model.status.problem import counted, duration
+from orch_model.status.problem import duration
 from orch_proto.control_pb2 import EventLevel
 from orch_support.clock import now_unix_ms
+from orch_support.text import counted
 
 #: The names of a monitoring plugin's exit statuses.
 _STATUSES: Final = ("ok", "warning", "critical", "unknown")

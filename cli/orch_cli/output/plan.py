@@ -18,6 +18,7 @@ from orch_proto.control_pb2 import (
     PlanStackResponse,
 )
 from orch_proto.types_pb2 import ObjectKind
+from orch_support.text import counted
 
 _MARKS: Final = {
     CHANGE_KIND_CREATE: ("+", "create"),
@@ -98,7 +99,7 @@ def format_plan(name: str, response: PlanStackResponse) -> list[str]:
 
 def _summary(placement: PlacementPlan) -> str:
     parts = [
-        f"{count} task{'s' * (count > 1)} to {verb}"
+        f"{counted(count, 'task')} to {verb}"
         for verb, count in (("stop", placement.stopped), ("replace", placement.replaced))
         if count
     ]

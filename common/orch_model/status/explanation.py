@@ -16,7 +16,7 @@ from orch_model.services.modes import desired_tasks, is_job, monitor_ms, progres
 from orch_model.services.restart import backoff_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.status.findings import refusal_text
-from orch_model.status.problem import ClusterProblem, counted, with_causes
+from orch_model.status.problem import ClusterProblem, with_causes
 from orch_model.status.problems import NO_LEADER, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
@@ -28,6 +28,7 @@ from orch_proto.control_pb2 import EVENT_LEVEL_WARNING as WARNING
 from orch_proto.control_pb2 import ClusterEvent, EventLevel
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
+from orch_support.text import counted
 
 Kind = Literal["service", "task", "node", "stack"]
 _PAST_STEPS: Final = 15

@@ -65,8 +65,3 @@ def with_causes(problems: Sequence[ClusterProblem], matches: Callable[[ClusterPr
 def duration(length_ms: int) -> str:
     """Formats a duration for the middle of a sentence."""
     return format_duration(length_ms / 1000).lower()
-
-
-def counted(number: int, noun: str) -> str:
-    """Returns ``1 replica`` or ``2 replicas``."""
-    return f"1 {noun}" if number == 1 else f"{number} {noun}s"

@@ -9,12 +9,13 @@ from typing import Final, get_args
 from orch_model.nodes import node_problems
 from orch_model.services.releases import version_has_run
 from orch_model.status.findings import FAULT_ADVICE
-from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, counted, duration
+from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, duration
 from orch_model.status.service_problems import service_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto.objects_pb2 import NODE_STOP_REASON_LEAVE, RELEASE_OUTCOME_FAILED, Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
+from orch_support.text import counted
 
 __all__ = ["NO_LEADER", "ClusterProblem", "Severity", "find_problems"]
 

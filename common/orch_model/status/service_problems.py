@@ -15,12 +15,13 @@ from orch_model.services.restart import uptime_ms
 from orch_model.services.slots import has_finished_its_work, is_unplaced, not_restarted
 from orch_model.status import findings
 from orch_model.status.findings import Finding
-from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, counted, duration
+from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, duration
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TASK_STATE_COMPLETE, TASK_STATE_FAILED, TASK_STATE_REJECTED, TASK_STATE_RUNNING
+from orch_support.text import counted
 
 _FAILURES: Final = (TASK_STATE_FAILED, TASK_STATE_REJECTED)
 _EXITS: Final = (TASK_STATE_COMPLETE, *_FAILURES)

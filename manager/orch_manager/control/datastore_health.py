@@ -9,6 +9,7 @@ from orch_consensus.engine import DatastoreStatus
 from orch_consensus.errors import DatastoreError, DatastoreFull
 from orch_proto import defaults
 from orch_proto.control_pb2 import DatastoreFinding, DatastoreInfo
+from orch_support.text import counted
 
 _DAY_MS: Final = 86_400_000
 _FREE_SPACE: Final = (
@@ -100,6 +101,6 @@ def _security(info: DatastoreInfo, now_ms: int) -> Iterator[DatastoreFinding]:
     left_ms = info.certificate_expiry_unix_ms - now_ms
     if info.certificate_expiry_unix_ms and left_ms < defaults.DATASTORE_CERTIFICATE_WARNING_MS:
         days = -(-left_ms // _DAY_MS)
-        when = "has expired" if left_ms <= 0 else f"expires within {days} day{'s' * (days != 1)}"
+        when = "has expired" if left_ms <= 0 else f"expires within {counted(days, 'day')}"
         advice = "replace the certificate and key files on the manager's host; the manager reads them again by itself"
         yield DatastoreFinding(subject="certificate", what=f"the client certificate for etcd {when}", advice=advice)

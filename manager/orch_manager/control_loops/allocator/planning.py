@@ -25,6 +25,7 @@ from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NetworkSpec, ServiceSpec
 from orch_proto.types_pb2 import IpamPool, PortConfig, PortProtocol
+from orch_support.text import counted
 
 IPV4: Final = 4
 IPV6: Final = 6
@@ -197,9 +198,7 @@ def check_node_support(reader: StoreReader, networks: Sequence[NetworkSpec], wha
         return
     missing = [features.missing_feature_reason(needs, node.description.features) for node in nodes]
     if all(missing):
-        reasons = "; ".join(
-            f"{reason} on {count} node{'s' if count > 1 else ''}" for reason, count in Counter(missing).items()
-        )
+        reasons = "; ".join(f"{reason} on {counted(count, 'node')}" for reason, count in Counter(missing).items())
         advice = "orch node inspect NODE lists a node's features; nothing was changed"
         raise AllocationError(f"no node supports {what} ({reasons})", advice)
 

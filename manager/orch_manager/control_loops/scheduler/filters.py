@@ -20,6 +20,7 @@ from orch_model.network.published_ports import HostPort
 from orch_model.volumes.drivers import missing_plugin
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Refusal, Task
+from orch_support.text import counted
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,5 +216,5 @@ def explain(reasons: Counter[str]) -> str:
     """Formats the status of an unplaced task, such as "no suitable node (insufficient memory on 1 node)"."""
     if not reasons:
         return "no suitable node (the cluster has no nodes)"
-    parts = [f"{reason} on {count} node{'s' if count > 1 else ''}" for reason, count in sorted(reasons.items())]
+    parts = [f"{reason} on {counted(count, 'node')}" for reason, count in sorted(reasons.items())]
     return f"no suitable node ({'; '.join(parts)})"
