@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import re
-from datetime import datetime, tzinfo
+from datetime import datetime
 from decimal import Decimal
 from typing import Final
 
@@ -88,17 +88,16 @@ def parse_nano_cpus(text: str) -> int:
     return int(value * 1_000_000_000)
 
 
-def parse_time_ms(text: str, now_ms: int, zone: tzinfo | None = None) -> int:
+def parse_time_ms(text: str, now_ms: int) -> int:
     """Converts Unix seconds, a duration before now or an RFC 3339 time to Unix milliseconds.
 
-    A time without an offset is in `zone`, which is the local one by default.
+    A time without an offset is local.
     """
     if _UNIX_SECONDS.fullmatch(text):
         return int(float(text) * 1000)
     if not _DATE.match(text):
         return now_ms - parse_duration_ms(text)
-    parsed = datetime.fromisoformat(text)
-    return int(parsed.replace(tzinfo=parsed.tzinfo or zone).timestamp() * 1000)
+    return int(datetime.fromisoformat(text).timestamp() * 1000)
 
 
 def format_duration_ms(milliseconds: int) -> str:

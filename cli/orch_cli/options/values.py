@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from datetime import UTC
 
 from orch_cli.errors import UsageError
 from orch_model.services.modes import JOB_MODES
@@ -50,7 +49,7 @@ def parse_pairs(values: Sequence[str], what: str) -> dict[str, str]:
 def parse_time(text: str) -> int:
     """Parses a time into Unix milliseconds, or 0 if it is empty. Raises `UsageError` if it is invalid."""
     try:
-        return parse_time_ms(text, now_unix_ms(), UTC) if text else 0
+        return max(parse_time_ms(text, now_unix_ms()), 1) if text else 0
     except ValueError as error:
         raise UsageError(f"invalid time {text!r}", str(error), "use 2026-01-31T12:00:00Z, or 10m") from error
 
