@@ -114,6 +114,8 @@ class WireAgent:
         self.volumes: list[LocalVolume] = []
         #: If set, the output of every task, one message per batch.
         self.output: list[list[bytes]] = []
+        #: If set, streams end without a result, as if the node had gone away.
+        self.breaks_streams = False
         self._channel = unix_channel(socket)
         self.control = ControlStub(self._channel)
         self._relay = RelayStub(self._channel)
@@ -202,7 +204,8 @@ class WireAgent:
                 output = RelayOutput()
                 output.exec_output.stdout = down.input.data.upper()
                 await stream.write(RelayUp(output=output))
-        await stream.write(RelayUp(output=RelayOutput(result=RelayResult(exit_code=7))))
+        if not self.breaks_streams:
+            await stream.write(RelayUp(output=RelayOutput(result=RelayResult(exit_code=7))))
         await stream.done_writing()
         await stream.read()
 

@@ -4,62 +4,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Any, Final
+from typing import Any
 
 from orch._connection.connection import Connection
 from orch._connection.reconnect import ending_at, resuming
+from orch_model.log_cursor import LogCursor
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import LogLine
 from orch_rpc.errors import rpc_errors
 from orch_support.clock import now_unix_ms
-
-#: Resumed logs start this long before the newest line seen, because the clocks of nodes differ.
-_LOG_OVERLAP_MS: Final = 60_000
-
-
-class LogCursor:
-    """Remembers which log lines were shown, so that a reopened stream neither repeats nor skips any.
-
-    Args:
-        request: the original request.
-        started_ms: when it was made.
-    """
-
-    def __init__(self, request: LogsRequest, started_ms: int) -> None:
-        self._request = request
-        # Lines that --tail left out must not appear later.
-        self._floor_ms = max(request.options.since_unix_ms, started_ms if request.options.tail_lines >= 0 else 0)
-        self._is_first = True
-        # By task and stream: the last timestamp, and the number of lines that have it.
-        self._shown: dict[tuple[str, str], tuple[int, int]] = {}
-        self._to_skip: dict[tuple[str, str], tuple[int, int]] = {}
-
-    def next_request(self) -> LogsRequest:
-        """Returns the original request first, then requests that overlap with what was shown."""
-        if self._is_first:
-            self._is_first = False
-            return self._request
-        self._to_skip = dict(self._shown)
-        newest_ms = max((at_ns for at_ns, _ in self._shown.values()), default=0) // 1_000_000
-        request = LogsRequest()
-        request.CopyFrom(self._request)
-        request.options.tail_lines = -1
-        request.options.since_unix_ms = max(self._floor_ms, newest_ms - _LOG_OVERLAP_MS)
-        return request
-
-    def advance(self, line: LogLine) -> bool:
-        """Records a line. Returns False if it was shown before."""
-        if not line.task_id:
-            return True
-        key, at_ns = (line.task_id, line.stream), line.timestamp_unix_ns
-        if key in self._to_skip:
-            last_ns, count = self._to_skip.pop(key)
-            if at_ns < last_ns or (at_ns == last_ns and count):
-                self._to_skip[key] = last_ns, count - (at_ns == last_ns)
-                return False
-        last_ns, count = self._shown.get(key, (0, 0))
-        self._shown[key] = at_ns, count + 1 if at_ns == last_ns else 1
-        return True
 
 
 async def read_logs(connection: Connection, request: LogsRequest, *, reconnect: bool) -> AsyncGenerator[list[LogLine]]:

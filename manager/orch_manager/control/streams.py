@@ -23,16 +23,20 @@ from orch_manager.state.image_sources import record_source
 from orch_manager.state.queries import name_of
 from orch_manager.state.registry_credentials import add_credentials
 from orch_manager.store.store import Store
+from orch_model.log_cursor import LogCursor
 from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayOutput
-from orch_proto.objects_pb2 import Node, Task
+from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Task
 from orch_rpc.actions import node_call_action, task_action
 from orch_rpc.authorization import current_call
 from orch_rpc.batching import log_batches
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, Unavailable
+from orch_support.clock import now_unix_ms
 
 _Context = Any
+#: Holds the lines of nodes, and the ID of each node whose stream has ended.
+_LogQueue = asyncio.Queue[tuple[str, list[LogLine]] | str]
 #: The number of log batches buffered for a slow client.
 _QUEUE_BATCHES: Final = 64
 _LINES_PER_TURN: Final = 4000
@@ -67,7 +71,7 @@ class StreamApi:
         term = self._store.engine.status().term
         options = LogsOptions()
         options.CopyFrom(request.options)
-        queue: asyncio.Queue[tuple[str, list[LogLine]] | str] = asyncio.Queue(maxsize=_QUEUE_BATCHES)
+        queue: _LogQueue = asyncio.Queue(maxsize=_QUEUE_BATCHES)
         merger = LineMerger()
         readers: set[asyncio.Task[None]] = set()
 
@@ -80,8 +84,9 @@ class StreamApi:
                 by_node.setdefault(task.node_id, []).append(task.id)
             for node_id, task_ids in by_node.items():
                 merger.add_stream(node_id)
-                call = RelayCall(logs=LogsCall(task_ids=sorted(task_ids), options=options))
-                reader = asyncio.create_task(self._read_node(node_id, call, queue), name="logs-of-node")
+                cursor = LogCursor(LogsRequest(options=options), now_unix_ms())
+                reading = self._read_node(node_id, sorted(task_ids), cursor, targets, queue)
+                reader = asyncio.create_task(reading, name="logs-of-node")
                 readers.add(reader)
                 reader.add_done_callback(readers.discard)
 
@@ -114,34 +119,47 @@ class StreamApi:
             await asyncio.gather(*readers, return_exceptions=True)
 
     async def _read_node(
-        self,
-        node_id: str,
-        call: RelayCall,
-        queue: asyncio.Queue[tuple[str, list[LogLine]] | str],
+        self, node_id: str, task_ids: list[str], cursor: LogCursor, targets: LogTargets, queue: _LogQueue
     ) -> None:
-        problem = ""
+        """Queues a node's lines, and then its ID. Followed logs resume when the node returns from an outage."""
+        options, is_noted = cursor.next_request().options, False
         # After an election the caller may reconnect before the node does.
-        if call.logs.options.follow and self._broker.is_awaited(node_id):
+        if options.follow and self._broker.is_awaited(node_id):
             await queue.put((node_id, [self._note(node_id, "delayed until it reconnects")]))
             while self._broker.is_awaited(node_id):  # noqa: ASYNC110 -- ends when it connects or is marked down
                 await asyncio.sleep(_POLL_S)
-        try:
-            async with self._broker.open(node_id, call) as relay:
-                async for output in relay.outputs():
-                    kind = output.WhichOneof("output")
-                    if kind == "log_lines":
-                        for start in range(0, len(output.log_lines.lines), _LINES_PER_TURN):
+        while True:
+            error = CallError()
+            try:
+                call = RelayCall(logs=LogsCall(task_ids=task_ids, options=options))
+                async with self._broker.open(node_id, call) as relay:
+                    async for output in relay.outputs():
+                        lines = [output.log_line] if output.HasField("log_line") else output.log_lines.lines
+                        for start in range(0, len(lines), _LINES_PER_TURN):
                             await asyncio.sleep(0)
-                            await queue.put((node_id, output.log_lines.lines[start : start + _LINES_PER_TURN]))
-                    elif kind == "log_line":
-                        await queue.put((node_id, [output.log_line]))
-                    elif kind == "error":
-                        problem = output.error.message.replace("\n", ": ")
-        except OrchError as error:
-            problem = error.why or error.what
-        if problem:
-            await queue.put((node_id, [self._note(node_id, f"missing: {problem}")]))
+                            turn = lines[start : start + _LINES_PER_TURN]
+                            if turn := list(filter(cursor.advance, turn)) if options.follow else turn:
+                                is_noted = False
+                                await queue.put((node_id, turn))
+                        error = output.error
+            except OrchError as refusal:
+                error = CallError(code=refusal.code.name, message=refusal.why or refusal.what)
+            resumes = options.follow and error.code == "UNAVAILABLE" and self._may_return(node_id, task_ids, targets)
+            if error.message and not is_noted:
+                problem = "missing until it reconnects" if resumes else "missing: " + error.message.replace("\n", ": ")
+                await queue.put((node_id, [self._note(node_id, problem)]))
+            if not resumes:
+                break
+            await asyncio.sleep(_POLL_S)
+            options, is_noted = cursor.next_request().options, True
         await queue.put(node_id)
+
+    def _may_return(self, node_id: str, task_ids: list[str], targets: LogTargets) -> bool:
+        """Returns whether to wait for a node. A stream of single tasks ends when their node is marked down."""
+        node = self._store.get(Node, node_id)
+        if node is None or not any(self._store.get(Task, task_id) for task_id in task_ids):
+            return False
+        return node.status.state == NODE_STATE_READY or targets.may_grow
 
     def _named(self, line: LogLine) -> LogLine:
         """Fills in the service name and slot, which a restarted node no longer knows for finished tasks."""

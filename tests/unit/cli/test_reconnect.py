@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from orch._connection import failover, reconnect
-from orch._tasks.logs import LogCursor
+from orch_model.log_cursor import LogCursor
 from orch_proto.control_pb2 import WATCH_ACTION_SNAPSHOT_END, ExecRequest, ListRequest, LogsRequest, RemoveStackRequest
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.node_pb2 import LogLine, LogsOptions, RelayOutput

@@ -14,7 +14,7 @@ import pytest
 from orch_manager.store.schema import API_KINDS, SCHEMA
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import LogsOptions, RelayInput
-from orch_proto.types_pb2 import ObjectKind
+from orch_proto.types_pb2 import TASK_STATE_RUNNING, ObjectKind
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, rpc_errors
 from simulation.wire_agent import ManagerProcess, WireAgent, web_stack
 
@@ -215,5 +215,25 @@ def test_a_second_manager_on_the_same_state_is_refused(tmp_path: Path) -> None:
         _, errors = await process.communicate()
         assert process.returncode == 3
         assert b"another process has locked it" in errors
+
+    with_manager(tmp_path, scenario)
+
+
+def test_followed_logs_resume_when_their_node_returns(tmp_path: Path) -> None:
+    """A notice stands for the outage. The lines that were written meanwhile follow, and none is repeated."""
+
+    async def scenario(manager: ManagerProcess) -> None:
+        async with attached(manager) as agent, asyncio.timeout(20):
+            await agent.control.ApplyStack(control.ApplyStackRequest(spec=web_stack(1)))
+            (task,) = await agent.until(1)
+            await agent.report((task.id, TASK_STATE_RUNNING))
+            agent.output, agent.breaks_streams = [[b"before"]], True
+            call = agent.control.Logs(control.LogsRequest(stack="shop", options=LogsOptions(follow=True)))
+            lines = (line.line async for batch in call for line in batch.lines)
+            assert await anext(lines) == b"before"
+            assert b"are missing" in await anext(lines)
+            agent.output, agent.breaks_streams = [[b"before", b"meanwhile"]], False
+            assert await anext(lines) == b"meanwhile"
+            call.cancel()
 
     with_manager(tmp_path, scenario)

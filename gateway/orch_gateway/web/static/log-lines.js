@@ -72,7 +72,7 @@ export function useLogLines(source, tail, ids) {
   }
   const request = source && (() => ({ ...source, ...buffer.begin(tail) }));
   const error = useStream("logs", request, receive, [buffer, attempt, ids]);
-  // A manager does not ask a silent node a second time.
+  // Only a new call tells that a node is no longer silent, because its tasks may have nothing to say.
   const isNodeBack = Object.keys(buffer.silent).some((id) => nodes.value.get(id)?.state === "ready");
   const shouldRetry = isNodeBack || (error && !FINAL_ERRORS.includes(error.kind));
   useEffect(() => {

@@ -86,7 +86,11 @@ async def _chunks(request: ApiRequest, target: str, form: LogFormat) -> AsyncGen
     async with aclosing(batches):
         async for lines in batches:
             # The docker command rejects a line without a task. Like Swarm, report missing nodes at the end.
-            problems.update({line.node_id: line.line.decode(errors="replace") for line in lines if not line.task_id})
+            for line in lines:
+                if not line.task_id:
+                    problems[line.node_id] = line.line.decode(errors="replace")
+                elif problems and request.flag("follow"):
+                    problems.pop(line.node_id, None)  # it has returned
             yield b"".join(
                 form.encode(line)
                 for line in lines
