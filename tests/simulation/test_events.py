@@ -10,6 +10,7 @@ import pytest
 
 from orch_manager.dispatcher import statuses
 from orch_manager.events import recorder
+from orch_manager.events.database import EventDatabase
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_model.events import describe_event
@@ -242,5 +243,28 @@ def test_events_do_not_grow_with_their_objects(tmp_path: Path) -> None:
             events = await read(cluster, until_position=2**60, filters=[Filter(key="label", values=["team=blue"])])
             assert any(event.swarm_events and event.kind == types.OBJECT_KIND_TASK for event in events)
             assert max(event.ByteSize() for event in events) < 10_000
+
+    run(scenario())
+
+
+def test_a_limited_user_does_not_search_the_events_of_others(tmp_path: Path) -> None:
+    """The work of a read does not grow with the events that the user may not see."""
+
+    async def scenario() -> None:
+        async with shop(tmp_path) as cluster:
+            recorder, steps = cluster.manager.events, []
+            await recorder.flush()
+            others = [ClusterEvent(position=number, object_name="other", action="new") for number in range(1, 20_000)]
+            for each in others:
+                each.timestamp_unix_ms = 2**50
+
+            def fill(database: EventDatabase) -> None:
+                database.add(others)
+                database.save(0)
+                database._sql.set_progress_handler(lambda: steps.append(1), 1000)
+
+            await recorder.use(fill)
+            assert await read(cluster, "shop", last=1000)
+            assert len(steps) < 20
 
     run(scenario())

@@ -185,11 +185,15 @@ class EventDatabase:
         return self._sql.execute(query, (since_unix_ms,)).fetchone()[0] or default
 
     def read(
-        self, where: str, values: Sequence[object], tiers: Iterable[int], limit: int, *, newest_first: bool = False
+        self, where: str, values: Sequence[object], parts: Iterable[str], limit: int, *, newest_first: bool = False
     ) -> list[ClusterEvent]:
-        """Returns at most `limit` events that match a condition. Each tier is read apart, to use the indexes."""
+        """Returns at most `limit` events that match a condition.
+
+        Each of the `parts` is a condition such as ``tier = 1``, and together they must cover all matches. They are
+        searched one by one, because an index is in the order of positions only within one of them.
+        """
         order = f"ORDER BY position {'DESC' if newest_first else 'ASC'} LIMIT {limit}"
-        sources = [f"recent WHERE {where}", *(f"events WHERE tier = {tier} AND {where}" for tier in tiers)]
+        sources = [f"recent WHERE {where}", *(f"events WHERE {part} AND {where}" for part in parts)]
         query = " UNION ".join(f"SELECT * FROM (SELECT position, data FROM {source} {order})" for source in sources)
         by_position = dict(self._sql.execute(f"{query} {order}", values))  # a copied event can be in both tables
         return [self._decrypt(data) for data in by_position.values()]
@@ -248,7 +252,7 @@ class EventDatabase:
 
     def _largest_budget(self) -> EventBudget | None:
         """Returns the largest tier, narrowed to its largest owner if that has more than a tenth of it."""
-        query = f"SELECT tier, owner, sum(length(data) + {_ROW_OVERHEAD_BYTES}) FROM events GROUP BY owner, tier"
+        query = f"SELECT tier, owner, sum(length(data) + {_ROW_OVERHEAD_BYTES}) FROM events GROUP BY +owner, +tier"
         sizes: defaultdict[EventTier.ValueType, Counter[str]] = defaultdict(Counter)
         for tier, owner, size in self._sql.execute(query):
             sizes[tier][owner] = size

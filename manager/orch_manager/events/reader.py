@@ -52,6 +52,10 @@ class _Selection:
                 raise InvalidArgument("cannot filter", f"events have no filter '{each.key}'", advice)
             self._wanted.setdefault(each.key, set()).update(each.values, self._names(each.key, each.values))
         self._where = " AND ".join([condition, *self._conditions()])
+        self._parts = [f"tier = {tier}" for tier in (NOTABLE_TIERS if request.min_level else ALL_TIERS)]
+        if self._prefix:
+            owners = ("''", self._bind(first_word(self._prefix)))
+            self._parts = [f"{part} AND owner = {owner}" for part in self._parts for owner in owners]
 
     def _conditions(self) -> Iterator[str]:
         yield f"level >= {self._request.min_level:d}"
@@ -65,7 +69,6 @@ class _Selection:
                 matches = "instr(id, column1) = 1" if key == "id" else "instr(name, column1) > 0"
                 yield f"EXISTS (SELECT 1 FROM (VALUES {rows}) WHERE {matches})"
         if self._prefix:  # nodes and the cluster have no owner
-            yield f"owner IN ('', {self._bind(first_word(self._prefix))})"
             yield f"(owner = '' OR instr(ifnull(stack, name), {self._bind(self._prefix)}) = 1)"
 
     def _bind(self, value: str) -> str:
@@ -88,8 +91,7 @@ class _Selection:
     ) -> list[ClusterEvent]:
         """Returns a page of the candidates after one position and up to another."""
         where = f"position > {after} AND position <= {until} AND +time >= {self.since_unix_ms} AND {self._where}"
-        tiers = NOTABLE_TIERS if self._request.min_level else ALL_TIERS
-        return database.read(where, self._values, tiers, limit, newest_first=newest_first)
+        return database.read(where, self._values, self._parts, limit, newest_first=newest_first)
 
     def shows(self, event: ClusterEvent) -> bool:
         """Returns whether a candidate is visible and has the labels."""

@@ -4,7 +4,7 @@ import itertools
 import shutil
 from pathlib import Path
 
-from orch_manager.events.database import ALL_TIERS, EventDatabase
+from orch_manager.events.database import EventDatabase
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import EVENT_LEVEL_DETAIL, EVENT_LEVEL_FAILURE, ClusterEvent, EventLevel
@@ -31,7 +31,7 @@ def event(
 
 
 def names(database: EventDatabase) -> list[str]:
-    return [each.object_name for each in database.read("TRUE", (), ALL_TIERS, 100_000)]
+    return [each.object_name for each in database.read("TRUE", (), ["TRUE"], 100_000)]
 
 
 def test_floods_push_out_only_themselves(tmp_path: Path) -> None:
