@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
-from orch_model.bounds.kinds import as_duration
 from orch_model.enums import enum_word
 from orch_model.events import describe_event, failure_text
 from orch_model.nodes import node_availability, node_status
 from orch_model.services.job_completions import SlotState, count_slots, is_active
 from orch_model.services.modes import desired_tasks, is_job, monitor_ms, progress_deadline_ms, slot_of
-from orch_model.services.restart import backoff_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.status.findings import refusal_text
 from orch_model.status.problem import ClusterProblem, with_causes
@@ -150,13 +148,14 @@ def _past(snapshot: Snapshot, events: Sequence[ClusterEvent], tasks: Sequence[Ta
             steps.append(
                 Step(task.status.timestamp_unix_ms, FAILURE, f"{snapshot.task_name(task)} {describe_event(event)}")
             )
+    outages = {step.text for step, event in zip(steps, events, strict=False) if event.kind == types.OBJECT_KIND_NODE}
     steps.sort(key=lambda step: step.time_unix_ms)
-    return _without_repeats(steps)[-_PAST_STEPS:]
+    return _without_repeats(steps, outages)[-_PAST_STEPS:]
 
 
-def _without_repeats(steps: Sequence[Step]) -> list[Step]:
+def _without_repeats(steps: Sequence[Step], kept: Container[str]) -> list[Step]:
     """Counts repeated failures at the last one, so that a crash loop does not push out the deploy that caused it."""
-    keys = [step.text if step.level >= WARNING else position for position, step in enumerate(steps)]
+    keys = [each.text if each.level >= WARNING and each.text not in kept else index for index, each in enumerate(steps)]
     counts, last = Counter(keys), {key: position for position, key in enumerate(keys)}
     return [
         replace(step, text=f"{step.text} ({counts[key]} times)") if counts[key] > 1 else step
@@ -235,8 +234,7 @@ def _waits(snapshot: Snapshot, tasks: Sequence[Task]) -> Iterator[Step]:
         elif task.desired_state > TASK_STATE_RUNNING:
             continue
         elif task.not_before_unix_ms > snapshot.now_unix_ms:
-            delay = as_duration(backoff_ms(task.spec.restart, task.restart_count))
-            text = f"{name}{restart} waits for a delay of {delay}"
+            text = f"{name}{restart} waits for its restart delay"
             yield Step(0, WARNING, text, until_unix_ms=task.not_before_unix_ms)
         elif task.refusals in told:
             yield Step(0, WARNING, f"{name} has no node, for the same reasons")

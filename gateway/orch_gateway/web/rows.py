@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from orch_docker.documents import Json
 from orch_model.enums import enum_word
-from orch_model.events import describe_event
+from orch_model.events import describe_event, failure_text
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services.job_completions import SlotState, count_slots
@@ -218,7 +218,7 @@ def _task_row(task: Task, service: Service | None, down: Container[str]) -> Json
         created=task.meta.created_at_unix_ms,
         started=container.started_at_unix_ms,
         ended=(container.finished_at_unix_ms or status.timestamp_unix_ms) if has_ended else 0,
-        reason=status.error or status.notice,
+        reason=failure_text(task) if status.state in _FAILED else status.error or status.notice,
         restarts=task.restart_count,
         nextStart=0 if has_ended else task.not_before_unix_ms,
     )

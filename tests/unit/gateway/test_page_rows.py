@@ -101,3 +101,10 @@ def test_a_container_shows_its_ports() -> None:
     task.status.ports.add(published_port=8085, target_port=80, mode=types.PUBLISH_MODE_HOST)
     row = _opened(Snapshot(1, tasks={"t": task}))["services"]["s"]
     assert ([port["published"] for port in row["ports"]], row["constraints"]) == ([8085], [])
+
+
+def test_a_failure_is_worded_as_in_the_events() -> None:
+    """The task's own error is in Swarm's words."""
+    status = types.TaskStatus(state=types.TASK_STATE_FAILED, reason=types.FAILURE_REASON_EXIT_CODE)
+    status.error, status.container.exit_code = "task: non-zero exit (2)", 2
+    assert _opened(Snapshot(1, tasks={"t": Task(id="t", status=status)}))["tasks"]["t"]["reason"] == "exit code 2"

@@ -154,6 +154,13 @@ def test_the_replaced_tasks_of_a_dead_node_take_one_step() -> None:
     assert step.text == "node-2 must still stop 2 old tasks; orch waits for that"
 
 
+def test_each_outage_is_a_step() -> None:
+    """Otherwise a node would become ready before it went down."""
+    node = {"kind": types.OBJECT_KIND_NODE, "object_id": "n2", "object_name": "node-2", "level": EVENT_LEVEL_FAILURE}
+    events = [ClusterEvent(action="down", timestamp_unix_ms=at_ms, **node) for at_ms in (1, 2)]  # type: ignore[arg-type]
+    assert [step.time_unix_ms for step in explain(replace(healthy(), events=events), "node", "n2").steps] == [1, 2, 0]
+
+
 def test_three_memory_kills_in_an_hour_need_attention() -> None:
     """All replicas run, and the killed tasks are gone."""
     kills = [

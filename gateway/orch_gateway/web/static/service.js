@@ -92,7 +92,7 @@ function factsOf(service) {
 }
 
 /** Why a task ended, without the advice that follows it. */
-const briefReason = (task) => task.reason?.replace(/^(out of memory):.*/s, "$1").split("; ")[0];
+const briefReason = (task) => task.reason?.split("; ")[0];
 
 /** Why a task is not simply running. For a replacement, that is the failure of the task before it. */
 export function taskNote(task) {
