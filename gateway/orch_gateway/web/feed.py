@@ -151,13 +151,16 @@ class Feed:
                     await self._nodes_changed.wait()
 
     async def _follow_events(self) -> None:
-        events = self.client.cluster.events(last=defaults.PAGE_EVENTS, min_level=EVENT_LEVEL_CHANGE)
-        known = {event.SerializeToString(deterministic=True) for event in self._events}
-        async with aclosing(events):
-            async for event in events:
-                if event.SerializeToString(deterministic=True) not in known:
-                    self._events.append(event)
-                    self._changed.set()
+        """Reads the past ones first. That call ends, which shows that events arrive even if there are none."""
+        for follow in (False, True):
+            events = self.client.cluster.events(last=defaults.PAGE_EVENTS, min_level=EVENT_LEVEL_CHANGE, follow=follow)
+            known = {event.SerializeToString(deterministic=True) for event in self._events}
+            async with aclosing(events):
+                async for event in events:
+                    if event.SerializeToString(deterministic=True) not in known:
+                        self._events.append(event)
+                        self._changed.set()
+            self._report("events")
 
     async def _publish(self) -> None:
         while True:
@@ -170,7 +173,7 @@ class Feed:
             started_s = time.thread_time()
             nodes, stacks, services, tasks = (dict(self._objects[kind]) for kind in _KINDS)
             self._snapshot = Snapshot(now_unix_ms(), self._info, nodes, stacks, services, tasks, tuple(self._events))
-            failure = self._failures["confirm"] or self._failures["watch"]
+            failure = self._failures["confirm"] or self._failures["watch"] or self._failures.get("events", "")
             self._latest_change, self._everything = encode(self._rows.update(self._snapshot, failure)), ""
             self._version += 1
             self._published.set()

@@ -15,6 +15,7 @@ from orch_gateway.web.calls import Call, Route
 from orch_gateway.web.feed import Feed, encode
 from orch_model.enums import enum_word
 from orch_proto import defaults
+from orch_proto.objects_pb2 import Node, Service, Stack
 from orch_proto.types_pb2 import FAILURE_REASON_OOM, FailureReason
 from orch_support.clock import now_unix_ms
 
@@ -28,6 +29,8 @@ _LANES: Final = 10
 _LINES: Final = 200
 _STEPS: Final = 180
 _HOUR_MS: Final = 3_600_000
+#: The chart of a young object starts with two such periods, and grows by one at a time.
+_GROWTH_MS: Final = 300_000
 
 #: Takes the feed, an object's ID, the period and the wait for slow nodes.
 _Reader = Callable[[Feed, str, int, int], Awaitable[Json]]
@@ -107,7 +110,14 @@ def _chart(usage: Usage, lines: list[Json]) -> Json:
     return {**period, "lines": lines, "silent": sorted(usage.errors)}
 
 
+def _within_life(span_ms: int, item: Node | Service | Stack | None) -> int:
+    """Shortens a chart's period for a young object, whose curves would otherwise huddle at the right edge."""
+    age_ms = now_unix_ms() - (item.meta.created_at_unix_ms if item else 0)
+    return min(span_ms, max(age_ms // _GROWTH_MS + 1, 2) * _GROWTH_MS)
+
+
 async def _read_node(feed: Feed, node_id: str, span_ms: int, wait_ms: int) -> Json:
+    span_ms = _within_life(span_ms, feed.snapshot().nodes.get(node_id))
     usage = await feed.client.nodes.usage(span_ms, steps=_STEPS, node=node_id, wait_ms=wait_ms)
     lines = [
         _line(curve.about.first_step, curve.cpu_peak, curve.memory, disk=list(map(int, curve.disk)))
@@ -117,6 +127,7 @@ async def _read_node(feed: Feed, node_id: str, span_ms: int, wait_ms: int) -> Js
 
 
 async def _read_stack(feed: Feed, stack_id: str, span_ms: int, wait_ms: int) -> Json:
+    span_ms = _within_life(span_ms, feed.snapshot().stacks.get(stack_id))
     usage = await feed.client.nodes.usage(span_ms, steps=_STEPS // 2, by="service", stack_id=stack_id, wait_ms=wait_ms)
     known = feed.snapshot().services
     lines = [
@@ -129,6 +140,7 @@ async def _read_stack(feed: Feed, stack_id: str, span_ms: int, wait_ms: int) -> 
 
 async def _read_service(feed: Feed, service_id: str, span_ms: int, wait_ms: int) -> Json:
     """Returns a line for each task. A lane is a slot, or the node of a global task. Those with failures come first."""
+    span_ms = _within_life(span_ms, feed.snapshot().services.get(service_id))
     failures: Counter[int | str] = Counter()
     for task in feed.snapshot().tasks_by_service.get(service_id, ()):
         failures[task.slot or task.node_id] += bool(task.status.reason)

@@ -148,6 +148,19 @@ def test_a_page_is_told_when_its_manager_has_no_quorum(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+def test_a_page_is_stale_while_its_events_do_not_arrive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It recovers even if there are no events."""
+    monkeypatch.setattr("orch_gateway.web.feed.EVENT_LEVEL_CHANGE", "broken")
+
+    async def scenario() -> None:
+        async with managers(tmp_path, 1) as cluster, _page(cluster.nodes[0], _ADMIN, Feeds()) as page:
+            assert (await _receive(page, lambda message: "stale" in message["data"]))["data"]["stale"]
+            monkeypatch.undo()
+            await _receive(page, lambda message: message["data"].get("stale") == "")
+
+    asyncio.run(scenario())
+
+
 def test_a_users_pages_share_a_limit_on_what_they_make_the_gateway_hold(tmp_path: Path) -> None:
     """Arguments and unread input count until their call ends."""
 

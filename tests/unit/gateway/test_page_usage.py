@@ -83,6 +83,7 @@ def test_pages_share_their_figures(tmp_path: Path, monkeypatch: pytest.MonkeyPat
             assert (charts[0]["lanes"], charts[0]["hidden"]) == ([12, *range(1, 10)], 2)
             assert [line["task"] for line in charts[0]["lines"] if line["failure"] == "out of memory"] == [victim.id]
             (line,) = (await pages.first("usage.chart", kind="stack", id=stack, hours=24))["lines"]
+            assert charts[0]["steps"] * charts[0]["step"] == 600_000, "a young service's chart shows ten minutes"
             assert max(line["memory"]) > 10 * min(task["memory"] for task in tasks.values())
             with pytest.raises(orch.NotFound):
                 await pages.first("usage.chart", kind="node", id=service, hours=1)

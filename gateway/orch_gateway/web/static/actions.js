@@ -5,7 +5,7 @@ import { Plan, Warning } from "./plan.js";
 import { ShellDialog } from "./shell.js";
 import { CallError, call, useCall } from "./socket.js";
 import { hasRole, isLive, named, services } from "./state.js";
-import { html, signal, useRef, useState } from "./vendor/preact.js";
+import { html, signal, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
 
 const NO_TASKS = "No task is started or stopped.";
 /** For each action: its question before the name, its button, what it always means, and the role that it needs. */
@@ -87,7 +87,9 @@ function Risks({ risks, isAccepted, onChange }) {
 }
 
 /** Runs an action at most once at a time. `outcome` has `busy`, `error` or `warnings`. */
-function useAct(onSuccess) {
+function useAct({ title, onDone, onClose }) {
+  const isShown = useRef(true); // the user may close the dialog without waiting
+  useLayoutEffect(() => () => (isShown.current = false), []);
   const [outcome, setOutcome] = useState({});
   const isBusy = useRef(false); // unlike state, this is already set when a second click arrives
   async function act(args) {
@@ -97,9 +99,12 @@ function useAct(onSuccess) {
     try {
       const { warnings } = await call("act", args);
       setOutcome({ warnings });
-      onSuccess(warnings);
-    } catch (error) {
-      setOutcome({ error: error.kind === "Disconnected" ? UNKNOWN_OUTCOME : error });
+      onDone?.();
+      if (!warnings.length && isShown.current) onClose();
+    } catch (failure) {
+      const error = failure.kind === "Disconnected" ? UNKNOWN_OUTCOME : failure;
+      if (isShown.current) setOutcome({ error });
+      else alert(`${title}: ${error.message}.`);
     }
   }
   function reset() {
@@ -115,10 +120,7 @@ function Question({ onClose, onDone, ...request }) {
   const [round, setRound] = useState(0);
   const [accepted, setAccepted] = useState("[]");
   const [typed, setTyped] = useState("");
-  const { outcome, act, reset } = useAct((warnings) => {
-    onDone?.();
-    if (!warnings.length && current.value?.name === name) onClose();
-  });
+  const { outcome, act, reset } = useAct({ title: `${ACTIONS[action].ask} ${name}`, onDone, onClose });
   const args = { ...request, replicas, round };
   const { data: plan, error } = useCall("preview", replicas === "" ? null : args);
   const risks = JSON.stringify(plan?.risks ?? []);

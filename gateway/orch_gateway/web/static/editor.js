@@ -4,20 +4,26 @@ import { link } from "./format.js";
 import { Empty, Failure, Loading } from "./parts.js";
 import { Changes } from "./plan.js";
 import { useCall } from "./socket.js";
-import { hasRole, isLive, named, servicesOf, stacks, user } from "./state.js";
+import { hasRole, isLive, named, servicesOf, sorted, stacks, user } from "./state.js";
 import { html, signal, useState } from "./vendor/preact.js";
 
 const EXAMPLE = 'services:\n  web:\n    image: nginx:alpine\n    ports: ["8080:80"]\n';
 
-/** The edits that have not been deployed, as `{text, opened}` by stack name. They outlast a visit to another view. */
-const drafts = signal(new Map());
-addEventListener("beforeunload", (event) => drafts.value.size && event.preventDefault());
+/**
+ * The edits that have not been deployed, as `{text, opened, newName}` by `USER/STACK`. They are in the tab's storage,
+ * so they outlast other views, a reload and a new sign-in.
+ */
+const drafts = signal(JSON.parse(sessionStorage.getItem("drafts")) ?? {});
+const draftOf = (name) => drafts.value[`${user.value?.name}/${name}`];
 
 function setDraft(name, draft) {
-  const all = new Map(drafts.value).set(name, draft);
-  if (!draft) all.delete(name);
-  drafts.value = all;
+  drafts.value = { ...drafts.value, [`${user.value.name}/${name}`]: draft };
+  sessionStorage.setItem("drafts", JSON.stringify(drafts.value));
 }
+
+addEventListener("beforeunload", (event) => {
+  if (draftOf("") || sorted(stacks).some(({ name }) => draftOf(name))) event.preventDefault();
+});
 
 /** A text area with line numbers, which the messages about a file refer to. */
 function Text({ text, label, onInput }) {
@@ -30,11 +36,11 @@ function Text({ text, label, onInput }) {
 }
 
 function Editor({ name, file }) {
-  const [newName, setNewName] = useState(user.value.prefix ?? "");
   const [prune, setPrune] = useState(false);
-  const draft = drafts.value.get(name);
-  const { text, opened } = draft ?? file;
-  const edit = (edited) => setDraft(name, edited === file.text ? null : { text: edited, opened });
+  const draft = draftOf(name);
+  const { text, opened, newName = user.value.prefix ?? "" } = draft ?? file;
+  const edit = (edited) => setDraft(name, name && edited === file.text ? null : { text: edited, opened, newName });
+  const setNewName = (typed) => setDraft(name, { text, opened, newName: typed });
   function onDone() {
     setDraft(name, null);
     location.hash = link("stacks", name || newName);

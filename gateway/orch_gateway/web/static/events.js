@@ -1,5 +1,5 @@
 // What has happened, newest first. Stored events come from a call, and new ones from the state that all pages share.
-import { clock, link, number, plain } from "./format.js";
+import { clock, link, number, plain, shortDate } from "./format.js";
 import { At, Choice, Dot, Empty, Failure, Heading, Loading, Output, Toggle, memo } from "./parts.js";
 import { connection, useStream } from "./socket.js";
 import { RECENT_EVENTS, events as recent, named, nodeName, nodes, now, services, stacks } from "./state.js";
@@ -13,7 +13,6 @@ const LOOKS = { detail: "idle", change: "change", success: "fine", warning: "wai
 const PAGE = 500;
 const DRAWN = 200;
 const SECTION_LINES = 8;
-const SHORT_DATE = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
 
 const keyOf = (event) => `${event.position} ${event.action}`;
 const dayOf = (at) => new Date(at).toDateString();
@@ -66,7 +65,7 @@ const EventLine = memo(({ event, repeats, to, isCompact, isDated }) => {
   const times = `${number(run.length)} times since ${clock(run.at(-1).at, false)}`;
   const output = run.find((each) => each.output)?.output;
   return html`<li>
-    ${isDated ? html`<time>${SHORT_DATE.format(event.at)}</time>` : html`<${At} at=${event.at} />`}
+    ${isDated ? html`<time>${shortDate(event.at)}</time>` : html`<${At} at=${event.at} />`}
     <${Dot} look=${LOOKS[event.level]} label=${event.level} />
     <div>
       ${to ? html`<a href=${to}>${event.name}</a>` : html`<b>${event.name}</b>`} ${plain(event.text)}

@@ -1,8 +1,7 @@
 // The chain of causes behind an object's state.
-import { clock } from "./format.js";
-import { At, Dot, Empty, Failure, Loading } from "./parts.js";
+import { moment } from "./format.js";
+import { Dot, Empty, Failure, Loading } from "./parts.js";
 import { useCall } from "./socket.js";
-import { now } from "./state.js";
 import { html, useState } from "./vendor/preact.js";
 
 /** The look of each level of event. */
@@ -10,13 +9,11 @@ const LOOKS = ["idle", "change", "fine", "wait", "fail"];
 
 function Step({ step }) {
   return html`<li>
-    <span class="dim">${step.time_unix_ms ? html`<${At} at=${step.time_unix_ms} />` : "now"}</span>
+    <span class="dim">${step.time_unix_ms ? moment(step.time_unix_ms) : "now"}</span>
     <${Dot} look=${LOOKS[step.level]} label="" />
     <span>${step.text}${step.until_unix_ms > 0 && html` <b>until ${moment(step.until_unix_ms)}</b>`}</span>
   </li>`;
 }
-
-const moment = (at) => (at - now.value < 43_200_000 ? clock(at) : `${new Date(at).toDateString()} ${clock(at, false)}`);
 
 /** What led to the state of a service or a node, and what it waits for. It is folded until the user asks. */
 export function Explanation({ kind, id }) {

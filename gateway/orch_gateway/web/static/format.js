@@ -14,6 +14,16 @@ export function clock(at, withSeconds = true) {
   return new Date(at).toTimeString().slice(0, withSeconds ? 8 : 5);
 }
 
+/** "26 Dec". */
+export const shortDate = (at) => SHORT_DATE.format(at);
+const SHORT_DATE = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
+
+/** A time of day, with its date unless that is today: "14:02:11", or "26 Dec 14:02". */
+export function moment(at) {
+  const isToday = new Date(at).toDateString() === new Date().toDateString();
+  return isToday ? clock(at) : `${shortDate(at)} ${clock(at, false)}`;
+}
+
 /** A size in binary units: "1.5 GiB". */
 export function bytes(count) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];

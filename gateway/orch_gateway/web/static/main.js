@@ -2,7 +2,7 @@
 import { ActionDialog } from "./actions.js";
 import { Board } from "./board.js";
 import { Events } from "./events.js";
-import { clock, link, plural, sentence } from "./format.js";
+import { link, moment, plural, sentence } from "./format.js";
 import { TaskHover } from "./hover.js";
 import { Logs } from "./logs.js";
 import { Node, Nodes } from "./nodes.js";
@@ -49,6 +49,13 @@ addEventListener("hashchange", () => {
   focusContent();
 });
 
+// In browsers without `moveBefore`, a row loses the focus when it moves, as a problem does when it gets worse.
+let focused;
+addEventListener("focusin", (event) => (focused = event.target));
+addEventListener("pointerdown", () => (focused = null));
+const restoreFocus = () => document.activeElement === document.body && focused?.focus({ preventScroll: true });
+new MutationObserver(restoreFocus).observe(document.body, { childList: true, subtree: true });
+
 document.addEventListener("keydown", (event) => {
   const isTyping = event.target.matches("input, textarea, select") || document.querySelector("dialog[open]");
   if (isTyping || event.ctrlKey || event.metaKey || event.altKey || shortcuts.value !== "on" || !cluster.value) return;
@@ -90,7 +97,8 @@ function View() {
   if (view === "services") return html`<${Service} key=${name} name=${name} />`;
   if (view === "nodes") return name ? html`<${Node} key=${name} name=${name} />` : html`<${Nodes} />`;
   if (view === "volumes") return html`<${Volumes} />`;
-  if (view === "logs") return html`<${Logs} key=${name} target=${name} />`;
+  // It rewrites the address by itself, so it starts afresh after every navigation, even to the same name.
+  if (view === "logs") return html`<${Logs} key=${route.value} target=${name} />`;
   if (view === "events") return html`<${Events} name=${name} />`;
   return html`<${Heading} title="There is no such view" /><p><a href="#/">Go to the board</a></p>`;
 }
@@ -126,7 +134,7 @@ function TopBar() {
 
 function StaleNotice() {
   if (isLive.value || (!cluster.value && !connection.value.reason)) return null;
-  const asOf = currentAt.value ? `shows the cluster as of ${clock(currentAt.value)}` : "may be out of date";
+  const asOf = currentAt.value ? `shows the cluster as of ${moment(currentAt.value)}` : "may be out of date";
   return html`<p class="stale">
     ${cluster.value && html`<b>This page ${asOf}.</b> `}${sentence(staleReason.value)} Reconnecting…
   </p>`;
@@ -144,10 +152,11 @@ function App() {
   if (state === "signed-out") return html`<${SignIn} reason=${reason} />`;
   return html`<${TopBar} />
     <div class="notice" role="status"><${StaleNotice} /></div>
+    <${Announcement} />
     <main tabindex="-1" class=${isLive.value ? null : "outdated"}>
       <${Guard} key=${route.value.slice(0, 2).join()}><${View} /><//>
     </main>
-    <${Announcement} /><${TaskHover} /><${ActionDialog} />
+    <${TaskHover} /><${ActionDialog} />
     ${dialog.value === "search" && html`<${Search} onClose=${closeDialog} />`}
     ${dialog.value === "settings" && html`<${Settings} onClose=${closeDialog} />`}`;
 }

@@ -2,8 +2,8 @@
 import { ActionButtons } from "./actions.js";
 import { RecentEvents } from "./events.js";
 import { Explanation } from "./explain.js";
-import { bytes, link, percent, plural, sentence } from "./format.js";
-import { Age, At, Dot, Empty, Facts, Heading, Meter, Missing, NodeLink, Table } from "./parts.js";
+import { bytes, link, moment, percent, plural, sentence } from "./format.js";
+import { Age, Dot, Empty, Facts, Heading, Meter, Missing, NodeLink, Table } from "./parts.js";
 import { ProblemCards } from "./problems.js";
 import { TaskState, taskNote } from "./service.js";
 import {
@@ -80,7 +80,7 @@ export function Node({ name }) {
     labels: Object.entries(node.labels).map((label) => label.join("=")).join(", "),
   };
   const state = isDown
-    ? html`Down since <${At} at=${node.since} />.`
+    ? `Down since ${moment(node.since)}.`
     : sentence(`${stateOf(node)}, with ${plural(here.length, "task")}`);
   return html`<${Heading} path=${[["nodes", "#/nodes"]]} title=${node.name}><${Actions} node=${node} /><//>
     <p class="lead"><${Dot} look=${levelOf(node)} label="" />${state}</p>
@@ -101,7 +101,6 @@ function Actions({ node }) {
     ["pause-node", "Pause", node.availability === "active" && node.state !== "down"],
     ["activate", "Activate", node.availability !== "active"],
     ["drain", "Drain", node.availability !== "drain"],
-    ["remove-node", "Remove", node.state === "down" && node.role === "worker"],
   ];
   return html`<${ActionButtons} name=${node.name} offers=${offers} />`;
 }

@@ -49,13 +49,14 @@ export function Search({ onClose }) {
     else return;
     event.preventDefault();
   }
+  const closeOnBackdrop = (event) => event.target === event.currentTarget && onClose();
   function onInput(event) {
     setText(event.target.value);
     setPosition(0);
   }
   const option = (entry, index) => html`<li id="found-${index}" role="option" aria-selected=${index === position}
     onclick=${() => open(entry)}>${entry.name}<span class="dim">${entry.kind}</span></li>`;
-  return html`<${Dialog} label="Search" class="search" closedby="any" onClose=${onClose}>
+  return html`<${Dialog} label="Search" class="search" onClose=${onClose} onclick=${closeOnBackdrop}>
     <input
       autofocus
       role="combobox"

@@ -1,4 +1,5 @@
 // Signing in and out. The token is in the origin's storage: a cookie would also go to every other port of this host.
+import { sentence } from "./format.js";
 import { html, useState } from "./vendor/preact.js";
 
 const KEY = "orch-token";
@@ -12,7 +13,9 @@ async function post(path, body) {
   const response = await fetch(path, { method: "POST", body: JSON.stringify(body) }).catch(() => {
     throw new Error("the gateway does not answer");
   });
-  if (response.headers.get("Content-Type")?.includes("json") !== true) throw new Error(await response.text());
+  if (response.headers.get("Content-Type")?.includes("json") !== true) {
+    throw new Error((await response.text()).trim());
+  }
   const answer = await response.json();
   if (!response.ok) throw new Error([answer.what, answer.why].filter(Boolean).join(": "));
   return answer;
@@ -69,13 +72,12 @@ export async function openSocket() {
 export async function signOut() {
   const token = localStorage.getItem(KEY);
   localStorage.removeItem(KEY);
+  sessionStorage.clear(); // edited stack files
   await post("sign-out", { token }).catch((error) =>
     alert(`This browser has forgotten the session, but the cluster has not ended it: ${error.message}`),
   );
   location.reload();
 }
-
-const sentence = (text) => text && `${text[0].toUpperCase()}${text.slice(1).trim().replace(/\.?$/, ".")}`;
 
 /** The screen for a user who is signed out. */
 export function SignIn({ reason }) {
@@ -92,7 +94,7 @@ export function SignIn({ reason }) {
     <form onsubmit=${submit}>
       <label for="code">Address or code</label>
       <input id="code" name="code" required autocomplete="off" autocapitalize="none" spellcheck=${false} />
-      <button class="primary">Sign in</button>
+      <button class="main">Sign in</button>
     </form>
   </main>`;
 }

@@ -4,6 +4,7 @@ import { signal, useEffect, useState } from "./vendor/preact.js";
 
 /** The gateway sends something every two seconds, so a longer silence means that the connection is dead. */
 const SILENCE_MS = 5000;
+const CHECK_MS = 500;
 const LONGEST_PAUSE_MS = 2000;
 
 /** `{state: "connecting" | "open" | "signed-out", reason}`. */
@@ -42,16 +43,17 @@ export async function connect() {
 async function serve() {
   let watchdog;
   await new Promise((resolve) => {
-    watchdog = setTimeout(resolve, 2 * SILENCE_MS);
+    // Timers stand still while the computer sleeps, but this clock goes on.
+    let deadline = Date.now() + 2 * SILENCE_MS;
+    watchdog = setInterval(() => Date.now() > deadline && resolve(), CHECK_MS);
     socket.onclose = resolve;
     socket.onmessage = (event) => {
-      clearTimeout(watchdog);
-      watchdog = setTimeout(resolve, SILENCE_MS);
+      deadline = Date.now() + SILENCE_MS;
       receive(JSON.parse(event.data));
     };
     connection.value = { state: "open" };
   });
-  clearTimeout(watchdog);
+  clearInterval(watchdog);
   socket.onmessage = null;
   socket.close();
   socket = null;

@@ -76,7 +76,8 @@ function withTasks(table, touched) {
 export const sorted = (table) => [...table.value.values()].sort(byName);
 
 /** The row with a name or an ID, if any. */
-export const named = (table, name) => table.value.get(name) ?? sorted(table).find((row) => row.name === name);
+export const named = (table, name) =>
+  table.value.get(name) ?? [...table.value.values()].find((row) => row.name === name);
 
 export const servicesOf = (stackName) => sorted(services).filter((service) => service.stack === stackName);
 

@@ -5,7 +5,7 @@ import { html, useLayoutEffect, useMemo, useRef, useState } from "./vendor/preac
 
 // Heights in pixels, and the width of a character.
 const [LANE, PLOT, GAP, AXIS, CHARACTER] = [20, 84, 26, 18, 6];
-const TICK_MINUTES = [5, 10, 15, 30, 60, 120, 180, 360];
+const TICK_MINUTES = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360];
 const ARROWS = { ArrowLeft: -1, ArrowDown: -1, ArrowRight: 1, ArrowUp: 1 };
 const KEYS = { ...ARROWS, PageDown: -10, PageUp: 10, Home: -Infinity, End: Infinity };
 

@@ -1,7 +1,7 @@
 // What nodes, services and tasks use. The gateway asks the nodes only while a page is visible.
 import { bytes, clock, cores, plural } from "./format.js";
 import { Choice, Empty, Failure, Loading } from "./parts.js";
-import { useStream } from "./socket.js";
+import { CallError, useStream } from "./socket.js";
 import { hasEnded, nodeName, nodes, services, shortName, sorted, stacks } from "./state.js";
 import { Timeline } from "./timeline.js";
 import { html, signal, useEffect, useMemo, useState } from "./vendor/preact.js";
@@ -25,7 +25,7 @@ function useFigures(name, args) {
     return () => clearTimeout(timer);
   }, [answer]);
   const data = answer.key === key && Date.now() - answer.at < EXPIRY_MS ? answer.data : undefined;
-  return { data: data?.error ? undefined : data, error: failure ?? data?.error };
+  return { data: data?.error ? undefined : data, error: failure ?? (data?.error && new CallError(data.error)) };
 }
 
 /** `{nodes: {ID: {cpu, memory, disk, diskSize}}, services: {ID: {cpu: [30 minutes], memory}}}`, in cores and bytes. */
@@ -119,11 +119,13 @@ function lanesOf(service, data) {
   });
   const known = service.tasks.filter((task) => task.started).map((task) => [task.id, task]);
   const byLane = Map.groupBy(new Map([...remembered, ...known]).values(), (task) => task.slot || task.node);
-  const bar = (task) => ({
-    ...task,
-    ended: hasEnded(task) ? task.ended : task.state === "unreachable" && nodes.value.get(task.node)?.since,
-    text: `${task.tag ?? ""} on ${nodeName(task.node)}`.trim(),
-  });
+  function bar(task, _, lane) {
+    // A remembered end is rounded up, which must not take it past the start of the next task.
+    const later = task.title ? lane.map(({ started }) => started).filter((at) => at > task.started) : [];
+    const lostAt = task.state === "unreachable" && nodes.value.get(task.node)?.since;
+    const ended = hasEnded(task) ? Math.min(task.ended, ...later) : lostAt;
+    return { ...task, ended, text: `${task.tag ?? ""} on ${nodeName(task.node)}`.trim() };
+  }
   const lanes = [...new Set([...data.lanes, ...(data.hidden ? [] : byLane.keys())])].slice(0, 10);
   return lanes
     .map((lane) => ({ name: laneName(lane), bars: (byLane.get(lane) ?? []).map(bar) }))
