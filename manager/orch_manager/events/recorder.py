@@ -35,7 +35,9 @@ _T = TypeVar("_T")
 _PAUSE_S: Final = 1.0
 _PAUSES: Final = 5
 _EXPIRY_PERIOD_S: Final = 600.0
-_COPY_PERIOD_S: Final = 5.0
+#: The pause before asking again for what nobody had. It doubles each time, because such a gap may never close.
+_FIRST_COPY_PAUSE_S: Final = 5.0
+_LONGEST_COPY_PAUSE_S: Final = 120.0
 #: The changes that may wait for the thread. Beyond this, their events become a gap.
 _QUEUED_CHANGES: Final = 100_000
 PAGE_EVENTS: Final = 500
@@ -190,10 +192,12 @@ class EventRecorder:
                     await self._copied.wait()
 
     async def _keep_copying(self) -> None:
+        pause_s = _FIRST_COPY_PAUSE_S
         while self._peers is not None:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_COPY_PERIOD_S if self._missing else None):
+                async with asyncio.timeout(pause_s if self._missing else None):
                     await self._has_new_gap.wait()
+            pause_s = _FIRST_COPY_PAUSE_S if self._has_new_gap.is_set() else min(2 * pause_s, _LONGEST_COPY_PAUSE_S)
             self._has_new_gap.clear()
             own_id = self._store.engine.status().member_id
             others = [view for view in members_of(self._store.engine) if view.member.raft_id != own_id]
