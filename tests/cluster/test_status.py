@@ -96,7 +96,8 @@ def test_a_missing_image(healthy_cluster: Playground) -> None:
     healthy_cluster.orch("rmi", image)
     healthy_cluster.orch("node", "activate", "node-4", "node-5")
     found = problem(healthy_cluster, "image")
-    assert "127.0.0.1:1" in follow(healthy_cluster, found, ok=False)
+    assert image in found["summary"]
+    assert "127.0.0.1:1" not in follow(healthy_cluster, found)  # it lists the images; a built one is never pulled
     follow(healthy_cluster, problem(healthy_cluster, "update"))
     wait_until_well(healthy_cluster)
 
@@ -140,7 +141,9 @@ def test_a_volume_on_a_dead_node(healthy_cluster: Playground) -> None:
         assert result.status == 2
         assert result.stdout.index("node node-5 has been down") < result.stdout.index("└ service shop_web")
         assert "its volume shop_data is on node-5, which is down" in result.stdout
-        follow(healthy_cluster, found, ok=False)
+        assert "is on node-5" in follow(healthy_cluster, found)
+        assert "left behind" not in healthy_cluster.orch("status", ok=False).stdout
+        healthy_cluster.orch(*shlex.split(found["advice"].split("`")[1])[1:], ok=False)
         assert "volume shop_data was left behind on node-5" in healthy_cluster.orch("status", ok=False).stdout
         healthy_cluster.start(5)
         healthy_cluster.recover()
