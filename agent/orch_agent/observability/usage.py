@@ -125,7 +125,7 @@ class UsageRecorder:
             data = self._history.dump()
         try:
             self._file.parent.mkdir(exist_ok=True)
-            write_file(self._file, data, durable=False)
+            write_file(self._file, data)
         except OSError as error:
             log.warning("usage.not_saved", file=str(self._file), why=str(error))
 

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import math
+import os
+from pathlib import Path
+from typing import Any, cast
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from orch_agent.observability.usage import UsageRecorder
 from orch_agent.observability.usage_history import Reading, UsageHistory
 from orch_model.bounds.check import violations
 from orch_model.usage import pack, unpack
@@ -116,3 +120,11 @@ def test_impossible_figures_are_refused(data: bytes) -> None:
     """Neither a node nor a damaged file can put them into a chart."""
     with pytest.raises(ValueError, match="not valid"):
         unpack(data)
+
+
+def test_the_history_is_on_the_disk_before_it_replaces_the_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a power cut leaves an empty file, and the whole day is lost."""
+    file, was_replaced = tmp_path / "history", []
+    monkeypatch.setattr(os, "fsync", lambda _: was_replaced.append(file.exists()))
+    UsageRecorder(cast("Any", None), {}, tmp_path)._save()
+    assert was_replaced == [False, True]
