@@ -24,7 +24,8 @@ services:
       replicas: 2
       update_config: {parallelism: 1, failure_action: pause}
 """
-IDLE = "services:\n  web:\n    image: test:1\n    stop_grace_period: 0s\n"
+#: A version that is replaced within its monitor period counts as one that never ran.
+IDLE = "services:\n  web:\n    image: test:1\n    stop_grace_period: 0s\n    deploy: {update_config: {monitor: 1ms}}\n"
 
 
 def test_an_update_is_watched_and_a_broken_one_rolled_back(sign_in: SignIn, clean: Playground) -> None:
