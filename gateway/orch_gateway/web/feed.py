@@ -32,6 +32,7 @@ _RETRY_S: Final = 0.5
 _CPU_SHARE: Final = 0.06
 _SHORTEST_PAUSE_S: Final = 0.05
 _LONGEST_PAUSE_S: Final = 0.3
+_GATEWAY_FAILED: Final = "the gateway has failed; see the node's log"
 _KINDS: Final = ("node", "stack", "service", "task")
 
 
@@ -104,7 +105,7 @@ class Feed:
                 self._report(name, error.why or error.what)
             except Exception as error:
                 _log.exception("page.feed_failed", error, activity=name)
-                self._report(name, "the gateway has failed; see the node's log")
+                self._report(name, _GATEWAY_FAILED)
             await asyncio.sleep(_RETRY_S)
 
     def _report(self, activity: str, failure: str = "") -> None:
@@ -174,10 +175,17 @@ class Feed:
             nodes, stacks, services, tasks = (dict(self._objects[kind]) for kind in _KINDS)
             self._snapshot = Snapshot(now_unix_ms(), self._info, nodes, stacks, services, tasks, tuple(self._events))
             failure = self._failures["confirm"] or self._failures["watch"] or self._failures.get("events", "")
-            self._latest_change, self._everything = encode(self._rows.update(self._snapshot, failure)), ""
-            self._version += 1
-            self._published.set()
-            self._published.clear()
+            try:
+                self._latest_change = encode(self._rows.update(self._snapshot, failure))
+            except Exception:
+                self._rows.mark_stale(_GATEWAY_FAILED)
+                self._version += 1  # some rows may have changed, so every page gets all of them
+                raise
+            finally:
+                self._everything = ""
+                self._version += 1
+                self._published.set()
+                self._published.clear()
             pause_s = (time.thread_time() - started_s) / _CPU_SHARE
             await asyncio.sleep(min(max(pause_s, _SHORTEST_PAUSE_S), _LONGEST_PAUSE_S))
 

@@ -37,6 +37,10 @@ class RowTables:
         """Returns the message that replaces all that a page knows."""
         return {"reset": True, **self._values, **self._tables, "events": self._events}
 
+    def mark_stale(self, reason: str) -> None:
+        """Makes `everything` say that the rows are out of date, until the next `update` that succeeds."""
+        self._values = self._values | {"stale": reason}
+
     def update(self, new: Snapshot, failure: str) -> Json:
         """Returns the message with the changes since the previous snapshot. A row that was removed is None.
 

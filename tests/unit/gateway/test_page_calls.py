@@ -182,3 +182,20 @@ def test_a_users_pages_share_a_limit_on_what_they_make_the_gateway_hold(tmp_path
             assert "data" in await _receive(second, lambda message: message["id"] == 2)
 
     asyncio.run(scenario())
+
+
+def test_a_page_is_stale_while_its_rows_cannot_be_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also a page that opens meanwhile, and gets the last rows."""
+
+    async def scenario() -> None:
+        feeds = Feeds()
+        async with managers(tmp_path, 1) as cluster, _page(cluster.nodes[0], _ADMIN, feeds) as page:
+            await _receive(page, lambda message: message["data"].get("stale") == "")
+            monkeypatch.setattr("orch_gateway.web.rows.find_problems", None)
+            await _receive(page, lambda message: message["data"].get("stale"))
+            async with _page(cluster.nodes[0], _ADMIN, feeds) as late:
+                assert (await _receive(late, lambda message: "stale" in message["data"]))["data"]["stale"]
+            monkeypatch.undo()
+            await _receive(page, lambda message: message["data"].get("stale") == "")
+
+    asyncio.run(scenario())

@@ -11,6 +11,7 @@ const RANGES = [[1, "1 h"], [12, "12 h"], [24, "24 h"], [168, "7 d"], [0, "All"]
 const RANKS = { detail: 0, change: 1, success: 2, warning: 3, failure: 4 };
 const LOOKS = { detail: "idle", change: "change", success: "fine", warning: "wait", failure: "fail" };
 const PAGE = 500;
+const KEPT = 10_000;
 const DRAWN = 200;
 const SECTION_LINES = 8;
 
@@ -93,14 +94,14 @@ export function EventList({ events, limit = SECTION_LINES }) {
 }
 
 /**
- * Reads stored events. They accumulate for as long as `key` stays the same.
+ * Reads stored events. The newest accumulate for as long as `key` stays the same.
  * @returns `{stored, more, error}`. `more` is undefined while loading.
  */
 function useStored(key, request) {
   const store = useMemo(() => ({ stored: [], arrived: [] }), [key]);
   const [, draw] = useState();
   function flush() {
-    store.stored = newestFirst([...store.stored, ...store.arrived.splice(0)]);
+    store.stored = newestFirst([...store.stored, ...store.arrived.splice(0)]).slice(0, KEPT);
     Object.assign(store, { more: store.answer, timer: null });
     draw({});
   }
