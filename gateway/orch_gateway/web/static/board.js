@@ -1,7 +1,7 @@
 // The first view: what needs attention, what has just happened, and where everything runs.
 import { EventList } from "./events.js";
 import { byName, bytes, link, percent, plural } from "./format.js";
-import { Choice, Command, Empty, Mark, Meter, ShowAll, memo } from "./parts.js";
+import { Choice, Command, Mark, Meter, ShowAll, memo } from "./parts.js";
 import { ProblemList, underCauses } from "./problems.js";
 import { PortLinks, replicaCount } from "./service.js";
 import { DeployLink } from "./stack.js";
@@ -33,13 +33,14 @@ const LEGEND = [
 ];
 
 export function Board() {
+  const count = Math.min(problems.value.length, SHOWN_PROBLEMS);
   return html`<div class="home">
     <${Summary} />
-    <div class="top">
-      <${Attention} />
+    <div class="top ${count ? "" : "calm"}">
+      ${count > 0 && html`<${Attention} />`}
       <section class="news" aria-labelledby="news">
         <div class="tools"><h2 id="news">Recent events</h2><a class="dim" href="#/events">All events</a></div>
-        <${EventList} events=${events.value} limit=${6} />
+        <${EventList} events=${events.value} limit=${Math.max(4, Math.floor(1.5 * count))} />
       </section>
     </div>
     <${Placement} />
@@ -71,9 +72,8 @@ function Attention() {
   const [showsAll, showAll] = useState(false);
   const all = underCauses(problems.value);
   const shown = showsAll ? all : all.slice(0, SHOWN_PROBLEMS);
-  const calm = isLive.value ? "Nothing needs attention." : "Nothing needed attention when the page was last current.";
   return html`<section aria-label="Problems">
-    ${all.length ? html`<${ProblemList} problems=${shown} />` : html`<${Empty}>${calm}<//>`}
+    <${ProblemList} problems=${shown} />
     <${ShowAll} shown=${shown} all=${all} onClick=${() => showAll(true)} />
   </section>`;
 }
@@ -144,7 +144,7 @@ function Headings({ layout, usage }) {
   }
   const zones = ids.map((id) => nodes.value.get(id)?.labels.zone);
   const zoneStart = (zone, index) =>
-    zone && zone !== zones[index - 1] && html`<span class="zone" style=${left(index)}>${zone}</span>`;
+    zone && zone !== zones[index - 1] && html`<span class="zone" style=${left(index)}>zone ${zone}</span>`;
   return html`<li class="row heads">
     <span class="stack">stack</span><span class="name">service</span><span class="tag">version</span>
     <span class="count">tasks</span>
@@ -175,7 +175,7 @@ function NodeHeading({ node, used, isNarrow, style }) {
 function Rows({ layout, filter, usage }) {
   const [unfolded, setUnfolded] = useState([]);
   const groups = Map.groupBy(sorted(services), (service) => service.stack);
-  const names = [...groups.keys()].sort((a, b) => !a - !b || a.localeCompare(b));
+  const names = [...groups.keys()].sort((a, b) => !a - !b || byName({ name: a }, { name: b }));
   const rows = names.flatMap((stack) => {
     const group = groups.get(stack);
     const levels = new Map(group.map((service) => [service, serviceLevel(service)]));
@@ -221,20 +221,26 @@ function StackCell({ stack }) {
   return html`<span class="stack">${stack === "" && "no stack"}</span>`;
 }
 
+/** A cell for each node, darker with more tasks. Each shade is one path: an element per cell is slow to draw. */
+function Density({ tasks, layout: { columns, width, isNarrow } }) {
+  const cells = [...Map.groupBy(tasks, (task) => task.node)].filter(([node]) => columns.has(node));
+  const size = Math.max(1, Math.min(11, width - 1.5));
+  const cell = ([node]) => `M${columns.get(node) * width + (isNarrow ? 0 : 5)} 0h${size}v14h${-size}z`;
+  const shade = ([count, each]) => html`<path d=${each.map(cell).join("")} opacity=${0.25 + count / 8} />`;
+  return html`<svg class="heap" width=${columns.size * width} height="14" aria-hidden="true">
+    ${[...Map.groupBy(cells, ([, here]) => Math.min(here.length, 6))].map(shade)}
+  </svg>`;
+}
+
 /** The services arrive as numbered properties, so that `memo` compares them one by one. */
 const FoldedRow = memo(({ stack, layout, onUnfold, size, ...group }) => {
   const running = Object.values(group).flatMap((service) => service.tasks.filter(isRunning));
   const unfold = () => onUnfold((before) => [...before, stack]);
-  const heap = ([node, here]) => {
-    const opacity = Math.min(1, 0.25 + here.length / 8);
-    const style = { left: `${layout.columns.get(node) * layout.width}px`, opacity };
-    return layout.columns.has(node) && html`<i class="heap" style=${style}></i>`;
-  };
   return html`<li class="row first folded">
     <${StackCell} stack=${stack} />
     <button class="name" aria-expanded="false" onclick=${unfold}>${size} services</button>
     <span class="tag"></span><span class="count"><b>${running.length}</b></span>
-    <span class="cells">${[...Map.groupBy(running, (task) => task.node)].map(heap)}</span>
+    <span class="cells"><${Density} tasks=${running} layout=${layout} /></span>
   </li>`;
 });
 

@@ -11,7 +11,7 @@ import { Search } from "./search.js";
 import { Service } from "./service.js";
 import { SignIn } from "./session.js";
 import { Settings, shortcuts, toggleTheme } from "./settings.js";
-import { connect, connection } from "./socket.js";
+import { connection } from "./socket.js";
 import { NewStack, Stack, Stacks } from "./stack.js";
 import {
   cluster, currentAt, isLive, named, problemCount, problemLevel, problems, services, staleReason, user,
@@ -161,5 +161,4 @@ function App() {
     ${dialog.value === "settings" && html`<${Settings} onClose=${closeDialog} />`}`;
 }
 
-connect();
 render(html`<${App} />`, document.getElementById("app"));

@@ -1,7 +1,7 @@
 // What the page knows of the cluster. Each export is a signal, so a component that reads it is drawn again when it
 // changes. Rows are never edited, only replaced. rows.py makes them, and leaves out the fields of tasks that are empty.
 import { byName } from "./format.js";
-import { connection, stream } from "./socket.js";
+import { connect, connection, stream } from "./socket.js";
 import { batch, computed, effect, signal } from "./vendor/preact.js";
 
 export const RECENT_EVENTS = 500;
@@ -31,6 +31,8 @@ export const isLive = computed(() => !staleReason.value);
 /** When the page was last known to be current, or 0 if it never was. */
 export const currentAt = signal(0);
 
+// index.html runs this module before the others have loaded, so that the gateway loads the cluster meanwhile.
+connect();
 effect(() => {
   if (connection.value.state !== "open") return;
   const fail = (error) => (feedFailure.value = error.why || error.what);
