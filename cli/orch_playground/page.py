@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
-import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,11 +16,12 @@ from orch import NotFound
 from orch_playground import record
 from orch_playground.layout import Layout
 from orch_playground.processes import ProcessId, identify
+from orch_playground.tools import PYTHON_MODULE
 
 
 def page_command(*arguments: str) -> list[str]:
     """Returns the command that serves the page on the listening socket that is its standard input."""
-    return [sys.executable, "-EPs" if sys.flags.no_user_site else "-EP", "-m", "orch_gateway.web", *arguments]
+    return [*PYTHON_MODULE, "orch_gateway.web", *arguments]
 
 
 def playground_of(manager_socket: str) -> Layout | None:

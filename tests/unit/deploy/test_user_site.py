@@ -46,7 +46,13 @@ def test_children_do_not_enable_the_user_site(installation: UserInstallation, co
 
 
 def test_python_is_started_in_known_places() -> None:
-    """All children start through `python_module`, except in the playground, which may not import it."""
+    """All children start through `python_module`, except in the packages that may not import it."""
     sources = REPOSITORY.glob("*/orch*/**/*.py")
     found = {str(path.relative_to(REPOSITORY)) for path in sources if "sys.executable" in path.read_text()}
-    assert found == {"agent/orch_kernel/interpreter.py", "cli/orch_playground/tools.py"}
+    assert found == {
+        "agent/orch_kernel/interpreter.py",
+        "cli/orch_cli/commands/ui.py",
+        "cli/orch_playground/tools.py",
+        "gateway/orch_gateway/web/stack_files.py",
+        "manager/orch_manager/notifications/delivery.py",
+    }
