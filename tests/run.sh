@@ -115,7 +115,7 @@ cat "$logs/install"
 cgroups() { find /sys/fs/cgroup -type d -path '*orch*' | sort; }
 cgroups_before=$(cgroups)
 # These tests mostly wait, so several processes share the cores. Each has its own network and mounts.
-isolated=(--dist loadfile --no-loadscope-reorder --tx "4*popen//python=tests/isolated.sh python")
+isolated=(--dist loadfile --no-loadscope-reorder --tx "3*popen//python=tests/isolated.sh python")
 run_tests "${privileged[@]}" -m "not long" "${isolated[@]}" "$@"
 # On a busy machine, the lowest priority would never let them finish. This fails if they already have.
 renice "$(nice)" -g "$background_pid" >/dev/null 2>&1 || true

@@ -81,7 +81,7 @@ def test_exec(web: Playground) -> None:
     missing = web.orch("exec", "box_web.1", "nope", ok=False)
     assert missing.status == 127
     assert "not found" in missing.stderr
-    assert "no task" in web.orch("exec", "box_nope", "true", ok=False).stderr
+    assert "no service or task" in web.orch("exec", "box_nope", "true", ok=False).stderr
 
 
 def test_exec_on_a_terminal(web: Playground) -> None:

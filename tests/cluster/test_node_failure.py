@@ -71,6 +71,7 @@ services:
 """
 
 
+@pytest.mark.long
 def test_a_node_keeps_its_identity_after_a_power_loss(healthy_cluster: Playground) -> None:
     """After a power loss, a worker keeps its identity and becomes ready, and its tasks are replaced."""
     healthy_cluster.deploy("back", EVERYWHERE)

@@ -59,7 +59,7 @@ def test_an_update_is_watched_and_a_broken_one_rolled_back(sign_in: SignIn, clea
     expect(tab.role("dialog")).to_contain_text(re.compile(r"orch (stack|service) rollback shop"))
     tab.confirm("Roll back")
     wait_for(lambda: clean.services()["shop_web"].spec.task.container.env == ["VERSION=2"], "the rollback")
-    expect(tab.role("region", "Problems")).not_to_contain_text("TOKEN")
+    expect(tab.role("heading", "All is well")).to_be_visible()
 
 
 @pytest.mark.long
