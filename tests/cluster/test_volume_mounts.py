@@ -19,6 +19,7 @@ volumes:
 """
 
 
+@pytest.mark.long
 def test_mounted_volumes_and_images(clean: Playground) -> None:
     """Tasks share a tmpfs volume and read an image. Only the volume on disk blocks a drain, until it is removed."""
     clean.deploy("mnt", STACK, "--detach")

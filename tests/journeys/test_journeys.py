@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="a 
 
 PAGES = {page_name(path): path for path in all_pages()}
 #: The pages of the default run. They share a playground, unless they ask for a particular one.
-SHORT = {"README", "first-stack", "volumes", "secrets"}
+SHORT = {"README", "volumes"}
 
 
 @pytest.fixture(scope="module")
