@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cluster.playground_driver import Playground, wait_for
 
 STACK = """\

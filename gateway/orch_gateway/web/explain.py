@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator
 from dataclasses import asdict
 from typing import Final
 
+from orch import NotFound
 from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route, metered
 from orch_model.status.explanation import explain
@@ -19,6 +20,8 @@ async def _explain(call: Call) -> AsyncGenerator[Json]:
         await call.feed.wait_loaded()
         async with metered(call.principal):
             snapshot = call.feed.snapshot()
+            if call.text("id") not in (*snapshot.services, *snapshot.nodes):
+                raise NotFound("cannot explain it", "there is no such service or node")
             explanation = explain(snapshot, "node" if call.text("kind") == "node" else "service", call.text("id"))
         yield {"steps": [asdict(step) for step in explanation.steps]}
         await asyncio.sleep(_PAUSE_S)
