@@ -192,3 +192,16 @@ def test_the_keyboard_is_enough(sign_in: SignIn, clean: Playground) -> None:
     keys.press("n")
     tab_to(tab, tab.role("link", "web"))
     expect(tab.page.get_by_role("heading", level=1)).to_have_text("shop")
+
+
+@pytest.mark.long
+def test_a_standalone_container_has_its_usage(sign_in: SignIn, clean: Playground) -> None:
+    """Its page shows what it uses. Once it has stopped, the page does not claim that it was removed."""
+    clean.orch("run", "-d", "--name", "solo", "--stop-timeout", "0", "test:1", "sleep", "600")
+    tab = sign_in(clean)
+    tab.role("link", "solo").first.click()
+    expect(tab.role("region", "Tasks").get_by_role("row", name="solo")).to_contain_text("iB")
+    expect(tab.role("region", "Tasks and their usage")).to_contain_text("Memory")
+    clean.orch("task", "kill", "solo")
+    expect(tab.role("heading", "There is no service or running container solo")).to_be_visible()
+    clean.orch("task", "rm", "solo")

@@ -66,6 +66,11 @@ class Snapshot:
         return found
 
     @cached_property
+    def services_and_containers(self) -> Mapping[str, Service]:
+        """The `services`, and those that stand in for the `containers`."""
+        return {**self.services, **{service.id: service for service, _ in self.containers}}
+
+    @cached_property
     def memory_kills(self) -> Mapping[str, Mapping[str, tuple[int, int]]]:
         """By service name and task ID: when the task last ran out of memory, and how many processes were killed."""
         found: dict[str, dict[str, tuple[int, int]]] = {}

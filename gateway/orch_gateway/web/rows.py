@@ -49,7 +49,7 @@ class RowTables:
             failure: why it may be out of date, or an empty string.
         """
         old, problems = self._previous, find_problems(new)
-        new = replace(new, services={**new.services, **{item.id: item for item, _ in new.containers}})
+        new = replace(new, services=new.services_and_containers)
         nodes, stacks = _changed(old.nodes, new.nodes), _changed(old.stacks, new.stacks)
         services, tasks = _changed(old.services, new.services), _changed(old.tasks, new.tasks)
         if flipped := old.down.keys() ^ new.down.keys():

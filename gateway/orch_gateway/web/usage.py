@@ -78,7 +78,7 @@ def _latest(curve: UsageCurve) -> Json:
 
 async def _read_overview(feed: Feed, _id: str, span_ms: int, wait_ms: int) -> Json:
     usage = await feed.client.nodes.usage(span_ms, steps=30, by="service", only_cpu=True, wait_ms=wait_ms)
-    known = (await feed.wait_loaded()).services
+    known = (await feed.wait_loaded()).services_and_containers
     nodes = {
         key: _latest(curve) | {"disk": int(curve.about.latest.disk_bytes), "diskSize": usage.disk_size_bytes[key]}
         for key, curve in usage.nodes.items()
@@ -171,7 +171,8 @@ def _task_line(curve: UsageCurve) -> Json:
 
 async def _visible_id(call: Call, kind: str) -> str:
     snapshot = await call.feed.wait_loaded()
-    if (object_id := call.text("id")) not in getattr(snapshot, f"{kind}s"):
+    known = {"node": snapshot.nodes, "stack": snapshot.stacks, "service": snapshot.services_and_containers}
+    if (object_id := call.text("id")) not in known[kind]:
         raise NotFound("cannot show the usage", f"there is no such {kind}")
     return object_id
 

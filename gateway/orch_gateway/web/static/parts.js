@@ -108,7 +108,7 @@ export function Failure({ error }) {
 /** A view of something that does not exist, or that the user may not see. */
 export function Missing({ kind, name }) {
   return html`<${Heading} title="There is no ${kind} ${name}" />
-    <${Empty}>It may have been removed. The <a href="#/events">events</a> say when, and by whom.<//>`;
+    <${Empty}>It may have been stopped or removed. The <a href="#/events">events</a> say when, and by whom.<//>`;
 }
 
 /** The `orch` command for something. A click selects all of it. */

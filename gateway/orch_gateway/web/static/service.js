@@ -47,7 +47,7 @@ export function PortLinks({ service }) {
 
 export function Service({ name }) {
   const service = named(services, name);
-  if (!service) return html`<${Missing} kind="service" name=${name} />`;
+  if (!service) return html`<${Missing} kind="service or running container" name=${name} />`;
   const path = [["stacks", "#/stacks"], ...(service.stack ? [[service.stack, link("stacks", service.stack)]] : [])];
   const [done, state] = service.completed === null ? [service.running, "running"] : [service.completed, "completed"];
   const count = `${done} of ${service.desired} ${state}`;
@@ -60,7 +60,7 @@ export function Service({ name }) {
     ${service.mode !== "container" && html`<${Explanation} kind="service" id=${service.id} />`}
     <${Facts} facts=${factsOf(service)} />
     <${CurrentTasks} service=${service} />
-    ${service.mode !== "container" && html`<${UsageChart} kind="service" id=${service.id} />`}
+    <${UsageChart} kind="service" id=${service.id} />
     <${EndedTasks} service=${service} />
     <${RecentEvents} service=${service.name} />`;
 }
@@ -115,7 +115,7 @@ export function TaskState({ task }) {
 }
 
 function CurrentTasks({ service }) {
-  const usage = useTaskUsage(service.mode !== "container" && service.id);
+  const usage = useTaskUsage(service.id);
   const [showsAll, showAll] = useState(false);
   const all = currentTasks(service);
   const shown = showsAll ? all : mostNotable(all, SHOWN_TASKS);

@@ -32,7 +32,7 @@ function useFigures(name, args) {
 export const useUsage = () => useFigures("usage", {}).data ?? NOTHING;
 
 /** `{TASK_ID: {cpu, memory}}` for the running tasks of a service. */
-export const useTaskUsage = (id) => (useFigures("usage.tasks", id && { id }).data ?? NOTHING).tasks;
+export const useTaskUsage = (id) => (useFigures("usage.tasks", { id }).data ?? NOTHING).tasks;
 
 /** A small curve of CPU figures. That of an idle service stays flat. */
 export function Sparkline({ values }) {
