@@ -839,6 +839,7 @@ class AssignedPolicy(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
     QUOTAS_FIELD_NUMBER: _builtins.int
+    INGRESS_FIELD_NUMBER: _builtins.int
     data_path_port: _builtins.int
     """The overlay's UDP port, which builds must not reach; 0 for the default."""
     @_builtins.property
@@ -849,6 +850,10 @@ class AssignedPolicy(_message.Message):
     def quotas(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.Quota]:
         """All quotas. The node holds the tasks and builds of each in one cgroup."""
 
+    @_builtins.property
+    def ingress(self) -> Global___AssignedIngress:
+        """Present if this node is one of those that serve routes."""
+
     def __init__(
         self,
         *,
@@ -856,14 +861,43 @@ class AssignedPolicy(_message.Message):
         node: _specs_pb2.PolicyRules | None = ...,
         data_path_port: _builtins.int = ...,
         quotas: _abc.Iterable[_specs_pb2.Quota] | None = ...,
+        ingress: Global___AssignedIngress | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "node", b"node"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "ingress", b"ingress", "node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "data_path_port", b"data_path_port", "node", b"node", "quotas", b"quotas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "data_path_port", b"data_path_port", "ingress", b"ingress", "node", b"node", "quotas", b"quotas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AssignedPolicy: _TypeAlias = AssignedPolicy  # noqa: Y015
+
+@_typing.final
+class AssignedIngress(_message.Message):
+    """The settings of a node's HAProxy. See IngressConfig and Cluster."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACME_THUMBPRINT_FIELD_NUMBER: _builtins.int
+    TRUSTED_PROXIES_FIELD_NUMBER: _builtins.int
+    ACCESS_LOG_FIELD_NUMBER: _builtins.int
+    acme_thumbprint: _builtins.str
+    access_log: _builtins.bool
+    @_builtins.property
+    def trusted_proxies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        acme_thumbprint: _builtins.str = ...,
+        trusted_proxies: _abc.Iterable[_builtins.str] | None = ...,
+        access_log: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_log", b"access_log", "acme_thumbprint", b"acme_thumbprint", "trusted_proxies", b"trusted_proxies"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AssignedIngress: _TypeAlias = AssignedIngress  # noqa: Y015
 
 @_typing.final
 class ClusterSubnets(_message.Message):
@@ -924,6 +958,7 @@ class Assignment(_message.Message):
     NETWORK_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
     SERVICE_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def task(self) -> _objects_pb2.Task: ...
     @_builtins.property
@@ -936,6 +971,8 @@ class Assignment(_message.Message):
     def volume(self) -> _objects_pb2.Volume: ...
     @_builtins.property
     def service(self) -> Global___ServiceEndpoints: ...
+    @_builtins.property
+    def certificate(self) -> _objects_pb2.HostCertificate: ...
     def __init__(
         self,
         *,
@@ -945,12 +982,13 @@ class Assignment(_message.Message):
         network: _objects_pb2.Network | None = ...,
         volume: _objects_pb2.Volume | None = ...,
         service: Global___ServiceEndpoints | None = ...,
+        certificate: _objects_pb2.HostCertificate | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "item", b"item", "network", b"network", "secret", b"secret", "service", b"service", "task", b"task", "volume", b"volume"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "config", b"config", "item", b"item", "network", b"network", "secret", b"secret", "service", b"service", "task", b"task", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "item", b"item", "network", b"network", "secret", b"secret", "service", b"service", "task", b"task", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "config", b"config", "item", b"item", "network", b"network", "secret", b"secret", "service", b"service", "task", b"task", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_item: _TypeAlias = _typing.Literal["task", "secret", "config", "network", "volume", "service"]  # noqa: Y015
+    _WhichOneofReturnType_item: _TypeAlias = _typing.Literal["task", "secret", "config", "network", "volume", "service", "certificate"]  # noqa: Y015
     _WhichOneofArgType_item: _TypeAlias = _typing.Literal["item", b"item"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_item) -> _WhichOneofReturnType_item | None: ...
 
@@ -972,6 +1010,10 @@ class ServiceEndpoints(_message.Message):
     DATA_PATH_KEYS_FIELD_NUMBER: _builtins.int
     PROXY_PROTOCOL_FIELD_NUMBER: _builtins.int
     STACK_ID_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
+    CANARY_FIELD_NUMBER: _builtins.int
+    IDLE_AFTER_MS_FIELD_NUMBER: _builtins.int
+    IS_IDLE_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     name: _builtins.str
     """For example "shop_web"."""
@@ -982,6 +1024,9 @@ class ServiceEndpoints(_message.Message):
     """The PROXY protocol version for TCP ingress ports, or 0 if disabled."""
     stack_id: _builtins.str
     """Tasks of this stack prefer the service to others with the same name. Empty outside a stack."""
+    idle_after_ms: _builtins.int
+    """The service's `idle_after_ms`, and whether it has been scaled to zero."""
+    is_idle: _builtins.bool
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceOnNetwork]: ...
     @_builtins.property
@@ -993,6 +1038,14 @@ class ServiceEndpoints(_message.Message):
     @_builtins.property
     def data_path_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___DataPathKey]:
         """The public keys of all nodes that have one. Set if the service is on an encrypted network."""
+
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Route]:
+        """Only for nodes that serve routes. The tasks are those on `ingress_network_id`."""
+
+    @_builtins.property
+    def canary(self) -> Global___CanaryShare:
+        """Present while an update holds its canary tasks at a share of the requests."""
 
     def __init__(
         self,
@@ -1007,14 +1060,42 @@ class ServiceEndpoints(_message.Message):
         data_path_keys: _abc.Iterable[Global___DataPathKey] | None = ...,
         proxy_protocol: _builtins.int = ...,
         stack_id: _builtins.str = ...,
+        routes: _abc.Iterable[_types_pb2.Route] | None = ...,
+        canary: Global___CanaryShare | None = ...,
+        idle_after_ms: _builtins.int = ...,
+        is_idle: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_keys", b"data_path_keys", "ingress_network_id", b"ingress_network_id", "mesh_addresses", b"mesh_addresses", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "proxy_protocol", b"proxy_protocol", "service_id", b"service_id", "stack_id", b"stack_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "data_path_keys", b"data_path_keys", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "is_idle", b"is_idle", "mesh_addresses", b"mesh_addresses", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "proxy_protocol", b"proxy_protocol", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ServiceEndpoints: _TypeAlias = ServiceEndpoints  # noqa: Y015
+
+@_typing.final
+class CanaryShare(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    TRAFFIC_FIELD_NUMBER: _builtins.int
+    spec_version: _builtins.int
+    """The canaries are the tasks with this version."""
+    traffic: _builtins.float
+    """From 0 to 1."""
+    def __init__(
+        self,
+        *,
+        spec_version: _builtins.int = ...,
+        traffic: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["spec_version", b"spec_version", "traffic", b"traffic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CanaryShare: _TypeAlias = CanaryShare  # noqa: Y015
 
 @_typing.final
 class DataPathKey(_message.Message):
@@ -1099,6 +1180,7 @@ class TaskEndpoint(_message.Message):
     GIVEN_HOSTNAME_FIELD_NUMBER: _builtins.int
     DOMAINNAME_FIELD_NUMBER: _builtins.int
     STOPPING_FIELD_NUMBER: _builtins.int
+    SPEC_VERSION_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     slot: _builtins.int
     address: _builtins.str
@@ -1114,6 +1196,8 @@ class TaskEndpoint(_message.Message):
     """The domain name from the service spec, which follows the host name in the task's full name."""
     stopping: _builtins.bool
     """The task has been told to stop, so its names no longer resolve."""
+    spec_version: _builtins.int
+    """Only set if the service has routes."""
     def __init__(
         self,
         *,
@@ -1127,10 +1211,11 @@ class TaskEndpoint(_message.Message):
         given_hostname: _builtins.str = ...,
         domainname: _builtins.str = ...,
         stopping: _builtins.bool = ...,
+        spec_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "data_path_address", b"data_path_address", "domainname", b"domainname", "given_hostname", b"given_hostname", "hostname", b"hostname", "node_id", b"node_id", "slot", b"slot", "stopping", b"stopping", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "data_path_address", b"data_path_address", "domainname", b"domainname", "given_hostname", b"given_hostname", "hostname", b"hostname", "node_id", b"node_id", "slot", b"slot", "spec_version", b"spec_version", "stopping", b"stopping", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -136,6 +136,26 @@ RELEASE_OUTCOME_SUPERSEDED: ReleaseOutcome.ValueType  # 6
 """Stacks only: the next version came while this one was in progress."""
 Global___ReleaseOutcome: _TypeAlias = ReleaseOutcome  # noqa: Y015
 
+class _CertificateSource:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _CertificateSourceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CertificateSource.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CERTIFICATE_SOURCE_NONE: _CertificateSource.ValueType  # 0
+    CERTIFICATE_SOURCE_LOCAL: _CertificateSource.ValueType  # 1
+    CERTIFICATE_SOURCE_ACME: _CertificateSource.ValueType  # 2
+    CERTIFICATE_SOURCE_SECRET: _CertificateSource.ValueType  # 3
+
+class CertificateSource(_CertificateSource, metaclass=_CertificateSourceEnumTypeWrapper):
+    """---- certificates for routes -----------------------------------------------------------------------"""
+
+CERTIFICATE_SOURCE_NONE: CertificateSource.ValueType  # 0
+CERTIFICATE_SOURCE_LOCAL: CertificateSource.ValueType  # 1
+CERTIFICATE_SOURCE_ACME: CertificateSource.ValueType  # 2
+CERTIFICATE_SOURCE_SECRET: CertificateSource.ValueType  # 3
+Global___CertificateSource: _TypeAlias = CertificateSource  # noqa: Y015
+
 class _ChangeAction:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -499,12 +519,18 @@ class Cluster(_message.Message):
     USERS_FIELD_NUMBER: _builtins.int
     EVENT_KEY_FIELD_NUMBER: _builtins.int
     PAGE_SESSIONS_FIELD_NUMBER: _builtins.int
+    LOCAL_CA_PEM_FIELD_NUMBER: _builtins.int
+    ACME_THUMBPRINT_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     schema_version: _builtins.int
     """The version of the stored data. A manager rejects versions newer than its own."""
     event_key: _builtins.bytes
     """Encrypts the managers' stored events. Never in responses."""
+    local_ca_pem: _builtins.bytes
+    """The root of the local CA for routes. Empty until the first route."""
+    acme_thumbprint: _builtins.str
+    """The thumbprint of the ACME account's key (RFC 7638), with which nodes answer HTTP-01 challenges."""
     fault: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
     @_builtins.property
@@ -544,11 +570,13 @@ class Cluster(_message.Message):
         users: _abc.Iterable[Global___User] | None = ...,
         event_key: _builtins.bytes = ...,
         page_sessions: _abc.Iterable[Global___PageSession] | None = ...,
+        local_ca_pem: _builtins.bytes = ...,
+        acme_thumbprint: _builtins.str = ...,
         fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_key", b"event_key", "fault", b"fault", "id", b"id", "meta", b"meta", "network_keys", b"network_keys", "page_sessions", b"page_sessions", "removed_members", b"removed_members", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "unlock_keys", b"unlock_keys", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_thumbprint", b"acme_thumbprint", "event_key", b"event_key", "fault", b"fault", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "network_keys", b"network_keys", "page_sessions", b"page_sessions", "removed_members", b"removed_members", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "unlock_keys", b"unlock_keys", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -631,6 +659,7 @@ class NodeDescription(_message.Message):
     PAGE_PORT_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
+    ROUTE_PROBLEM_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Address that other nodes send overlay traffic to."""
@@ -640,6 +669,8 @@ class NodeDescription(_message.Message):
     """Set when the node starts stopping all its tasks, and cleared when it reattaches after a restart."""
     page_port: _builtins.int
     """The port on which the node serves the web page if it is a manager. Services cannot publish it."""
+    route_problem: _builtins.str
+    """Why the node cannot serve routes, and what to do about it. Empty if it can."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -679,10 +710,11 @@ class NodeDescription(_message.Message):
         page_port: _builtins.int = ...,
         routes: _abc.Iterable[_builtins.str] | None = ...,
         problems: _abc.Iterable[_builtins.str] | None = ...,
+        route_problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "engine", b"engine", "features", b"features", "hostname", b"hostname", "page_port", b"page_port", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "routes", b"routes", "stop_reason", b"stop_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "engine", b"engine", "features", b"features", "hostname", b"hostname", "page_port", b"page_port", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "stop_reason", b"stop_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -899,6 +931,8 @@ class Service(_message.Message):
     HAS_RUN_FIELD_NUMBER: _builtins.int
     PREVIOUS_NEVER_RAN_FIELD_NUMBER: _builtins.int
     SCALED_FIELD_NUMBER: _builtins.int
+    CERTIFICATES_FIELD_NUMBER: _builtins.int
+    IDLE_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
@@ -929,6 +963,8 @@ class Service(_message.Message):
     """`previous_spec` was abandoned before it had run, so no rollback restores it. Its tasks may still be stopping."""
     scaled: _builtins.bool
     """The replica count was set on its own, not as part of a release. A rollback of the stack keeps it."""
+    idle_since_unix_ms: _builtins.int
+    """Since when the service has been scaled to zero for lack of requests, or 0. Its spec keeps the replica count."""
     fault: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
     @_builtins.property
@@ -945,6 +981,10 @@ class Service(_message.Message):
     def update_status(self) -> _types_pb2.UpdateStatus: ...
     @_builtins.property
     def job_status(self) -> Global___JobStatus: ...
+    @_builtins.property
+    def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___CertificateStatus]:
+        """The certificates for the hosts of its routes, by host. A host is missing until it has one or an error."""
+
     def __init__(
         self,
         *,
@@ -968,11 +1008,13 @@ class Service(_message.Message):
         has_run: _builtins.bool = ...,
         previous_never_ran: _builtins.bool = ...,
         scaled: _builtins.bool = ...,
+        certificates: _abc.Iterable[Global___CertificateStatus] | None = ...,
+        idle_since_unix_ms: _builtins.int = ...,
         fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "spec", b"spec", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -1873,6 +1915,117 @@ class Notification(_message.Message):
 Global___Notification: _TypeAlias = Notification  # noqa: Y015
 
 @_typing.final
+class CertificateStatus(_message.Message):
+    """What users may know about the certificate that is served for a host."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOST_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    ISSUER_FIELD_NUMBER: _builtins.int
+    NOT_BEFORE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    NOT_AFTER_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IS_PROVISIONAL_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    NEXT_ATTEMPT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    host: _builtins.str
+    source: Global___CertificateSource.ValueType
+    issuer: _builtins.str
+    """The issuer's name, for display."""
+    not_before_unix_ms: _builtins.int
+    not_after_unix_ms: _builtins.int
+    is_provisional: _builtins.bool
+    """The local CA's certificate only stands in until an order succeeds."""
+    error: _builtins.str
+    """Why the last attempt to obtain or renew it failed, and what to do about it. Empty after a success."""
+    next_attempt_unix_ms: _builtins.int
+    """When it will be ordered or renewed next, or 0 if orch does not renew it."""
+    def __init__(
+        self,
+        *,
+        host: _builtins.str = ...,
+        source: Global___CertificateSource.ValueType = ...,
+        issuer: _builtins.str = ...,
+        not_before_unix_ms: _builtins.int = ...,
+        not_after_unix_ms: _builtins.int = ...,
+        is_provisional: _builtins.bool = ...,
+        error: _builtins.str = ...,
+        next_attempt_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "host", b"host", "is_provisional", b"is_provisional", "issuer", b"issuer", "next_attempt_unix_ms", b"next_attempt_unix_ms", "not_after_unix_ms", b"not_after_unix_ms", "not_before_unix_ms", b"not_before_unix_ms", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CertificateStatus: _TypeAlias = CertificateStatus  # noqa: Y015
+
+@_typing.final
+class HostCertificate(_message.Message):
+    """The certificate of a host. No call but Backup returns it. Nodes that serve routes get `id` and `pem`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    META_FIELD_NUMBER: _builtins.int
+    PEM_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The host."""
+    pem: _builtins.bytes
+    """The chain, followed by the key."""
+    @_builtins.property
+    def meta(self) -> _types_pb2.Meta: ...
+    @_builtins.property
+    def status(self) -> Global___CertificateStatus: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        meta: _types_pb2.Meta | None = ...,
+        pem: _builtins.bytes = ...,
+        status: Global___CertificateStatus | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "pem", b"pem", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostCertificate: _TypeAlias = HostCertificate  # noqa: Y015
+
+@_typing.final
+class IssuerKeys(_message.Message):
+    """The keys with which the leader obtains certificates. Exists once. No call but Backup returns it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    META_FIELD_NUMBER: _builtins.int
+    ACME_ACCOUNT_KEY_PEM_FIELD_NUMBER: _builtins.int
+    LOCAL_CA_KEY_PEM_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    acme_account_key_pem: _builtins.bytes
+    local_ca_key_pem: _builtins.bytes
+    @_builtins.property
+    def meta(self) -> _types_pb2.Meta: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        meta: _types_pb2.Meta | None = ...,
+        acme_account_key_pem: _builtins.bytes = ...,
+        local_ca_key_pem: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_account_key_pem", b"acme_account_key_pem", "id", b"id", "local_ca_key_pem", b"local_ca_key_pem", "meta", b"meta"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IssuerKeys: _TypeAlias = IssuerKeys  # noqa: Y015
+
+@_typing.final
 class Object(_message.Message):
     """---- any object ------------------------------------------------------------------------------------"""
 
@@ -1889,6 +2042,8 @@ class Object(_message.Message):
     VOLUME_FIELD_NUMBER: _builtins.int
     VOLUME_COPY_FIELD_NUMBER: _builtins.int
     NOTIFICATIONS_FIELD_NUMBER: _builtins.int
+    HOST_CERTIFICATE_FIELD_NUMBER: _builtins.int
+    ISSUER_KEYS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def cluster(self) -> Global___Cluster: ...
     @_builtins.property
@@ -1911,6 +2066,10 @@ class Object(_message.Message):
     def volume_copy(self) -> Global___VolumeCopy: ...
     @_builtins.property
     def notifications(self) -> Global___Notifications: ...
+    @_builtins.property
+    def host_certificate(self) -> Global___HostCertificate: ...
+    @_builtins.property
+    def issuer_keys(self) -> Global___IssuerKeys: ...
     def __init__(
         self,
         *,
@@ -1925,12 +2084,14 @@ class Object(_message.Message):
         volume: Global___Volume | None = ...,
         volume_copy: Global___VolumeCopy | None = ...,
         notifications: Global___Notifications | None = ...,
+        host_certificate: Global___HostCertificate | None = ...,
+        issuer_keys: Global___IssuerKeys | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "stack", "service", "task", "network", "secret", "config", "volume", "volume_copy", "notifications"]  # noqa: Y015
+    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "stack", "service", "task", "network", "secret", "config", "volume", "volume_copy", "notifications", "host_certificate", "issuer_keys"]  # noqa: Y015
     _WhichOneofArgType_object: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_object) -> _WhichOneofReturnType_object | None: ...
 

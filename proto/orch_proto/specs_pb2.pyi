@@ -277,6 +277,50 @@ class TaskDefaults(_message.Message):
 Global___TaskDefaults: _TypeAlias = TaskDefaults  # noqa: Y015
 
 @_typing.final
+class IngressConfig(_message.Message):
+    """How the cluster serves routes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACME_DIRECTORY_FIELD_NUMBER: _builtins.int
+    ACME_CA_PEM_FIELD_NUMBER: _builtins.int
+    ACME_EMAIL_FIELD_NUMBER: _builtins.int
+    TRUSTED_PROXIES_FIELD_NUMBER: _builtins.int
+    CONSTRAINTS_FIELD_NUMBER: _builtins.int
+    ACCESS_LOG_FIELD_NUMBER: _builtins.int
+    acme_directory: _builtins.str
+    """The ACME directory's URL, or "off". Empty for the default."""
+    acme_ca_pem: _builtins.bytes
+    """The roots that the directory's own certificate is checked against. Empty for those of the host."""
+    acme_email: _builtins.str
+    access_log: _builtins.bool
+    @_builtins.property
+    def trusted_proxies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Clients in these ranges, in CIDR notation, may say whom they forward for."""
+
+    @_builtins.property
+    def constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Placement constraints for the nodes that serve routes. Empty for all nodes."""
+
+    def __init__(
+        self,
+        *,
+        acme_directory: _builtins.str = ...,
+        acme_ca_pem: _builtins.bytes = ...,
+        acme_email: _builtins.str = ...,
+        trusted_proxies: _abc.Iterable[_builtins.str] | None = ...,
+        constraints: _abc.Iterable[_builtins.str] | None = ...,
+        access_log: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_log", b"access_log", "acme_ca_pem", b"acme_ca_pem", "acme_directory", b"acme_directory", "acme_email", b"acme_email", "constraints", b"constraints", "trusted_proxies", b"trusted_proxies"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IngressConfig: _TypeAlias = IngressConfig  # noqa: Y015
+
+@_typing.final
 class ClusterSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -290,6 +334,7 @@ class ClusterSpec(_message.Message):
     TASK_DEFAULTS_FIELD_NUMBER: _builtins.int
     AUTOLOCK_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
+    INGRESS_FIELD_NUMBER: _builtins.int
     autolock: _builtins.bool
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
@@ -311,6 +356,8 @@ class ClusterSpec(_message.Message):
     def policy(self) -> Global___PolicyRules:
         """The policy of all nodes."""
 
+    @_builtins.property
+    def ingress(self) -> Global___IngressConfig: ...
     def __init__(
         self,
         *,
@@ -324,10 +371,11 @@ class ClusterSpec(_message.Message):
         task_defaults: Global___TaskDefaults | None = ...,
         autolock: _builtins.bool = ...,
         policy: Global___PolicyRules | None = ...,
+        ingress: Global___IngressConfig | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "ca", b"ca", "dispatcher", b"dispatcher", "network", b"network", "orchestration", b"orchestration", "policy", b"policy", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "ca", b"ca", "dispatcher", b"dispatcher", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration", "policy", b"policy", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autolock", b"autolock", "ca", b"ca", "dispatcher", b"dispatcher", "network", b"network", "orchestration", b"orchestration", "policy", b"policy", "quotas", b"quotas", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autolock", b"autolock", "ca", b"ca", "dispatcher", b"dispatcher", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration", "policy", b"policy", "quotas", b"quotas", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -901,6 +949,33 @@ class ScheduleConfig(_message.Message):
 Global___ScheduleConfig: _TypeAlias = ScheduleConfig  # noqa: Y015
 
 @_typing.final
+class CanaryConfig(_message.Message):
+    """Makes an update stop after its first tasks, until it is promoted or rolled back."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    TRAFFIC_FIELD_NUMBER: _builtins.int
+    replicas: _builtins.int
+    traffic: _builtins.float
+    """Their share of the requests to the service's routes, from 0 to 1. If absent, every task gets the same share."""
+    def __init__(
+        self,
+        *,
+        replicas: _builtins.int = ...,
+        traffic: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_traffic", b"_traffic", "traffic", b"traffic"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_traffic", b"_traffic", "replicas", b"replicas", "traffic", b"traffic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__traffic: _TypeAlias = _typing.Literal["traffic"]  # noqa: Y015
+    _WhichOneofArgType__traffic: _TypeAlias = _typing.Literal["_traffic", b"_traffic"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__traffic) -> _WhichOneofReturnType__traffic | None: ...
+
+Global___CanaryConfig: _TypeAlias = CanaryConfig  # noqa: Y015
+
+@_typing.final
 class ServiceSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -919,14 +994,16 @@ class ServiceSpec(_message.Message):
     CANARY_FIELD_NUMBER: _builtins.int
     SINGLETON_STRICT_FIELD_NUMBER: _builtins.int
     STANDALONE_STATE_FIELD_NUMBER: _builtins.int
+    IDLE_AFTER_MS_FIELD_NUMBER: _builtins.int
     ordered: _builtins.bool
     rebalance: _builtins.bool
     """Move tasks to new nodes automatically."""
-    canary: _builtins.int
     singleton_strict: _builtins.bool
     """Stop the task on a node cut off for longer than its lease."""
     standalone_state: _types_pb2.TaskState.ValueType
     """Standalone containers only: READY (created), RUNNING (started) or SHUTDOWN (stopped)."""
+    idle_after_ms: _builtins.int
+    """Stop all tasks after this long without a request to a route, until the next one. 0: never."""
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
@@ -947,6 +1024,8 @@ class ServiceSpec(_message.Message):
     def autoscale(self) -> Global___AutoscaleConfig: ...
     @_builtins.property
     def schedule(self) -> Global___ScheduleConfig: ...
+    @_builtins.property
+    def canary(self) -> Global___CanaryConfig: ...
     def __init__(
         self,
         *,
@@ -962,13 +1041,14 @@ class ServiceSpec(_message.Message):
         schedule: Global___ScheduleConfig | None = ...,
         ordered: _builtins.bool = ...,
         rebalance: _builtins.bool = ...,
-        canary: _builtins.int = ...,
+        canary: Global___CanaryConfig | None = ...,
         singleton_strict: _builtins.bool = ...,
         standalone_state: _types_pb2.TaskState.ValueType = ...,
+        idle_after_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "endpoint", b"endpoint", "mode", b"mode", "rollback", b"rollback", "schedule", b"schedule", "task", b"task", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "endpoint", b"endpoint", "mode", b"mode", "rollback", b"rollback", "schedule", b"schedule", "task", b"task", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "mode", b"mode", "ordered", b"ordered", "pre_start", b"pre_start", "rebalance", b"rebalance", "rollback", b"rollback", "schedule", b"schedule", "singleton_strict", b"singleton_strict", "standalone_state", b"standalone_state", "task", b"task", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "idle_after_ms", b"idle_after_ms", "mode", b"mode", "ordered", b"ordered", "pre_start", b"pre_start", "rebalance", b"rebalance", "rollback", b"rollback", "schedule", b"schedule", "singleton_strict", b"singleton_strict", "standalone_state", b"standalone_state", "task", b"task", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

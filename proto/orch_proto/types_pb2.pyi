@@ -46,6 +46,8 @@ class _ObjectKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ObjectKind
     """Only in the store. The API does not serve this kind."""
     OBJECT_KIND_NOTIFICATIONS: _ObjectKind.ValueType  # 360
     """Only in the store, too."""
+    OBJECT_KIND_HOST_CERTIFICATE: _ObjectKind.ValueType  # 410
+    OBJECT_KIND_ISSUER_KEYS: _ObjectKind.ValueType  # 411
 
 class ObjectKind(_ObjectKind, metaclass=_ObjectKindEnumTypeWrapper): ...
 
@@ -63,6 +65,8 @@ OBJECT_KIND_VOLUME_COPY: ObjectKind.ValueType  # 200
 """Only in the store. The API does not serve this kind."""
 OBJECT_KIND_NOTIFICATIONS: ObjectKind.ValueType  # 360
 """Only in the store, too."""
+OBJECT_KIND_HOST_CERTIFICATE: ObjectKind.ValueType  # 410
+OBJECT_KIND_ISSUER_KEYS: ObjectKind.ValueType  # 411
 Global___ObjectKind: _TypeAlias = ObjectKind  # noqa: Y015
 
 class _VolumeCopyState:
@@ -1178,25 +1182,74 @@ class EndpointSpec(_message.Message):
     MODE_FIELD_NUMBER: _builtins.int
     PORTS_FIELD_NUMBER: _builtins.int
     PROXY_PROTOCOL_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
     mode: Global___EndpointMode.ValueType
     proxy_protocol: _builtins.int
     """The PROXY protocol version (1 or 2) that passes client addresses to tasks on TCP ingress ports. 0 disables it."""
     @_builtins.property
     def ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___PortConfig]: ...
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Route]: ...
     def __init__(
         self,
         *,
         mode: Global___EndpointMode.ValueType = ...,
         ports: _abc.Iterable[Global___PortConfig] | None = ...,
         proxy_protocol: _builtins.int = ...,
+        routes: _abc.Iterable[Global___Route] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mode", b"mode", "ports", b"ports", "proxy_protocol", b"proxy_protocol"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mode", b"mode", "ports", b"ports", "proxy_protocol", b"proxy_protocol", "routes", b"routes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___EndpointSpec: _TypeAlias = EndpointSpec  # noqa: Y015
+
+@_typing.final
+class Route(_message.Message):
+    """Sends the HTTP requests for a host and path to a service's tasks, or redirects them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOST_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    STRIP_PATH_FIELD_NUMBER: _builtins.int
+    REDIRECT_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_ID_FIELD_NUMBER: _builtins.int
+    host: _builtins.str
+    """In lower case and ASCII. It may start with "*." if `certificate` is set."""
+    path: _builtins.str
+    """Empty, or whole segments such as "/api". The longest match wins."""
+    port: _builtins.int
+    """The tasks' port. 0 for a redirect. In a request, 0 also asks for the only port that the service declares."""
+    strip_path: _builtins.bool
+    """The tasks see the request's path without `path`."""
+    redirect: _builtins.str
+    """The host that requests are redirected to."""
+    certificate: _builtins.str
+    """The name and ID of a secret with the host's certificate chain and key. If empty, orch obtains a certificate."""
+    certificate_id: _builtins.str
+    def __init__(
+        self,
+        *,
+        host: _builtins.str = ...,
+        path: _builtins.str = ...,
+        port: _builtins.int = ...,
+        strip_path: _builtins.bool = ...,
+        redirect: _builtins.str = ...,
+        certificate: _builtins.str = ...,
+        certificate_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "certificate_id", b"certificate_id", "host", b"host", "path", b"path", "port", b"port", "redirect", b"redirect", "strip_path", b"strip_path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Route: _TypeAlias = Route  # noqa: Y015
 
 @_typing.final
 class VirtualIp(_message.Message):

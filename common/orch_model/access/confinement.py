@@ -177,8 +177,8 @@ _SERVICES: Final[_Table] = {
     "ServiceSpec": {
         **_allowed("annotations mode update rollback endpoint depends_on standalone_state"),
         "task": Allowed.AS_SPEC,
-        **_allowed("ordered rebalance singleton_strict"),
-        **_forbidden("pre_start autoscale schedule canary"),
+        **_allowed("ordered rebalance singleton_strict canary idle_after_ms"),
+        **_forbidden("pre_start autoscale schedule"),
     },
     "Dependency": _allowed("service condition required restart"),
     "ServiceMode": _allowed("replicated global replicated_job global_job"),
@@ -189,7 +189,9 @@ _SERVICES: Final[_Table] = {
         **_allowed("failure_action monitor_ms max_failure_ratio"),
         **_stop_period("progress_deadline_ms", "progress_deadline"),  # a drain waits this long for a replacement
     },
-    "EndpointSpec": _allowed("mode ports proxy_protocol"),
+    "EndpointSpec": _allowed("mode ports proxy_protocol routes"),
+    "Route": _allowed("host path port strip_path redirect certificate certificate_id"),
+    "CanaryConfig": _allowed("replicas traffic"),
     "PortConfig": _allowed("name protocol target_port published_port mode host_ip app_protocol"),  # see `port_ranges`
     "TaskSpec": {
         **_allowed("container resources restart placement log_driver networks"),

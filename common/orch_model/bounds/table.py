@@ -64,7 +64,8 @@ _Table = Mapping[str, Mapping[str, Bound]]
 
 _SERVICES: Final[_Table] = {
     "Annotations": {"name": NAME, "labels": LABELS},
-    "ServiceSpec": {"depends_on": Many(1000), "pre_start": Many(64), "canary": REPLICAS},
+    "ServiceSpec": {"depends_on": Many(1000), "pre_start": Many(64), "idle_after_ms": DURATION},
+    "CanaryConfig": {"replicas": REPLICAS, "traffic": RATIO},
     "Dependency": {"service": NAME},
     "ReplicatedMode": {"replicas": REPLICAS},
     "ReplicatedJobMode": _fields(REPLICAS, "max_concurrent total_completions"),
@@ -82,7 +83,12 @@ _SERVICES: Final[_Table] = {
         "progress_deadline_ms": DURATION._replace(least=1),
         "delay_remainder_ns": REMAINDER,
     },
-    "EndpointSpec": {"ports": Many(defaults.SERVICE_PORTS), "proxy_protocol": Number(0, 2)},
+    "EndpointSpec": {
+        "ports": Many(defaults.SERVICE_PORTS),
+        "proxy_protocol": Number(0, 2),
+        "routes": Many(defaults.SERVICE_ROUTES),
+    },
+    "Route": {**_fields(NAME, "host path redirect certificate"), "port": PORT, "certificate_id": WORD},
     "PortConfig": {
         **_fields(NAME, "name app_protocol"),
         **_fields(PORT, "target_port published_port"),
@@ -205,6 +211,13 @@ _OTHER_SPECS: Final[_Table] = {
     "PolicyRules": {**_fields(Many(1000, PATH), "allow deny"), "stack_grants": Many(1000)},
     "ClusterSpec": {"quotas": Many(1000)},
     "Quota": {"prefix": WORD, "tasks": COUNT, "memory_bytes": SIZE, "ports": Many(64)},
+    "IngressConfig": {
+        "acme_directory": REFERENCE,
+        "acme_ca_pem": PEM,
+        "acme_email": NAME,
+        "trusted_proxies": Many(256, WORD),
+        "constraints": Many(256, REFERENCE),
+    },
     "PortRange": _fields(PORT, "first last"),
     "RaftConfig": {
         **_fields(COUNT, "snapshot_interval_entries keep_entries_for_slow_followers"),
@@ -430,6 +443,7 @@ _NODES: Final[_Table] = {
     },
     "NodeDescription": {
         "hostname": Text(defaults.NODE_TEXT_LENGTH),
+        "route_problem": REFERENCE,
         "data_path_address": NAME,
         "data_path_key": Data(256),
         "page_port": PORT,

@@ -135,7 +135,6 @@ def service(spec: ServiceSpec) -> Problems:
         "autoscale": spec.HasField("autoscale"),
         "schedule": spec.HasField("schedule"),
         "pre_start": bool(spec.pre_start),
-        "canary": bool(spec.canary),
     }
     yield from (f"{key} is not supported yet" for key, used in unsupported.items() if used)
 

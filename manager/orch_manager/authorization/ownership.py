@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from orch_manager.state.objects import referenced_ids
 from orch_manager.state.queries import Predicate, name_of, predicate
-from orch_manager.store.schema import Kind, StoreObject
+from orch_manager.store.schema import InternalObject, Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import covered_stacks, prefix_covers
 from orch_model.images.registries import is_cluster_login
@@ -22,13 +22,11 @@ from orch_proto.objects_pb2 import (
     Cluster,
     Network,
     Node,
-    Notifications,
     Secret,
     Service,
     Stack,
     Task,
     Volume,
-    VolumeCopy,
 )
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial, PermissionDenied
@@ -46,7 +44,7 @@ def out_of_scope(prefix: str, what: str) -> PermissionDenied:
 
 def owns(reader: StoreReader, prefix: str, item: StoreObject) -> bool:
     """Returns whether an object is within a prefix."""
-    if isinstance(item, Cluster | Node | VolumeCopy | Notifications):
+    if isinstance(item, Cluster | Node | InternalObject):
         return False
     stack = item if isinstance(item, Stack) else reader.get(Stack, item.stack_id)
     if stack is not None:

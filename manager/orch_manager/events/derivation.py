@@ -9,7 +9,7 @@ from orch_manager.events.swarm import swarm_events
 from orch_manager.state import task_states
 from orch_manager.state.queries import labels_of, name_of
 from orch_manager.store.changes import Committed, Event
-from orch_manager.store.schema import SCHEMA, StoreObject
+from orch_manager.store.schema import SCHEMA, InternalObject, StoreObject
 from orch_model.events import event_labels, failure_text
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services.modes import is_job, is_standalone
@@ -18,7 +18,7 @@ from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, EventLevel
-from orch_proto.objects_pb2 import Cluster, Node, Notifications, Service, Stack, StoreChanges, Task, Volume, VolumeCopy
+from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, StoreChanges, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_support import loggers
 
@@ -96,7 +96,7 @@ class EventDeriver:
 
     def _events_of(self, transaction: StoreChanges, change: Event) -> list[ClusterEvent]:
         item = change.new or change.old
-        if item is None or isinstance(item, VolumeCopy | Notifications):
+        if item is None or isinstance(item, InternalObject):
             return []
         facts = list(self._facts(change.old, change.new, by_user=bool(transaction.author)))
         swarm = swarm_events(change, transaction.proposed_at_unix_ms)

@@ -7,7 +7,7 @@ from typing import Final
 
 from orch_manager.state import task_states
 from orch_manager.state.volume_options import hide_passwords
-from orch_manager.store.schema import API_KINDS, SCHEMA, Kind, StoreObject, copy_of
+from orch_manager.store.schema import API_KINDS, SCHEMA, InternalObject, Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
 from orch_model.labels import NAMESPACE_LABEL
@@ -69,7 +69,7 @@ def labels_of(item: StoreObject) -> Mapping[str, str]:
     """Returns an object's labels. A task has the labels of its service."""
     if isinstance(item, Task):
         return item.service_labels
-    if isinstance(item, VolumeCopy | Notifications):
+    if isinstance(item, InternalObject):
         return {}
     return item.annotations.labels if isinstance(item, Stack) else item.spec.annotations.labels
 

@@ -9,6 +9,8 @@ from google.protobuf.message import Message
 from orch_proto.objects_pb2 import (
     Cluster,
     Config,
+    HostCertificate,
+    IssuerKeys,
     Network,
     Node,
     Notifications,
@@ -22,7 +24,9 @@ from orch_proto.objects_pb2 import (
 )
 from orch_proto.types_pb2 import ObjectKind
 
-StoreObject = Cluster | Node | Stack | Service | Task | Network | Secret | Config | Volume | VolumeCopy | Notifications
+#: The objects that the API does not serve.
+InternalObject = VolumeCopy | Notifications | HostCertificate | IssuerKeys
+StoreObject = Cluster | Node | Stack | Service | Task | Network | Secret | Config | Volume | InternalObject
 #: A kind is named by its message class, one of those in `SCHEMA`: `store.get(Task, task_id)`.
 Kind = type[StoreObject]
 #: A kind used as a mapping key. mypy does not accept `type[T]` where `Kind` is expected.
@@ -65,6 +69,10 @@ def _stack_id(item: Service | Task | Network | Secret | Config | Volume) -> Keys
     return _present(item.stack_id)
 
 
+def _hosts(service: Service) -> Keys:
+    return tuple(dict.fromkeys(route.host for route in service.spec.endpoint.routes))
+
+
 def _hostname(node: Node) -> Keys:
     return _present(node.description.hostname)
 
@@ -97,7 +105,7 @@ SCHEMA: dict[AnyKind, KindSchema] = {
     Cluster: KindSchema(ObjectKind.OBJECT_KIND_CLUSTER, "cluster", _NAMED, _BY_NAME),
     Node: KindSchema(ObjectKind.OBJECT_KIND_NODE, "node", {"hostname": _hostname, "role": _role}),
     Stack: KindSchema(ObjectKind.OBJECT_KIND_STACK, "stack", {NAME: _stack_name}, _BY_NAME),
-    Service: KindSchema(ObjectKind.OBJECT_KIND_SERVICE, "service", _OWNED, _BY_NAME),
+    Service: KindSchema(ObjectKind.OBJECT_KIND_SERVICE, "service", {**_OWNED, "host": _hosts}, _BY_NAME),
     Task: KindSchema(
         ObjectKind.OBJECT_KIND_TASK,
         "task",
@@ -124,11 +132,13 @@ SCHEMA: dict[AnyKind, KindSchema] = {
         },
     ),
     Notifications: KindSchema(ObjectKind.OBJECT_KIND_NOTIFICATIONS, "notifications"),
+    HostCertificate: KindSchema(ObjectKind.OBJECT_KIND_HOST_CERTIFICATE, "host_certificate"),
+    IssuerKeys: KindSchema(ObjectKind.OBJECT_KIND_ISSUER_KEYS, "issuer_keys"),
 }
 
 #: The kinds that clients can get, list and watch.
 API_KINDS: tuple[Kind, ...] = (Cluster, Node, Stack, Service, Task, Network, Secret, Config, Volume)
-KINDS: tuple[Kind, ...] = (*API_KINDS, VolumeCopy, Notifications)
+KINDS: tuple[Kind, ...] = (*API_KINDS, VolumeCopy, Notifications, HostCertificate, IssuerKeys)
 assert tuple(SCHEMA) == KINDS
 _BY_NUMBER: dict[int, Kind] = {SCHEMA[kind].number: kind for kind in KINDS}
 

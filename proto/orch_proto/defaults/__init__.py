@@ -11,6 +11,7 @@ from orch_proto.defaults.table import *
 from orch_proto.defaults.services import *
 from orch_proto.defaults.sizes import *
 from orch_proto.defaults.networks import *
+from orch_proto.defaults.ingress import *
 from orch_proto.defaults.cluster import *
 from orch_proto.defaults.security import *
 from orch_proto.defaults.web import *

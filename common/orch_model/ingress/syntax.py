@@ -1,0 +1,45 @@
+"""Valid hosts and paths of routes.
+
+Managers and nodes both check them, because they end up in HAProxy's runtime commands, where a semicolon or a newline
+starts another command.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from orch_proto.types_pb2 import Route
+
+#: RFC 1123, section 2.1. The last label starts with a letter, which excludes IP addresses.
+_HOST: Final = re.compile(r"(\*\.)?([a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?\.)*[a-z]([-a-z0-9]{0,61}[a-z0-9])?")
+_HOST_LENGTH: Final = 253
+#: The unreserved characters of RFC 3986, section 2.3. A segment is not made of dots alone.
+_PATH: Final = re.compile(r"(/(?!\.+(/|$))[-._~A-Za-z0-9]+)*")
+#: Names for which no public CA issues certificates (RFC 6761, and ICANN's name for private use).
+LOCAL_DOMAINS: Final = ("localhost", "test", "internal")
+
+
+def is_valid_host(host: str) -> bool:
+    """Returns whether text is a lower-case DNS name, which may start with ``*.``."""
+    return len(host) <= _HOST_LENGTH and _HOST.fullmatch(host) is not None
+
+
+def is_valid_path(path: str) -> bool:
+    """Returns whether text is empty, or a path such as ``/api/v1``."""
+    return _PATH.fullmatch(path) is not None
+
+
+def is_wildcard(host: str) -> bool:
+    """Returns whether a host stands for every name one label below it."""
+    return host.startswith("*.")
+
+
+def is_local_host(host: str) -> bool:
+    """Returns whether only the local CA can sign for a host."""
+    return host.rpartition(".")[2] in LOCAL_DOMAINS
+
+
+def route_name(route: Route) -> str:
+    """Returns a route as users write it, such as ``shop.example.com/api``."""
+    return route.host + route.path

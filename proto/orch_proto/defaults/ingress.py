@@ -1,0 +1,13 @@
+"""Defaults and limits of routes and their certificates."""
+
+from typing import Final
+
+from orch_proto.defaults.table import SettingGroup
+
+_group = SettingGroup("Routes and certificates")
+HTTP_PORT: Final = _group.add("port for HTTP", 80, "count", "default", "HTTP-01 challenges use no other")
+HTTPS_PORT: Final = _group.add("port for HTTPS", 443, "count", "default", "the one that browsers use")
+SERVICE_ROUTES: Final = _group.add("routes per service", 256, "count", "limit", "they are sent to nodes together")
+ROUTE_HOLD_MS: Final = _group.add(
+    "time for which a request waits for a task", 30_000, "ms", "limit", "then it gets 503"
+)
