@@ -17,6 +17,8 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import (
     Cluster,
+    HostCertificate,
+    IssuerKeys,
     Network,
     Node,
     Notifications,
@@ -60,7 +62,7 @@ def name_of(item: StoreObject) -> str:
         return item.annotations.name
     if isinstance(item, Node):
         return item.spec.annotations.name or item.description.hostname
-    if isinstance(item, Notifications):
+    if isinstance(item, Notifications | HostCertificate | IssuerKeys):
         return item.id
     return item.volume if isinstance(item, VolumeCopy) else item.spec.annotations.name
 
