@@ -32,6 +32,7 @@ from orch._notifications import Notifications
 from orch._objects import Objects, WriteResult, repeat_if_out_of_date
 from orch._page import Page
 from orch._registries import Registries
+from orch._routes import Routes
 from orch._secrets_configs import Configs, DataObjects, Secrets
 from orch._services import Services
 from orch._stack_files import StackFileError, check_stack, load_stack
@@ -46,6 +47,7 @@ from orch_compose.stack_name import NameSource
 from orch_compose.syntax.report import Problem
 from orch_model.builds.events import BuildEvent, BuildEventKind
 from orch_model.builds.spec import Build
+from orch_model.ingress.listing import ServiceRoute
 from orch_model.status.explanation import Explanation, Step
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_model.status.snapshot import Snapshot
@@ -123,9 +125,11 @@ __all__ = [
     "Registries",
     "RemovalTimeoutError",
     "ResourceExhausted",
+    "Routes",
     "Secrets",
     "ServiceConvergence",
     "ServiceProgress",
+    "ServiceRoute",
     "ServiceVersion",
     "Services",
     "Severity",

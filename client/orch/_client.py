@@ -26,6 +26,7 @@ from orch._nodes import Nodes
 from orch._notifications import Notifications
 from orch._page import Page
 from orch._registries import Registries
+from orch._routes import Routes
 from orch._secrets_configs import Configs, Secrets
 from orch._services import Services
 from orch._stacks import Stacks
@@ -52,8 +53,8 @@ class Client:
     """A cluster, as one user may see and change it. Get one from `connect`.
 
     It has a handle for each kind of object: `stacks`, `services`, `tasks`, `containers`, `nodes`, `networks`,
-    `volumes`, `images`, `registries`, `secrets`, `configs`, `notifications`, `cluster` and `page`. Several asyncio
-    tasks may share a client.
+    `routes`, `volumes`, `images`, `registries`, `secrets`, `configs`, `notifications`, `cluster` and `page`. Several
+    asyncio tasks may share a client.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -64,6 +65,7 @@ class Client:
         self.containers: Containers = Containers(connection)
         self.nodes: Nodes = Nodes(connection)
         self.networks: Networks = Networks(connection)
+        self.routes: Routes = Routes(connection)
         self.volumes: Volumes = Volumes(connection)
         self.images: Images = Images(connection)
         self.registries: Registries = Registries(connection)
