@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs orch on this host in /opt/orch, with its systemd unit, the orch group, shell completion and a man page.
+# Installs orch on this host in /opt/orch, with its systemd unit, its accounts, HAProxy, shell completion and a man page.
 #
 #   deploy/install.sh                 install or upgrade, and start the node daemon
 #   deploy/install.sh --no-start      install or upgrade only
@@ -66,6 +66,9 @@ install_output /usr/local/share/man/man1/orch.1 "$venv/bin/python" tools/man_pag
 if [ -z "$stage" ]; then
   # Members of the group may use the manager's socket without being root.
   getent group orch >/dev/null || groupadd --system orch
+  # HAProxy runs as this user, which can read the keys of routes and connect to their tasks.
+  getent passwd orch-proxy >/dev/null ||
+    useradd --system --user-group --no-create-home --home-dir /nonexistent --shell /usr/sbin/nologin orch-proxy
   if [ -d /run/systemd/system ]; then systemctl daemon-reload; fi
 fi
 if [ -n "$start" ]; then

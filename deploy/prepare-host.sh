@@ -18,15 +18,17 @@ export PATH="$PATH:/usr/sbin:/sbin"
 venv=${ORCH_VENV:-.venv}
 
 # Each entry is WHAT:PACKAGE, where WHAT is a command, a library or a pattern of files that the Debian package provides.
-node_needs=(ip:iproute2 nft:nftables mount:mount libseccomp.so.2:libseccomp2 '/etc/ssl/certs/ca-*.crt:ca-certificates')
+node_needs=(
+  ip:iproute2 nft:nftables mount:mount libseccomp.so.2:libseccomp2 '/etc/ssl/certs/ca-*.crt:ca-certificates' haproxy:haproxy
+)
 # compose-examples/ builds its images from these. redis-tools contains the Redis server, but no service that starts it.
-example_needs=(busybox:busybox-static '/usr/lib*/python3.*/http/server.py:python3' redis-check-rdb:redis-tools)
+example_needs=(busybox:busybox-static '/usr/lib*/python3.*/http/server.py:python3' redis-check-rdb:redis-tools curl:curl)
 test_needs=(
   conntrack:conntrack prometheus:prometheus promtool:prometheus newuidmap:uidmap slirp4netns:slirp4netns
   apparmor_parser:apparmor
   docker-registry:docker-registry cc:gcc /usr/include/stdio.h:libc6-dev git:git ssh-agent:openssh-client
   sysctl:procps ping:iputils-ping setcap:libcap2-bin xz:xz-utils mkfs.ext4:e2fsprogs debootstrap:debootstrap
-  curl:curl openssl:openssl zsh:zsh fish:fish groff:groff-base etcd:etcd-server etcdctl:etcd-client
+  openssl:openssl zsh:zsh fish:fish groff:groff-base etcd:etcd-server etcdctl:etcd-client pebble:pebble
 )
 # Chromium without a user interface needs far fewer libraries. Ubuntu offers Chromium only as a snap, which cannot run in
 # the tests' namespaces; tests/web uses another build if it finds one, and is skipped otherwise.
@@ -110,7 +112,7 @@ install_packages() {
   fi
   rm -f "$log"
   local service # PACKAGE:UNIT
-  for service in prometheus:prometheus docker-registry:docker-registry etcd-server:etcd; do
+  for service in prometheus:prometheus docker-registry:docker-registry etcd-server:etcd haproxy:haproxy; do
     if [[ " $* " == *" ${service%:*} "* ]] && command -v systemctl >/dev/null; then
       as_root systemctl disable "${service#*:}.service" >/dev/null 2>&1 || true
     fi
