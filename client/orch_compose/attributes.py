@@ -231,7 +231,24 @@ DEPLOY: Final[Table] = {
     "x-": EXTENSION,
 }
 
+ROUTE: Final[Table] = {
+    "host": supported(note="a DNS name; `*.example.com` needs `certificate`"),
+    "path": supported(note="`/api` matches `/api` and everything below it; the longest match wins"),
+    "port": supported(note="the tasks' port; default: the only one in `expose`, `ports` or the image"),
+    "strip_path": supported(note="the tasks see the request without `path`"),
+    "redirect": supported(note="the host that requests are redirected to, with their path and query"),
+    "certificate": supported(note="a secret with your own certificate chain and key"),
+}
+CANARY: Final[Table] = {
+    "replicas": supported(note="how many tasks get the new version first; default: 1"),
+    "traffic": supported(note="their share of the requests to routes, such as 10%; default: the same for every task"),
+}
 X_ORCH: Final[Table] = {
+    "routes": supported(
+        STRING_OR_LIST | Shape.ENTRIES, "serves `host` or `host/path` over HTTPS", ROUTE, Merge.REPLACE
+    ),
+    "idle_after": supported(note="scales to zero after this long without a request to a route"),
+    "canary": supported(Shape.TABLE, "an update stops after its first tasks, until it is promoted", CANARY),
     "volume": supported(note="pinned (default): tasks stay with their local volumes; any: they move, as in Swarm"),
     "max_concurrent": supported(note="how many tasks of a replicated job run at a time; default: all"),
     "userns": supported(note="same as `userns`, for files shared with other Compose tools"),
@@ -310,7 +327,7 @@ SERVICE: Final[Table] = {
     "entrypoint": supported(STRING_OR_LIST, "drops the image's CMD as well", merge=Merge.REPLACE),
     "env_file": supported(STRING_OR_LIST | Shape.ENTRIES, "Compose's dialect; `format: raw` is Docker's", ENV_FILE),
     "environment": supported(LABELS, "a name without a value is read from the client's environment, if set"),
-    "expose": accept("informational; all ports are open between tasks", Shape.LIST),
+    "expose": supported(Shape.LIST, "the default port of routes; all ports are open between tasks"),
     "extends": supported(
         Shape.SCALAR | Shape.TABLE,
         "from the same file or another; paths are relative to the file that contains them",

@@ -11,6 +11,7 @@ import yaml
 from orch_compose.service.resources import BY_DEVICE
 from orch_model.bounds.keys import INTERNAL_FIELDS, with_key
 from orch_model.enums import enum_word
+from orch_model.ingress.parsing import format_share
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
@@ -35,6 +36,7 @@ _SPELLINGS: Final[Mapping[str, Callable[[Any], object]]] = {
     "templated": lambda _: "golang",
     "nano_cpus": lambda value: f"{value / 1e9:.9f}".rstrip("0").rstrip("."),
     "proxy_protocol": lambda value: f"v{value}",
+    "traffic": format_share,
 }
 
 
@@ -108,6 +110,9 @@ class _Writer:
         for entry in networks.values():
             if aliases := [name for name in entry.pop("aliases", ()) if name != self._key(spec.annotations.name)]:
                 entry["aliases"] = aliases
+        for route in table.get("x-orch", {}).get("routes", ()):
+            if "certificate" in route:
+                route["certificate"] = self._declare("secrets", route["certificate"])
         rest = {
             "ports": [_port(port) for port in table.pop("ports", ())],
             "privileged": container.privileges.privileged,

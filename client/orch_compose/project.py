@@ -66,6 +66,8 @@ class Project:
     bound_volumes: dict[str, tuple[str, bool]] = field(default_factory=dict)
     #: Volumes with driver options, or with a driver other than the local one.
     volume_drivers: dict[str, VolumeDriverConfig] = field(default_factory=dict, repr=False)
+    #: The attribute path of each route, by host and path.
+    routes: dict[str, str] = field(default_factory=dict)
     used_networks: set[str] = field(default_factory=set)
     used_volumes: set[str] = field(default_factory=set)
     #: Whether the stack is only being validated, in which case secrets and configs need not be available.

@@ -13,11 +13,13 @@ from orch_compose.service.networks import read_attachments
 from orch_compose.service.ports import read_endpoint
 from orch_compose.service.relations import Relations
 from orch_compose.service.resources import read_resources
+from orch_compose.service.routes import read_canary, read_routes
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
 from orch_model.bounds.check import Violation, violations
 from orch_model.builds.spec import Build
 from orch_model.images.references import image_reference_problem
+from orch_model.ingress.rules import setting_problems
 from orch_model.labels import IMAGE_LABEL
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
@@ -53,7 +55,7 @@ def read_service(
     """Returns the spec and build of a service. The result is invalid if any error was reported."""
     earlier_problems = len(view.report.problems)
     _check_key(key, view, project)
-    deploy = view.view("deploy")
+    deploy, extension = view.view("deploy"), view.view("x-orch")
     build, image = _image(key, view, root, project)
     container = read_container(view, image, project)
     aliases = [*view.unique_strings("container_name"), *relations.aliases.get(key, ())]
@@ -63,7 +65,7 @@ def read_service(
         restart=read_restart(view, deploy) or _default_restart_policy(key, relations),
         placement=read_placement(view, deploy),
         networks=read_attachments(view, key, project, aliases),
-        disconnect_grace_ms=view.view("x-orch").duration_ms("disconnect_grace") or 0,
+        disconnect_grace_ms=extension.duration_ms("disconnect_grace") or 0,
     )
     log = read_log_options(view.view("logging"))
     if log is not None:
@@ -77,8 +79,13 @@ def read_service(
         rollback=read_update(deploy.view("rollback_config"), rollback=True),
         endpoint=read_endpoint(view, deploy, project),
         depends_on=_dependencies(key, view, root, project, relations),
+        canary=read_canary(extension),
+        idle_after_ms=extension.duration_ms("idle_after") or 0,
     )
+    spec.endpoint.routes.extend(read_routes(view, spec.endpoint.ports, project))
     if len(view.report.problems) == earlier_problems:
+        for setting, problem in setting_problems(spec):
+            extension.error(setting, problem)
         for violation in violations(spec):
             _report(view, violation)
     return spec, build

@@ -20,11 +20,17 @@ _KEYS: Final = {
         "update": "deploy.update_config",
         "rollback": "deploy.rollback_config",
         "endpoint": "",
+        "canary": "x-orch.canary",
+        "idle_after_ms": "x-orch.idle_after",
     },
     "Annotations": {"name": "/name"},
     "ServiceMode": {"replicated": "", "replicated_job": ""},
     "ReplicatedJobMode": {"total_completions": "replicas", "max_concurrent": "/x-orch.max_concurrent"},
-    "EndpointSpec": {"mode": "deploy.endpoint_mode", "proxy_protocol": "x-orch.proxy_protocol"},
+    "EndpointSpec": {
+        "mode": "deploy.endpoint_mode",
+        "proxy_protocol": "x-orch.proxy_protocol",
+        "routes": "x-orch.routes",
+    },
     "PortConfig": {"target_port": "target", "published_port": "published"},
     "TaskSpec": {
         "container": "",
@@ -97,6 +103,7 @@ INTERNAL_FIELDS: Final = frozenset(
     (
         "args_set", "entrypoint_set", "image_digest", "digest", "image_architecture", "platforms_from_image",
         "secret_id", "config_id", "grants", "force_update", "delay_remainder_ns", "create_on_only_node", "node_id",
+        "certificate_id",
     )
 )  # fmt: skip
 #: The keys that are the same in every message.

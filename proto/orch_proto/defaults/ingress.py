@@ -11,3 +11,4 @@ SERVICE_ROUTES: Final = _group.add("routes per service", 256, "count", "limit", 
 ROUTE_HOLD_MS: Final = _group.add(
     "time for which a request waits for a task", 30_000, "ms", "limit", "then it gets 503"
 )
+IDLE_AFTER_MIN_MS: Final = _group.add("shortest x-orch.idle_after", 1000, "ms", "limit", "HAProxy counts in seconds")

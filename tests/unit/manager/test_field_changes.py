@@ -24,7 +24,7 @@ services:
 LONG = "x" * 300
 #: Fields that no stack file sets, and keys below which the loader's table does not list the names.
 NOT_IN_FILES = re.compile(
-    r"name|standalone|autoscale|schedule|ordered|rebalance|canary|singleton_strict|pre_start|security_opt|blkio_config"
+    r"name|standalone|autoscale|schedule|ordered|rebalance|singleton_strict|pre_start|security_opt|blkio_config"
     r"|ulimits|extra_hosts|devices|platform\b|generic_resources|strategy|max_delay|progress_deadline"
     r"|volume\.driver|tmpfs\.options|(image|per_replica)$|networks\.target|depends_on\.service|storage_opt|driver_opts|ingress"
 )
@@ -50,6 +50,14 @@ def lines(old: ServiceSpec, new: ServiceSpec, names: dict[str, str] | None = Non
         ("", "deploy: {mode: global}", "deploy.mode: replicated -> global"),
         ("", "x-orch: {volume: any}", "x-orch.volume: pinned -> any"),
         ("", "stop_grace_period: 90s", "stop_grace_period:  -> 1m30s"),
+        ("expose: [80]", "expose: [80], x-orch: {routes: [a.test/x]}", "x-orch.routes[a.test/x]:  -> {port: 80}"),
+        ("", "x-orch: {canary: {}}", "x-orch.canary.replicas: 0 -> 1"),
+        (
+            "x-orch: {routes: a.test, canary: {traffic: 5%}}",
+            "x-orch: {routes: a.test, canary: {traffic: 12.5%}}",
+            "x-orch.canary.traffic: 5% -> 12.5%",
+        ),
+        ("x-orch: {routes: a.test}", "x-orch: {routes: a.test, idle_after: 15m}", "x-orch.idle_after:  -> 15m"),
         ("", "read_only: true", "read_only: false -> true"),
         ("", "command: []", "command:  -> []"),
         ("command: [sh, -c, a b]", "command: [sh, -c, a c]", 'command: [sh, -c, "a b"] -> [sh, -c, "a c"]'),

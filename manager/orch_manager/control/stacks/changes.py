@@ -13,11 +13,13 @@ from google.protobuf.message import Message
 
 from orch_model.bounds.keys import INTERNAL_FIELDS, with_key
 from orch_model.enums import enum_word
+from orch_model.ingress.parsing import format_share
+from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_proto import types_pb2
 from orch_proto.control_pb2 import FieldChange
 from orch_proto.specs_pb2 import ContainerSpec, ServiceMode, TaskSpec
-from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, ConfigReference, Mount, PortProtocol, SecretReference
+from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, ConfigReference, Mount, PortProtocol, Route, SecretReference
 from orch_support.units import format_duration_ms, format_size_bytes
 
 #: The service fields that tasks are created from. A placement change keeps tasks whose node still qualifies, and limits
@@ -31,6 +33,7 @@ _ENTRIES: Final[Mapping[str, tuple[Callable[[Any], str], tuple[str, ...]]]] = {
         lambda item: f"[{item.target_port}/{enum_word(PortProtocol, item.protocol or PORT_PROTOCOL_TCP)}]",
         ("target_port", "protocol"),
     ),
+    "Route": (lambda item: f"[{route_name(item)}]", ("host", "path")),
     "SecretReference": (lambda item: f".{item.secret_name}", ("secret_name",)),
     "ConfigReference": (lambda item: f".{item.config_name}", ("config_name",)),
     "NetworkAttachmentConfig": (lambda item: f".{item.target}", ("target",)),
@@ -47,6 +50,7 @@ _SPELLINGS: Final[Mapping[str, Callable[[Any], str]]] = {
     "non_recursive": lambda value: "disabled" if value else "enabled",
     "nano_cpus": lambda value: f"{value / 1e9:g}" if value else "",
     "proxy_protocol": lambda value: f"v{value}" if value else "",
+    "traffic": format_share,
 }
 _HIDDEN: Final = "(hidden)"
 _PLAIN: Final = re.compile(r"[^\s,\[\]{}\"']+")
@@ -128,6 +132,8 @@ def _derived_differences(path: str, key: str, old: Any, new: Any) -> Iterator[_D
         isinstance(old, ConfigReference) and old.config_id and old.config_id != new.config_id
     ):
         yield path, key, "old content", "new content"
+    elif isinstance(old, Route) and old.certificate == new.certificate and old.certificate_id != new.certificate_id:
+        yield path, f"{key}.certificate", "old content", "new content"
 
 
 def _pairs(values: Any) -> dict[str, str]:

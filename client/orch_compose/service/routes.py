@@ -1,0 +1,77 @@
+"""Parses ``x-orch.routes`` and ``x-orch.canary``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from orch_compose.project import Project
+from orch_compose.syntax.nodes import MapNode
+from orch_compose.syntax.view import MappingView
+from orch_model.ingress.parsing import parse_address, parse_host, parse_path, parse_share, tcp_ports, tcp_targets
+from orch_model.ingress.rules import route_problem, unknown_port
+from orch_model.ingress.syntax import route_name
+from orch_proto.specs_pb2 import CanaryConfig
+from orch_proto.types_pb2 import PortConfig, Route
+from orch_support.text import did_you_mean
+
+T = TypeVar("T")
+
+
+def read_routes(service: MappingView, ports: Sequence[PortConfig], project: Project) -> list[Route]:
+    """Returns a service's routes. If the file declares no port, the managers take it from the image."""
+    exposed = tcp_ports(service.strings("expose"))
+    declared = exposed or tcp_targets(ports)
+    routes = []
+    for node, path in service.view("x-orch").items("routes"):
+        view = MappingView(
+            node if isinstance(node, MapNode) else MapNode({"host": node}, node.mark), path, project.report
+        )
+        if (route := _read_route(view, project)) is None:
+            continue
+        name = route_name(route)
+        if problem := route_problem(route):
+            view.error("", problem)
+        elif (other := project.routes.setdefault(name, path)) != path:
+            view.error("", f"{name} is routed twice", f"{other} also has it", "remove one, or give one a path")
+        elif not route.port and not route.redirect and len(declared) > 1:
+            view.error("", unknown_port(route, declared, "`expose`" if exposed else "`ports`"))
+        elif not route.port and not route.redirect:
+            route.port = min(declared, default=0)
+        routes.append(route)
+    return routes
+
+
+def _read_route(view: MappingView, project: Project) -> Route | None:
+    errors = len(view.report.problems)
+    route = Route(port=view.integer("port", 1, 65535) or 0, strip_path=view.boolean("strip_path") or False)
+    if not view.has("host"):
+        view.error("host", "the host is missing", "", "write a name such as shop.example.com")
+    route.host, route.path = _parsed(view, "host", parse_address) or ("", "")
+    if route.path and view.has("path"):
+        view.error("path", "the path is given twice", "host also has one", "remove one")
+    route.path += _parsed(view, "path", parse_path) or ""
+    route.redirect = _parsed(view, "redirect", parse_host) or ""
+    if (key := view.text("certificate")) in project.secrets:
+        route.certificate = project.secrets[key].name
+    elif key is not None:
+        hint = did_you_mean(key, project.secrets) or "add a secret with the certificate chain and its key"
+        view.error("certificate", f"{key!r} is not defined", "it is not in the top-level `secrets:`", hint)
+    return route if len(view.report.problems) == errors else None
+
+
+def read_canary(extension: MappingView) -> CanaryConfig | None:
+    """Parses ``canary``. An empty mapping asks for one canary task."""
+    if not extension.has("canary"):
+        return None
+    view = extension.view("canary")
+    return CanaryConfig(replicas=view.integer("replicas", 1) or 1, traffic=_parsed(view, "traffic", parse_share))
+
+
+def _parsed(view: MappingView, key: str, parse: Callable[[str], T]) -> T | None:
+    text = view.text(key)
+    try:
+        return None if text is None else parse(text)
+    except ValueError as error:
+        view.error(key, f"{text!r} is not valid", str(error))
+        return None

@@ -1,0 +1,70 @@
+"""Reads routes and canaries as users write them in stack files, flags and labels."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterable
+
+from orch_model.ingress.syntax import is_valid_host, is_valid_path
+from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PortConfig
+
+
+def parse_address(text: str) -> tuple[str, str]:
+    """Returns the host and path of ``shop.example.com/api`` in normal form. It may be written as a URL.
+
+    Raises:
+        ValueError: the host or the path is not valid.
+    """
+    name, _, path = re.sub(r"(?i)^https?://", "", text.strip()).partition("/")
+    if match := re.fullmatch(r"[^:]+:(\d+)", name):
+        raise ValueError(f"routes are served on ports 80 and 443; set the route's port to {match[1]} for the tasks")
+    labels = unicodedata.normalize("NFKC", name).lower().removesuffix(".").split(".")
+    # The idna codec follows the standard of 2003, which turns some names into others, such as ß into ss.
+    host = ".".join(label if label.isascii() else f"xn--{label.encode('punycode').decode()}" for label in labels)
+    if not is_valid_host(host):
+        raise ValueError("a host is a DNS name such as shop.example.com, of letters, digits, hyphens and dots")
+    return host, parse_path(path)
+
+
+def parse_host(text: str) -> str:
+    """Like `parse_address`, for a host without a path."""
+    host, path = parse_address(text)
+    if path:
+        raise ValueError("expected a host without a path")
+    return host
+
+
+def parse_path(text: str) -> str:
+    """Returns a path with a slash before each segment. Raises ValueError if it is not valid."""
+    path = f"/{text.strip().strip('/')}".rstrip("/")
+    if not is_valid_path(path):
+        raise ValueError("a path such as /api has letters, digits and -._~ between slashes, and covers all below it")
+    return path
+
+
+def parse_share(text: str) -> float:
+    """Returns a percentage such as ``10%`` as a number from 0 to 1. Raises ValueError if it is not one."""
+    match = re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,3})?) ?%|0", text.strip())
+    if match is None or float(match[1] or 0) > 100:
+        raise ValueError("expected a percentage from 0% to 100%, such as 10%")
+    return float(match[1] or 0) / 100
+
+
+def format_share(share: float) -> str:
+    """The reverse of `parse_share`."""
+    return f"{round(share * 100, 3):g}%"
+
+
+def tcp_targets(ports: Iterable[PortConfig]) -> set[int]:
+    """Returns the tasks' side of the published TCP ports."""
+    return {port.target_port for port in ports if port.protocol in (0, PORT_PROTOCOL_TCP)}
+
+
+def tcp_ports(exposed: Iterable[str]) -> set[int]:
+    """Returns the TCP ports among entries of ``expose`` or ``EXPOSE``, such as ``80/tcp`` and ``8000-8010``."""
+    found: set[int] = set()
+    for entry in exposed:
+        if match := re.fullmatch(r"(?i)([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/tcp)?", entry.strip()):
+            found.update(port for port in (int(match[1]), int(match[2] or match[1])) if 0 < port < 2**16)
+    return found
