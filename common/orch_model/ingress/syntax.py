@@ -35,6 +35,16 @@ def is_wildcard(host: str) -> bool:
     return host.startswith("*.")
 
 
+def wildcard_of(host: str) -> str:
+    """Returns the wildcard that stands for a host."""
+    return f"*.{host.partition('.')[2]}"
+
+
+def serves(name: str, host: str) -> bool:
+    """Returns whether a name in a route or a certificate is the host, or its wildcard."""
+    return name in (host, wildcard_of(host))
+
+
 def is_local_host(host: str) -> bool:
     """Returns whether only the local CA can sign for a host."""
     return host.rpartition(".")[2] in LOCAL_DOMAINS

@@ -12,3 +12,6 @@ ROUTE_HOLD_MS: Final = _group.add(
     "time for which a request waits for a task", 30_000, "ms", "limit", "then it gets 503"
 )
 IDLE_AFTER_MIN_MS: Final = _group.add("shortest x-orch.idle_after", 1000, "ms", "limit", "HAProxy counts in seconds")
+OWN_CERTIFICATE_BYTES: Final = _group.add(
+    "chain and key of a route's own certificate", 15_000, "bytes", "limit", "HAProxy takes them in one command"
+)

@@ -1,0 +1,64 @@
+"""Reads the secret that a route names as its certificate. No message quotes the secret's content."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
+
+from orch_model.ingress.syntax import serves
+from orch_proto import defaults
+
+_UNREADABLE = (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion)
+
+
+class OwnCertificate(NamedTuple):
+    """A certificate that a user supplied."""
+
+    #: The chain and then the key, written anew, so that nothing else in the secret reaches HAProxy.
+    pem: bytes
+    leaf: x509.Certificate
+
+
+def read_own_certificate(data: bytes, host: str) -> OwnCertificate:
+    """Returns the certificate for a host in a secret's content. The caller checks its validity period.
+
+    Raises:
+        ValueError: it cannot be served. The message continues a sentence that starts with the secret's name.
+    """
+    try:
+        chain = x509.load_pem_x509_certificates(data)
+        public_keys = [item.public_key() for item in chain]
+    except _UNREADABLE:
+        raise ValueError("has no certificate in PEM format") from None
+    try:
+        # Validating a hostile RSA key can take minutes.
+        key = load_pem_private_key(data, None, unsafe_skip_rsa_key_validation=True)
+    except _UNREADABLE:
+        raise ValueError("has no private key in PEM format without a passphrase") from None
+    is_rsa = isinstance(key, rsa.RSAPrivateKey) and 2048 <= key.key_size <= 8192
+    is_ecdsa = isinstance(key, ec.EllipticCurvePrivateKey) and key.curve.name in ("secp256r1", "secp384r1", "secp521r1")
+    if not is_rsa and not is_ecdsa:
+        raise ValueError("has a key that is neither RSA with 2048 to 8192 bits nor ECDSA with a NIST curve")
+    if key.public_key() not in public_keys:
+        raise ValueError("has a private key that does not belong to its certificate")
+    leaf = chain.pop(public_keys.index(key.public_key()))
+    if not any(serves(name, host) for name in _names(leaf)):
+        raise ValueError(f"has a certificate that is not valid for {host}")
+    pem = b"".join(item.public_bytes(Encoding.PEM) for item in (leaf, *chain))
+    pem += key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    if len(pem) > defaults.OWN_CERTIFICATE_BYTES:
+        raise ValueError(f"has a chain and key of more than {defaults.OWN_CERTIFICATE_BYTES} bytes")
+    return OwnCertificate(pem, leaf)
+
+
+def _names(certificate: x509.Certificate) -> list[str]:
+    """Returns the subject alternative names. Browsers ignore the common name."""
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (ValueError, x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+        return []
+    return [name.lower() for name in names.get_values_for_type(x509.DNSName)]
