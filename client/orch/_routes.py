@@ -9,8 +9,8 @@ from orch._cluster import ClusterHandle
 from orch._connection.connection import Connection
 from orch._services import Services
 from orch_model.ingress.listing import ServiceRoute, service_routes
-from orch_proto.control_pb2 import Filter
-from orch_rpc.errors import NotFound
+from orch_proto.control_pb2 import Filter, ListTrafficRequest, RouteTraffic
+from orch_rpc.errors import NotFound, rpc_errors
 
 
 class Routes:
@@ -33,3 +33,17 @@ class Routes:
             return root.decode()
         advice = "it is created for the first route; deploy a service with `x-orch: {routes: [shop.localhost]}`"
         raise NotFound("cannot export the root of the local CA", "there is none yet", advice)
+
+    async def traffic(self, service: str = "") -> builtins.list[RouteTraffic]:
+        """Returns the requests of each route on all nodes, in total and by version of the tasks. Redirects have none.
+
+        The figures are up to one heartbeat period old. The totals start again when another manager becomes the leader.
+
+        Args:
+            service: a name or ID. The default is all services.
+
+        Raises:
+            NotFound: there is no such service.
+        """
+        with rpc_errors("read the requests of routes"):
+            return list((await self._connection.control.ListTraffic(ListTrafficRequest(service=service))).routes)

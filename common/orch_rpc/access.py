@@ -211,6 +211,7 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
     "ListDestinations": _read(Callers.ADMINS),
     "RemoveDestination": _write(Callers.ADMINS),
     "TestDestinations": _write(Callers.ADMINS),
+    "ListTraffic": _read(),
     "CallNodes": _write(
         Callers.READERS,
         variants=Variants(lambda request: request.call.WhichOneof("call") or "", _NODE_CALLS),

@@ -368,6 +368,7 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Control/ListDestinations": "list the notification destinations",
     "Control/RemoveDestination": _on_destination("remove", "a notification destination"),
     "Control/TestDestinations": _on_destination("test", "the notification destinations"),
+    "Control/ListTraffic": "show the requests of routes",
     "Control/CallNodes": lambda request, find: _on_node(request.call, request.node, find, "all nodes"),
     "Control/Logs": _logs,
     "Control/Exec": lambda request, _: task_action(request.start),

@@ -644,6 +644,142 @@ class RemoveStackResponse(_message.Message):
 Global___RemoveStackResponse: _TypeAlias = RemoveStackResponse  # noqa: Y015
 
 @_typing.final
+class ListTrafficRequest(_message.Message):
+    """---- traffic ---------------------------------------------------------------------------------------"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    """A name or ID. Empty for all services."""
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListTrafficRequest: _TypeAlias = ListTrafficRequest  # noqa: Y015
+
+@_typing.final
+class ListTrafficResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROUTES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteTraffic]:
+        """Every route that leads to tasks, by host and path."""
+
+    def __init__(
+        self,
+        *,
+        routes: _abc.Iterable[Global___RouteTraffic] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["routes", b"routes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListTrafficResponse: _TypeAlias = ListTrafficResponse  # noqa: Y015
+
+@_typing.final
+class RouteTraffic(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class VersionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        @_builtins.property
+        def value(self) -> Global___Traffic: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: Global___Traffic | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    VERSIONS_FIELD_NUMBER: _builtins.int
+    service_id: _builtins.str
+    host: _builtins.str
+    path: _builtins.str
+    @_builtins.property
+    def total(self) -> Global___Traffic:
+        """Includes the requests that reached no task."""
+
+    @_builtins.property
+    def versions(self) -> _containers.MessageMap[_builtins.int, Global___Traffic]:
+        """By the spec_version of the tasks. Only the last few versions that had requests."""
+
+    def __init__(
+        self,
+        *,
+        service_id: _builtins.str = ...,
+        host: _builtins.str = ...,
+        path: _builtins.str = ...,
+        total: Global___Traffic | None = ...,
+        versions: _abc.Mapping[_builtins.int, Global___Traffic] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["total", b"total"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "path", b"path", "service_id", b"service_id", "total", b"total", "versions", b"versions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RouteTraffic: _TypeAlias = RouteTraffic  # noqa: Y015
+
+@_typing.final
+class Traffic(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    REQUESTS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    ERRORS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    IN_FLIGHT_FIELD_NUMBER: _builtins.int
+    requests: _builtins.int
+    """The requests since this leader took over, and those of them that got a status of 500 or above."""
+    errors: _builtins.int
+    requests_per_second: _builtins.float
+    """The averages of the last 30 seconds."""
+    errors_per_second: _builtins.float
+    in_flight: _builtins.int
+    """The requests that were open at the nodes' last reports, including WebSockets and held requests."""
+    def __init__(
+        self,
+        *,
+        requests: _builtins.int = ...,
+        errors: _builtins.int = ...,
+        requests_per_second: _builtins.float = ...,
+        errors_per_second: _builtins.float = ...,
+        in_flight: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "errors_per_second", b"errors_per_second", "in_flight", b"in_flight", "requests", b"requests", "requests_per_second", b"requests_per_second"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Traffic: _TypeAlias = Traffic  # noqa: Y015
+
+@_typing.final
 class AddDestinationRequest(_message.Message):
     """---- notifications ---------------------------------------------------------------------------------"""
 

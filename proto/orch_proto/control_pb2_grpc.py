@@ -165,6 +165,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.DestinationRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.DestinationsResponse.FromString,
                 _registered_method=True)
+        self.ListTraffic = channel.unary_unary(
+                '/orch.v1.Control/ListTraffic',
+                request_serializer=orch__proto_dot_control__pb2.ListTrafficRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.ListTrafficResponse.FromString,
+                _registered_method=True)
         self.CallNodes = channel.unary_unary(
                 '/orch.v1.Control/CallNodes',
                 request_serializer=orch__proto_dot_control__pb2.CallNodesRequest.SerializeToString,
@@ -367,6 +372,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListTraffic(self, request, context):
+        """Returns the requests of each route on all nodes, which the leader keeps in memory.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CallNodes(self, request, context):
         """Sends a short request to one node or to all ready nodes.
         """
@@ -533,6 +545,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.TestDestinations,
                     request_deserializer=orch__proto_dot_control__pb2.DestinationRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.DestinationsResponse.SerializeToString,
+            ),
+            'ListTraffic': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListTraffic,
+                    request_deserializer=orch__proto_dot_control__pb2.ListTrafficRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.ListTrafficResponse.SerializeToString,
             ),
             'CallNodes': grpc.unary_unary_rpc_method_handler(
                     servicer.CallNodes,
@@ -1262,6 +1279,33 @@ class Control:
             '/orch.v1.Control/TestDestinations',
             orch__proto_dot_control__pb2.DestinationRequest.SerializeToString,
             orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListTraffic(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/ListTraffic',
+            orch__proto_dot_control__pb2.ListTrafficRequest.SerializeToString,
+            orch__proto_dot_control__pb2.ListTrafficResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -78,6 +78,8 @@ class ControlStub:
     RemoveDestination: _grpc.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]
     TestDestinations: _grpc.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]
     """Sends a test message to one destination, or without a name to all, and returns the results."""
+    ListTraffic: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListTrafficRequest, _control_pb2.ListTrafficResponse]
+    """Returns the requests of each route on all nodes, which the leader keeps in memory."""
     CallNodes: _grpc.UnaryUnaryMultiCallable[_control_pb2.CallNodesRequest, _control_pb2.CallNodesResponse]
     """Sends a short request to one node or to all ready nodes."""
     Logs: _grpc.UnaryStreamMultiCallable[_control_pb2.LogsRequest, _node_pb2.LogLines]
@@ -133,6 +135,8 @@ class ControlAsyncStub(ControlStub):
     RemoveDestination: _aio.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
     TestDestinations: _aio.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
     """Sends a test message to one destination, or without a name to all, and returns the results."""
+    ListTraffic: _aio.UnaryUnaryMultiCallable[_control_pb2.ListTrafficRequest, _control_pb2.ListTrafficResponse]  # type: ignore[assignment]
+    """Returns the requests of each route on all nodes, which the leader keeps in memory."""
     CallNodes: _aio.UnaryUnaryMultiCallable[_control_pb2.CallNodesRequest, _control_pb2.CallNodesResponse]  # type: ignore[assignment]
     """Sends a short request to one node or to all ready nodes."""
     Logs: _aio.UnaryStreamMultiCallable[_control_pb2.LogsRequest, _node_pb2.LogLines]  # type: ignore[assignment]
@@ -341,6 +345,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.DestinationsResponse, _abc.Awaitable[_control_pb2.DestinationsResponse]]:
         """Sends a test message to one destination, or without a name to all, and returns the results."""
+
+    @_abc_1.abstractmethod
+    def ListTraffic(
+        self,
+        request: _control_pb2.ListTrafficRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListTrafficResponse, _abc.Awaitable[_control_pb2.ListTrafficResponse]]:
+        """Returns the requests of each route on all nodes, which the leader keeps in memory."""
 
     @_abc_1.abstractmethod
     def CallNodes(

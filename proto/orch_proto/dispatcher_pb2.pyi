@@ -309,6 +309,8 @@ class AgentMessage(_message.Message):
     CALL_RESULT_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
     APPLIED_FIELD_NUMBER: _builtins.int
+    TRAFFIC_FIELD_NUMBER: _builtins.int
+    REQUESTS_HELD_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def open(self) -> Global___SessionOpen: ...
     @_builtins.property
@@ -323,6 +325,10 @@ class AgentMessage(_message.Message):
     def leaving(self) -> Global___Leaving: ...
     @_builtins.property
     def applied(self) -> Global___Applied: ...
+    @_builtins.property
+    def traffic(self) -> Global___TrafficReport: ...
+    @_builtins.property
+    def requests_held(self) -> Global___RequestsHeld: ...
     def __init__(
         self,
         *,
@@ -333,16 +339,108 @@ class AgentMessage(_message.Message):
         call_result: _node_pb2.NodeCallResult | None = ...,
         leaving: Global___Leaving | None = ...,
         applied: Global___Applied | None = ...,
+        traffic: Global___TrafficReport | None = ...,
+        requests_held: Global___RequestsHeld | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leaving", b"leaving", "message", b"message", "open", b"open", "statuses", b"statuses"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leaving", b"leaving", "message", b"message", "open", b"open", "requests_held", b"requests_held", "statuses", b"statuses", "traffic", b"traffic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leaving", b"leaving", "message", b"message", "open", b"open", "statuses", b"statuses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leaving", b"leaving", "message", b"message", "open", b"open", "requests_held", b"requests_held", "statuses", b"statuses", "traffic", b"traffic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["open", "heartbeat", "statuses", "description", "call_result", "leaving", "applied"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["open", "heartbeat", "statuses", "description", "call_result", "leaving", "applied", "traffic", "requests_held"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
 Global___AgentMessage: _TypeAlias = AgentMessage  # noqa: Y015
+
+@_typing.final
+class TrafficReport(_message.Message):
+    """What the proxy has counted since the previous report. A node that serves routes sends one in every heartbeat period."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PERIOD_MS_FIELD_NUMBER: _builtins.int
+    COUNTS_FIELD_NUMBER: _builtins.int
+    period_ms: _builtins.int
+    """The time since the previous report."""
+    @_builtins.property
+    def counts(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteCounts]:
+        """Only those with a figure above 0."""
+
+    def __init__(
+        self,
+        *,
+        period_ms: _builtins.int = ...,
+        counts: _abc.Iterable[Global___RouteCounts] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "period_ms", b"period_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TrafficReport: _TypeAlias = TrafficReport  # noqa: Y015
+
+@_typing.final
+class RouteCounts(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    IN_FLIGHT_FIELD_NUMBER: _builtins.int
+    service_id: _builtins.str
+    host: _builtins.str
+    path: _builtins.str
+    spec_version: _builtins.int
+    """0 for requests that reached no task."""
+    requests: _builtins.int
+    errors: _builtins.int
+    """The requests that got a status of 500 or above."""
+    in_flight: _builtins.int
+    """The requests that are open now."""
+    def __init__(
+        self,
+        *,
+        service_id: _builtins.str = ...,
+        host: _builtins.str = ...,
+        path: _builtins.str = ...,
+        spec_version: _builtins.int = ...,
+        requests: _builtins.int = ...,
+        errors: _builtins.int = ...,
+        in_flight: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "host", b"host", "in_flight", b"in_flight", "path", b"path", "requests", b"requests", "service_id", b"service_id", "spec_version", b"spec_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RouteCounts: _TypeAlias = RouteCounts  # noqa: Y015
+
+@_typing.final
+class RequestsHeld(_message.Message):
+    """Requests are waiting for a task of these services. Sent at once, and repeated while they wait."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        service_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["service_ids", b"service_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RequestsHeld: _TypeAlias = RequestsHeld  # noqa: Y015
 
 @_typing.final
 class Applied(_message.Message):

@@ -35,6 +35,7 @@ _READS: Final = frozenset(
         "PlanScale",
         "PlanUpdate",
         "DiffStack",
+        "ListTraffic",
         "RootStatus",
         "AuditLog",
         "NodeInfo",

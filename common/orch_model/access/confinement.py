@@ -273,6 +273,7 @@ _REQUESTS: Final[_Table] = {
     },
     "StackRollback": _allowed("to_version force"),
     "DiffStackRequest": _allowed("name from_version to_version"),
+    "ListTrafficRequest": _allowed("service"),
     "RemoveStackRequest": _allowed("name"),
     "CreateRequest": _allowed("spec credentials"),
     "UpdateRequest": _allowed("kind id version_index spec rollback restart pause resume credentials force"),

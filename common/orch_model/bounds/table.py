@@ -260,6 +260,7 @@ _CONTROL: Final[_Table] = {
     "RemoveRequest": {"reference": REFERENCE},
     "AddDestinationRequest": {"url": PATH, "name": WORD},
     "DestinationRequest": {"name": PATH},
+    "ListTrafficRequest": {"service": REFERENCE},
     "ShareNetworkRequest": {"network": REFERENCE, "stack_prefix": WORD},
     "ScaleServicesRequest": {"scales": Many(1000)},
     "ServiceScale": {"service": REFERENCE, "replicas": REPLICAS, "version_index": UINT64},
@@ -458,6 +459,14 @@ _NODES: Final[_Table] = {
         "protocol_version": UINT32,
     },
     "Heartbeat": {"sequence": SERIAL},
+    "TrafficReport": {"period_ms": DURATION, "counts": Many(defaults.TRAFFIC_REPORT_ITEMS)},
+    "RouteCounts": {
+        "service_id": WORD,
+        **_fields(NAME, "host path"),
+        "spec_version": SERIAL,
+        **_fields(UINT32, "requests errors in_flight"),
+    },
+    "RequestsHeld": {"service_ids": Many(defaults.TRAFFIC_REPORT_ITEMS, WORD)},
     "Applied": {"assignments": WORD},
     "StatusBatch": {
         "batch": SERIAL,

@@ -65,7 +65,14 @@ _KINDS: Final[Mapping[type, Kind]] = {
     VolumeSpec: Volume,
 }
 #: The handlers of these methods return only visible objects (see `ownership`).
-_FILTERED: Final = ("Control/Get", "Control/List", "Control/Watch", "Control/Events", "Control/ObjectEvents")
+_FILTERED: Final = (
+    "Control/Get",
+    "Control/List",
+    "Control/Watch",
+    "Control/Events",
+    "Control/ObjectEvents",
+    "Control/ListTraffic",
+)
 #: These methods do not access objects that belong to a stack.
 _UNSCOPED: Final = (
     "Control/ClusterInfo",

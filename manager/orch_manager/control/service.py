@@ -11,7 +11,7 @@ from typing import Any
 from orch_consensus.errors import DatastoreFull
 from orch_manager.audit.reader import AuditReader
 from orch_manager.authorization.lookup import resolve
-from orch_manager.authorization.ownership import hide_other_stacks
+from orch_manager.authorization.ownership import hide_other_stacks, is_visible
 from orch_manager.authorization.protection import Protection
 from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.destinations import DestinationApi
@@ -28,6 +28,7 @@ from orch_manager.control.volume_calls import VolumeCalls
 from orch_manager.control.volume_transfers.service import VolumeTransferApi
 from orch_manager.control.watching import watch
 from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.dispatcher.traffic import TrafficTable
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.events.reader import EventReader
 from orch_manager.migration.migrator import Migrator
@@ -38,7 +39,7 @@ from orch_model.nodes import READ_ONLY_CALLS, REPEATABLE_CALLS
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer
 from orch_proto.node_pb2 import LogLines, NodeCall, RelayOutput
-from orch_proto.objects_pb2 import Node
+from orch_proto.objects_pb2 import Node, Service
 from orch_rpc.access import Callers, category_of
 from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
@@ -66,6 +67,7 @@ class ControlService(ControlServicer):
         events: reads the events.
         migration: moves the state to another engine.
         destinations: handles the destinations of notifications.
+        traffic: the requests that nodes have reported.
     """
 
     def __init__(
@@ -83,6 +85,7 @@ class ControlService(ControlServicer):
         events: EventReader,
         migration: Migrator,
         destinations: DestinationApi,
+        traffic: TrafficTable,
     ) -> None:
         self._store = store
         self._stacks = stacks
@@ -96,6 +99,7 @@ class ControlService(ControlServicer):
         self._migration = migration
         self._events = events
         self._destinations = destinations
+        self._traffic = traffic
 
     async def _barrier(self, *, stale: bool) -> None:
         """Makes subsequent reads linearizable, unless the client accepts stale data."""
@@ -270,6 +274,17 @@ class ControlService(ControlServicer):
         return _Destinations(destinations=await self._destinations.test(request.name))
 
     # ---- nodes ---------------------------------------------------------------------------------------
+
+    async def ListTraffic(self, request: control.ListTrafficRequest, context: _Context) -> control.ListTrafficResponse:
+        """Returns the requests of the routes that the caller may see."""
+        del context
+        store = self._store
+
+        def visible() -> list[Service]:
+            services = [resolve(store, Service, request.service)] if request.service else store.all(Service)
+            return [service for service in services if service.spec.endpoint.routes and is_visible(store, service)]
+
+        return control.ListTrafficResponse(routes=self._traffic.routes(await in_thread(store, visible)))
 
     async def CallNodes(self, request: control.CallNodesRequest, context: _Context) -> control.CallNodesResponse:
         """Sends a short request to one node or to all ready nodes."""

@@ -18,6 +18,7 @@ from orch_manager.dispatcher.endpoints import EndpointCache, changes_endpoints, 
 from orch_manager.dispatcher.liveness import Liveness
 from orch_manager.dispatcher.returning_tasks import keep_tasks
 from orch_manager.dispatcher.session import AgentSession
+from orch_manager.dispatcher.traffic import TrafficTable
 from orch_manager.dispatcher.write_budget import WriteBudget
 from orch_manager.state import task_states
 from orch_manager.state.faults import Faults
@@ -76,6 +77,7 @@ class SessionRegistry:
         self.endpoints = EndpointCache(store, partial(self.faults.tolerate, "dispatcher"))
         self.budget = WriteBudget(store, clock)
         self.drains = DrainTracker()
+        self.traffic = TrafficTable(store, clock)
         self.sessions: dict[str, AgentSession] = {}
         self.dropped_statuses: Counter[str] = Counter()
         self.is_leader = False

@@ -81,6 +81,7 @@ _LEADER_READS: Final = (
     "Control/DiffStack",
     "Control/Logs",
     "Control/ListDestinations",
+    "Control/ListTraffic",
     "CA/NodeCertificateStatus",
     "CA/RootStatus",
     "CA/ListUsers",
@@ -120,6 +121,7 @@ _LEADER_WRITES: Final = (
 _NO_LEADER_CHECK: Final = frozenset(
     (
         "Control/Logs",
+        "Control/ListTraffic",
         "Control/CallNodes",
         "Control/Exec",
         "Control/SendToNode",

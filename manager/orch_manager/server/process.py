@@ -222,6 +222,7 @@ class Manager:
             events=events,
             migration=Migrator(self.store, self._migration),
             destinations=DestinationApi(self.store, self.notifier, self._ids),
+            traffic=self.registry.traffic,
         )
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids, run_dir=options.run_dir)
         self._dispatcher = DispatcherService(self.registry, self.leader, version=options.version)
