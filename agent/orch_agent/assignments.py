@@ -28,6 +28,10 @@ class AssignedObjects:
     services: dict[str, dispatcher.ServiceEndpoints] = field(default_factory=dict)
     #: The subnets of all overlay and bridge networks in the cluster.
     cluster_subnets: tuple[str, ...] = ()
+    #: The settings for serving routes, or None if this node does not serve them. It then ignores those of `services`.
+    ingress: dispatcher.AssignedIngress | None = None
+    #: The certificates of the routed hosts, by host. They have only `id` and `pem`.
+    certificates: dict[str, objects.HostCertificate] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -42,6 +46,9 @@ class AssignmentDelta:
     networks_removed: set[str] = field(default_factory=set)
     services: set[str] = field(default_factory=set)
     services_removed: dict[str, dispatcher.ServiceEndpoints] = field(default_factory=dict)
+    ingress_changed: bool = False
+    #: The hosts whose certificates were added, replaced or removed.
+    certificates: set[str] = field(default_factory=set)
 
 
 class Assignments:
@@ -75,7 +82,7 @@ class Assignments:
             return None
         parts, self._parts = self._parts, []
         delta = AssignmentDelta(complete=parts[0].type == dispatcher.ASSIGNMENT_SET_TYPE_COMPLETE)
-        before = self.assigned
+        before, ingress_before = self.assigned, self.assigned.ingress
         if delta.complete:
             self.assigned = AssignedObjects()
         for part in parts:
@@ -84,7 +91,12 @@ class Assignments:
         if received.HasField("cluster_subnets"):
             self.assigned.cluster_subnets = tuple(received.cluster_subnets.subnets)
             delta.subnets_changed = True
+        if received.HasField("policy"):
+            policy = received.policy
+            self.assigned.ingress = copy.deepcopy(policy.ingress) if policy.HasField("ingress") else None
+        delta.ingress_changed = self.assigned.ingress != ingress_before
         if delta.complete:
+            delta.certificates |= before.certificates.keys()
             delta.tasks_removed |= before.tasks.keys() - self.assigned.tasks.keys()
             delta.networks_removed = before.networks.keys() - self.assigned.networks.keys()
             delta.services_removed = {
@@ -116,6 +128,9 @@ class Assignments:
                 (delta.networks if remove else delta.networks_removed).discard(item.network.id)
             case "volume":
                 _put(assigned.volumes, item.volume.id, item.volume, remove=remove)
+            case "certificate":
+                _put(assigned.certificates, item.certificate.id, item.certificate, remove=remove)
+                delta.certificates.add(item.certificate.id)
             case "service":
                 key = item.service.service_id
                 old = assigned.services.get(key)

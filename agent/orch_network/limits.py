@@ -31,6 +31,9 @@ MAX_VNI: Final = (1 << 24) - 1
 VXLAN_PORT: Final = 4789
 MAX_ALIASES: Final = 64
 MAX_PORTS: Final = 8192
+#: The maximum number of task ports that routes reach. Half of the routers' ports stay free, so none is reused soon.
+MAX_ROUTE_TARGETS: Final = 32_000
+MAX_USER_ID: Final = (1 << 32) - 2
 MIN_MTU, MAX_MTU = 576, 65535
 #: RFC 8200. The kernel disables IPv6 on links with a smaller MTU.
 MIN_IPV6_MTU: Final = 1280
@@ -68,10 +71,10 @@ GATEWAY_ADDRESS6: Final = bytes.fromhex("fe80" + 13 * "00" + "01")
 #: Locally administered; the same on every router, so that a task's neighbour entry never changes.
 GATEWAY_MAC: Final = bytes.fromhex("026f72636801")
 UPLINK_POOL: Final = bytes((169, 254, 64, 0))
-#: Link-local /30 pairs between the node and its routers: 169.254.64.0 - 169.254.127.255, clear of 169.254.169.254.
+#: Link-local /29 subnets between the node and its routers: 169.254.64.0 - 169.254.127.255, clear of 169.254.169.254.
 UPLINK_PREFIX_LENGTH: Final = 18
 UPLINK_POOL6: Final = bytes.fromhex("fd6f726368010000" + 8 * "00")
-#: IPv6 uplinks use /126 pairs of unique local addresses (RFC 4193), because link-local ones are not forwarded.
+#: IPv6 uplinks use /125 subnets of unique local addresses (RFC 4193), because link-local ones are not forwarded.
 UPLINK_PREFIX_LENGTH6: Final = 64
 #: The cloud metadata addresses, which serve a node's credentials: the common IPv4 address, and the IPv6 addresses used
 #: by AWS and Google.

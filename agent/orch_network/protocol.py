@@ -42,6 +42,8 @@ OP_PORTS_KEEP = "ports_keep"
 OP_PORT_PATCH = "port_patch"
 OP_PORT_REMOVE = "port_remove"
 OP_PORTS_TRY = "ports_try"
+OP_TARGETS_SET = "route_targets_set"
+OP_TARGETS_KEEP = "route_targets_keep"
 OP_FLOWS_SETTLE = "flows_settle"
 OP_KEY = "encryption_key"
 OP_KEYS_SET = "encryption_keys_set"
@@ -422,6 +424,34 @@ def read_port_key(value: object, where: str = "port") -> tuple[str, str, int]:
     if key[0]:
         parse_address(key[0], f"{where}: host_ip")
     return key
+
+
+@dataclass(frozen=True, slots=True)
+class RouteTarget:
+    """A port of a task to which HAProxy sends requests.
+
+    ``network_id`` and ``address`` locate the task. They may be empty if the target is already known.
+    """
+
+    task_id: str
+    port: int
+    network_id: str = ""
+    address: str = ""
+
+
+def read_route_target(value: object, where: str = "target") -> RouteTarget:
+    """Parses and validates a route's target."""
+    fields = Fields(value, where)
+    target = RouteTarget(
+        task_id=fields.identifier("task_id"),
+        port=fields.integer("port", 1, 65535),
+        network_id=fields.optional_identifier("network_id"),
+        address=fields.text("address", ""),
+    )
+    fields.done()
+    if target.network_id:
+        parse_address(target.address, f"{where}: address")
+    return target
 
 
 def _read_endpoint_address(value: object, where: str) -> str:

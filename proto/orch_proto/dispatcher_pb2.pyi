@@ -1131,7 +1131,7 @@ class ServiceEndpoints(_message.Message):
     def ports(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.PortConfig]: ...
     @_builtins.property
     def mesh_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The data-path addresses of all nodes. Set if the service has ingress ports, since traffic can enter at any node."""
+        """The data-path addresses of all nodes. Set if the service has ingress ports or routes, which any node may serve."""
 
     @_builtins.property
     def data_path_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___DataPathKey]:
@@ -1139,7 +1139,7 @@ class ServiceEndpoints(_message.Message):
 
     @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Route]:
-        """Only for nodes that serve routes. The tasks are those on `ingress_network_id`."""
+        """Served by the nodes that have `AssignedPolicy.ingress`, from the endpoints with `takes_requests`."""
 
     @_builtins.property
     def canary(self) -> Global___CanaryShare:
@@ -1228,6 +1228,7 @@ class ServiceOnNetwork(_message.Message):
     SILENT_FIELD_NUMBER: _builtins.int
     VIRTUAL_IP6_FIELD_NUMBER: _builtins.int
     GUEST_FIELD_NUMBER: _builtins.int
+    CARRIES_ROUTES_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     virtual_ip: _builtins.str
     """Empty for dnsrr, and on a network without IPv4."""
@@ -1235,6 +1236,8 @@ class ServiceOnNetwork(_message.Message):
     """Empty for dnsrr, and on a network without IPv6."""
     guest: _builtins.bool
     """The network is shared with the service's stack prefix. Other stacks resolve only the service's full name."""
+    carries_routes: _builtins.bool
+    """Routes reach a task through this network, so the nodes that serve them need it."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Additional DNS names, such as "web"."""
@@ -1255,10 +1258,11 @@ class ServiceOnNetwork(_message.Message):
         silent: _abc.Iterable[Global___TaskEndpoint] | None = ...,
         virtual_ip6: _builtins.str = ...,
         guest: _builtins.bool = ...,
+        carries_routes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "endpoints", b"endpoints", "guest", b"guest", "network_id", b"network_id", "silent", b"silent", "virtual_ip", b"virtual_ip", "virtual_ip6", b"virtual_ip6"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "carries_routes", b"carries_routes", "endpoints", b"endpoints", "guest", b"guest", "network_id", b"network_id", "silent", b"silent", "virtual_ip", b"virtual_ip", "virtual_ip6", b"virtual_ip6"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1279,6 +1283,7 @@ class TaskEndpoint(_message.Message):
     DOMAINNAME_FIELD_NUMBER: _builtins.int
     STOPPING_FIELD_NUMBER: _builtins.int
     SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    TAKES_REQUESTS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     slot: _builtins.int
     address: _builtins.str
@@ -1296,6 +1301,8 @@ class TaskEndpoint(_message.Message):
     """The task has been told to stop, so its names no longer resolve."""
     spec_version: _builtins.int
     """Only set if the service has routes."""
+    takes_requests: _builtins.bool
+    """Routes reach the task at this endpoint. That is the same one of its endpoints for as long as it runs."""
     def __init__(
         self,
         *,
@@ -1310,10 +1317,11 @@ class TaskEndpoint(_message.Message):
         domainname: _builtins.str = ...,
         stopping: _builtins.bool = ...,
         spec_version: _builtins.int = ...,
+        takes_requests: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "data_path_address", b"data_path_address", "domainname", b"domainname", "given_hostname", b"given_hostname", "hostname", b"hostname", "node_id", b"node_id", "slot", b"slot", "spec_version", b"spec_version", "stopping", b"stopping", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "data_path_address", b"data_path_address", "domainname", b"domainname", "given_hostname", b"given_hostname", "hostname", b"hostname", "node_id", b"node_id", "slot", b"slot", "spec_version", b"spec_version", "stopping", b"stopping", "takes_requests", b"takes_requests", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -32,9 +32,9 @@ from orch_images.store import ImageStore
 from orch_images.tar import compression
 from orch_images.tar.reader import TarStream
 from orch_manager.admission import validation
-from orch_manager.control_loops.scheduler import constraints
 from orch_model.builds import expand, file_patterns, git_checkout, session
 from orch_model.images import platforms
+from orch_model.services import constraints
 from orch_model.templates import go_template
 from orch_model.templates.syntax import TemplateError
 from orch_network.dns import message

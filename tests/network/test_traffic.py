@@ -54,7 +54,7 @@ def test_routers_are_closed_to_tasks_of_other_networks(lab: Lab, net: NetworkCli
     lab.serve(lab.task_path("b"), "b", 80)
     net.ports_set([PublishedPort("tcp", 8080, "net2", "id-b", 80, endpoints=("10.0.2.5",))])
     with pytest.raises(OSError):  # noqa: PT011
-        call_echo(a, "169.254.64.6", 8080, timeout_s=0.5)
+        call_echo(a, "169.254.64.10", 8080, timeout_s=0.5)
     assert call_echo(a, lab.NODE_ADDRESS, 8080)["name"] == "b"
 
 

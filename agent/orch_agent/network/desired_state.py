@@ -99,7 +99,7 @@ def _direct_attachment(network: objects.Network) -> DirectSettings | None:
     return DirectSettings(kind, options.get("parent", ""), mode)
 
 
-def _is_reachable(endpoint: dispatcher.TaskEndpoint, local_node: LocalNode, *, spans: bool) -> bool:
+def is_reachable(endpoint: dispatcher.TaskEndpoint, local_node: LocalNode, *, spans: bool) -> bool:
     """Returns whether this node can reach a task. Connections to an unreachable endpoint would hang."""
     return endpoint.node_id == local_node.node_id or (spans and is_remote(endpoint, local_node))
 
@@ -152,7 +152,7 @@ def services_on_networks(
                 aliases=_task_aliases(endpoint),
             )
             for endpoint in endpoints
-            if network_id in direct or _is_reachable(endpoint, local_node, spans=network_id in spanning)
+            if network_id in direct or is_reachable(endpoint, local_node, spans=network_id in spanning)
         )
 
     return {
@@ -178,7 +178,7 @@ def services_on_networks(
                 address
                 for address in service.mesh_addresses
                 if attachment.network_id in spanning
-                and attachment.network_id == service.ingress_network_id
+                and (attachment.network_id == service.ingress_network_id or attachment.carries_routes)
                 and _is_peer_address(address, local_node)
             ),
             ports=tuple(
@@ -220,7 +220,7 @@ def published_ports(
             continue
         spans = ingress.network_id in spanning
         if not endpoints:
-            others = [endpoint for endpoint in ingress.endpoints if _is_reachable(endpoint, local_node, spans=spans)]
+            others = [endpoint for endpoint in ingress.endpoints if is_reachable(endpoint, local_node, spans=spans)]
             endpoints = [
                 endpoint for endpoint in others if endpoint.data_path_address not in local_node.silent
             ] or others

@@ -9,13 +9,14 @@ have been sent out of order.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from functools import partial
 
 from orch_agent.assignments import AssignedObjects, AssignmentDelta
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.faults import FaultBoundary
+from orch_agent.ingress.account import haproxy_account
 from orch_agent.network.desired_state import (
     LocalNode,
     desired_network,
@@ -25,6 +26,7 @@ from orch_agent.network.desired_state import (
     spans_nodes,
 )
 from orch_agent.network.port_conflicts import addresses_at
+from orch_agent.network.route_endpoints import RouteEndpoint, route_endpoints
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_builder.containers import step_containers
 from orch_model.network.features import DIRECT_DRIVERS
@@ -40,6 +42,8 @@ from orch_support import loggers
 SEND_INTERVAL_S = 0.02
 _SETTLE_INTERVAL_S = 0.005
 _ATTACH_TIMEOUT_S = 15.0
+#: The time after which `NetworkSync.on_flushed` is cancelled.
+HOOK_TIMEOUT_S = 30.0
 #: The interval between address checks for interfaces that have published ports.
 POLL_INTERVAL_S = 5.0
 log = loggers.get("network")
@@ -85,6 +89,17 @@ class NetworkSync:
         self._to_confirm = ""
         self._confirmed = ""
         self._has_confirmed = asyncio.Event()
+        #: Awaited after any assignment has reached the network process, and before it is confirmed. It gets the IDs of
+        #: the changed services that have or had routes, which may be none. Calls do not overlap, and do not delay the
+        #: network. If one fails or is cancelled, nothing is confirmed, and the next one gets its services too.
+        self.on_flushed: Callable[[set[str]], Awaitable[None]] | None = None
+        #: The tasks of each routed service, as far as the network process can already reach them.
+        self._route_endpoints: dict[str, list[RouteEndpoint]] = {}
+        self._services_with_targets: set[str] = set()
+        #: What `on_flushed` has not been told yet, and the assignment set that waits for it.
+        self._changed_routes: set[str] = set()
+        self._flushed = ""
+        self._has_flushed = asyncio.Event()
 
     async def connected(self) -> None:
         """Sends the full state after a connection is established, provided that assignments have arrived.
@@ -101,6 +116,7 @@ class NetworkSync:
                 # Tasks attach as soon as this returns, so networks that were assigned meanwhile must exist too.
                 while self._all_dirty:
                     await self._send_full_state()
+            self._has_flushed.set()
 
     async def _send_full_state(self) -> None:
         self._all_dirty = self._was_refused = False
@@ -117,12 +133,16 @@ class NetworkSync:
                 await self._send_about(network_id, protocol.OP_NETWORK_SET, network=protocol.to_json(network))
         by_network: dict[str, list[JsonObject]] = {network_id: [] for network_id in desired}
         self._sent_networks = {service.service_id: _network_ids(service) for service in assigned.services.values()}
-        for service in assigned.services.values():
+        sent_services = dict(assigned.services)
+        for service in sent_services.values():
             for network_id, known in self._on_networks(service).items():
                 if network_id in by_network:
                     by_network[network_id].append(protocol.to_json(known))
         for network_id, services in by_network.items():
             await self._send_services(network_id, services)
+        for service_id in self._route_endpoints.keys() | sent_services.keys():
+            self._record_routes(service_id, sent_services.get(service_id))
+        await self._send(protocol.OP_TARGETS_KEEP, ids=[*(self._route_endpoints.keys() | self._services_with_targets)])
         # Update ports first: a network cannot be removed while a port refers to it.
         self._sent_ports = self._desired_ports()
         present = await self._send(protocol.OP_STATUS)
@@ -283,8 +303,11 @@ class NetworkSync:
             if network is not None:
                 requests.append(self._start(protocol.OP_NETWORK_SET, {"network": protocol.to_json(network)}))
         self._dirty_services |= delta.services
+        if delta.ingress_changed:
+            self._dirty_services.update(key for key, service in assigned.services.items() if service.routes)
         for service_id, old in delta.services_removed.items():
             self._dirty_services.discard(service_id)
+            self._record_routes(service_id, None)
             requests.extend(self._start(*request) for request in self._port_requests(service_id))
             requests.extend(
                 self._start(protocol.OP_SERVICE_REMOVE, {"network_id": network_id, "service_id": service_id})
@@ -307,6 +330,11 @@ class NetworkSync:
 
     async def run(self) -> None:
         """Sends changed services and ports until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._send_changes())
+            group.create_task(self._confirm_changes())
+
+    async def _send_changes(self) -> None:
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -320,10 +348,75 @@ class NetworkSync:
                     await self._settle_flows()
             except LinkLost:
                 continue  # The full state is resent after reconnecting.
-            if confirm:
+            self._flushed = confirm or self._flushed
+            self._has_flushed.set()
+            await asyncio.sleep(SEND_INTERVAL_S)
+
+    async def _confirm_changes(self) -> None:
+        while True:
+            await self._has_flushed.wait()
+            self._has_flushed.clear()
+            confirm, self._flushed = self._flushed, ""
+            changed, self._changed_routes = self._changed_routes, set()
+            if not await self._call_hook(changed):
+                self._changed_routes |= changed
+                self._flushed = self._flushed or confirm
+            elif confirm:
                 self._confirmed = confirm
                 self._has_confirmed.set()
-            await asyncio.sleep(SEND_INTERVAL_S)
+
+    async def _call_hook(self, changed: set[str]) -> bool:
+        """Returns whether `on_flushed` succeeded."""
+        with FaultBoundary("routes"):
+            try:
+                async with asyncio.timeout(HOOK_TIMEOUT_S):
+                    if self.on_flushed is not None:
+                        await self.on_flushed(set(changed))
+            except (TimeoutError, LinkLost, LinkRefused) as error:
+                log.warning("network.routes_not_applied", why=str(error) or "it took too long")
+            else:
+                return True
+        return False
+
+    def _record_routes(self, service_id: str, service: dispatcher.ServiceEndpoints | None) -> None:
+        """Records a service as it was sent to the network process, or None if it was removed."""
+        if service is not None and service.routes and self._assigned_objects.ingress is not None:
+            self._route_endpoints[service_id] = route_endpoints(service, self._local_node, self._spanning())
+        elif self._route_endpoints.pop(service_id, None) is None:
+            return
+        self._changed_routes.add(service_id)
+
+    def route_endpoints(self, service_id: str) -> list[RouteEndpoint]:
+        """Returns the tasks of a service to which this node can send new requests."""
+        return self._route_endpoints.get(service_id, [])
+
+    async def set_route_targets(
+        self, service_id: str, targets: Collection[tuple[str, int]]
+    ) -> dict[tuple[str, int], str]:
+        """Replaces the (task ID, port) pairs of a service that HAProxy's user can connect to.
+
+        A target keeps its address while it is in the set, also after its task has left `route_endpoints`, and across
+        restarts of the agent and the network process.
+
+        Returns:
+            The address of each target, as ``IPV4:PORT`` or ``[IPV6]:PORT``. A new target is left out if its task is
+            not in `route_endpoints`, or if this node could not create the task's network.
+
+        Raises:
+            LinkLost: the network process does not respond. `on_flushed` is called when it is back.
+            LinkRefused: the node has too many targets.
+        """
+        places = {each.task_id: (each.network_id, each.address) for each in self.route_endpoints(service_id)}
+        wanted = list(dict.fromkeys(targets))
+        (self._services_with_targets.add if wanted else self._services_with_targets.discard)(service_id)
+        account = haproxy_account()
+        fields = {
+            "service_id": service_id,
+            "user_id": account.pw_uid if account else 0,
+            "targets": [protocol.to_json(protocol.RouteTarget(*each, *places.get(each[0], ()))) for each in wanted],
+        }
+        addresses = (await self._link.call(protocol.OP_TARGETS_SET, fields))["addresses"]
+        return {target: address for target, address in zip(wanted, addresses, strict=True) if address}
 
     async def reconcile(self) -> None:
         """Sends the complete state periodically, until cancelled.
@@ -367,6 +460,7 @@ class NetworkSync:
                 await self._send_about(
                     network_id, protocol.OP_SERVICE_PATCH, network_id=network_id, service=protocol.to_json(known)
                 )
+            self._record_routes(service_id, service)
             for operation, fields in self._port_requests(service_id):
                 if operation == protocol.OP_PORT_PATCH:
                     await self._send_about(fields["port"]["network_id"], operation, **fields)

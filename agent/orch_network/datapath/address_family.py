@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from orch_kernel import KernelError
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Family, Subnet, mac_of, parse_address, parse_subnet
 from orch_network.datapath.balancing import Changes, LoadBalancer
-from orch_network.datapath.rules import ROUTER_BACKENDS, ROUTER_PUBLISHED, Ruleset, router_ruleset
+from orch_network.datapath.rules import (
+    NODE_HOST,
+    ROUTE_HOST,
+    ROUTER_BACKENDS,
+    ROUTER_HOST,
+    ROUTER_PUBLISHED,
+    ROUTER_ROUTES,
+    UPLINK_HOST_BITS,
+    Ruleset,
+    router_ruleset,
+)
 from orch_network.datapath.tables import change_elements, install, repair_elements, repair_ruleset
 from orch_network.kernel import conntrack
 from orch_network.kernel.nftables import Nftables
@@ -18,17 +28,21 @@ from orch_network.protocol import Network
 
 @dataclass(frozen=True, slots=True)
 class Uplink:
-    """The link between the node and a router. It uses address pair number ``index`` of each family's pool."""
+    """The link between the node and a router. It uses subnet number ``index`` of each family's pool."""
 
     index: int
 
     def node_address(self, family: Family) -> bytes:
         """Returns the address of the node's end."""
-        return self._address(family, 1)
+        return self._address(family, NODE_HOST)
 
     def router_address(self, family: Family) -> bytes:
         """Returns the address of the router's end, which receives the traffic of published ports."""
-        return self._address(family, 2)
+        return self._address(family, ROUTER_HOST)
+
+    def route_address(self, family: Family) -> bytes:
+        """Returns the second address of the router's end, which receives HAProxy's connections."""
+        return self._address(family, ROUTE_HOST)
 
     @property
     def node_mac(self) -> bytes:
@@ -43,11 +57,13 @@ class Uplink:
     @staticmethod
     def prefix_length(family: Family) -> int:
         """Returns the prefix length of both ends."""
-        return family.bits - 2
+        return family.bits - UPLINK_HOST_BITS
 
     def _address(self, family: Family, host: int) -> bytes:
         pool = limits.UPLINK_POOL if family is IPV4 else limits.UPLINK_POOL6
-        return (int.from_bytes(pool, "big") + 4 * self.index + host).to_bytes(family.size_bytes, "big")
+        return (int.from_bytes(pool, "big") + (self.index << UPLINK_HOST_BITS) + host).to_bytes(
+            family.size_bytes, "big"
+        )
 
 
 class FamilyState:
@@ -63,6 +79,9 @@ class FamilyState:
         self.update(network)
         self.gateway = parse_address(family.pick(network.gateway, network.gateway6), "gateway", family)
         self.uplink_address = uplink.router_address(family)
+        self.route_address = uplink.route_address(family)
+        #: The desired elements of the map from the ports of `route_address` to tasks.
+        self.route_elements: dict[bytes, bytes] = {}
         self.next_hop = uplink.node_address(family)
         self.balancer = LoadBalancer(family)
         self.node_alias = b""
@@ -126,10 +145,19 @@ class FamilyState:
             # The table was edited by hand, so the delta does not apply. Fall back to a full comparison.
             self.repair_table()
 
+    def change_routes(self, removed: Collection[bytes], added: Mapping[bytes, bytes]) -> None:
+        """Removes some of `route_elements` and then adds others, in one atomic batch."""
+        before = {key: self.route_elements.pop(key) for key in (*removed, *added) if key in self.route_elements}
+        self.route_elements.update(added)
+        if before != added:
+            self.change({ROUTER_ROUTES: (before, added)})
+
     def repair_table(self) -> list[tuple[str, str]]:
         """Repairs rules and set elements. Returns the repairs as (kind, detail)."""
         repairs = [("router-table", text) for text in repair_ruleset(self._nftables, self.ruleset())]
-        elements = repair_elements(self._nftables, self.balancer.desired_elements())
+        elements = repair_elements(
+            self._nftables, {**self.balancer.desired_elements(), ROUTER_ROUTES: self.route_elements}
+        )
         self._doubts_all_ports |= bool(repairs or elements)
         return repairs + [("router-elements", text) for text in elements]
 

@@ -82,6 +82,7 @@ class Routing:
         desired = (
             ("lo", state.gateway, family.bits),
             (limits.ROUTER_UPLINK, state.uplink_address, self._uplink.prefix_length(family)),
+            (limits.ROUTER_UPLINK, state.route_address, self._uplink.prefix_length(family)),
         )
         for name, address, prefix_length in desired:
             link = links.get(name)

@@ -3,8 +3,10 @@
 The node and each router have one table per address family in use, with the same rules::
 
     node    published, published_at              -> the router of the port's network
+            route_users                          who may connect to the routers' addresses for routes
     router  backends   (VIP . slot)              -> task address
             published  (protocol . port . slot)  -> task address . port
+            routes     (protocol . port)         -> task address . port
             hairpin    (address . address)       tasks that may be their own backend
     task    127.0.0.11:53                        -> the DNS server's sockets
 """
@@ -35,6 +37,7 @@ from orch_network.kernel.nftables import (
     TYPE_IPV4_ADDR,
     TYPE_IPV6_ADDR,
     TYPE_MARK,
+    TYPE_UID,
     Chain,
     ElementSet,
     NftRule,
@@ -54,8 +57,15 @@ _METADATA = [parse_address(text, "metadata") for text in limits.METADATA_ADDRESS
 
 #: The node's maps from a port, or an address and port, to the router of the port's network.
 NODE_PUBLISHED, NODE_PUBLISHED_AT = "published", "published_at"
-#: The names of a router's two maps and its hairpin set.
-ROUTER_BACKENDS, ROUTER_PUBLISHED, ROUTER_HAIRPIN = "backends", "published", "hairpin"
+#: The node's set with HAProxy's user.
+NODE_ROUTE_USERS = "route_users"
+#: The names of a router's three maps and its hairpin set.
+ROUTER_BACKENDS, ROUTER_PUBLISHED, ROUTER_ROUTES, ROUTER_HAIRPIN = "backends", "published", "routes", "hairpin"
+
+#: The number of host bits in an uplink's subnet, and the hosts: the node, the router, and the router's second address.
+#: Routes use that one, so their ports cannot clash with published ones. The router's two differ only in the last bit.
+UPLINK_HOST_BITS = 3
+NODE_HOST, ROUTER_HOST, ROUTE_HOST = 1, 2, 3
 
 
 def _address_type(family: Family) -> int:
@@ -67,6 +77,7 @@ def _node_sets(family: Family) -> tuple[ElementSet, ...]:
     return (
         ElementSet(NODE_PUBLISHED, (TYPE_INET_PROTO, TYPE_INET_SERVICE), (address,)),
         ElementSet(NODE_PUBLISHED_AT, (address, TYPE_INET_PROTO, TYPE_INET_SERVICE), (address,)),
+        ElementSet(NODE_ROUTE_USERS, (TYPE_UID,)),
     )
 
 
@@ -75,6 +86,7 @@ def _router_sets(family: Family) -> tuple[ElementSet, ...]:
     return (
         ElementSet(ROUTER_BACKENDS, (address, TYPE_MARK), (address,)),
         ElementSet(ROUTER_PUBLISHED, (TYPE_INET_PROTO, TYPE_INET_SERVICE, TYPE_MARK), (address, TYPE_INET_SERVICE)),
+        ElementSet(ROUTER_ROUTES, (TYPE_INET_PROTO, TYPE_INET_SERVICE), (address, TYPE_INET_SERVICE)),
         ElementSet(ROUTER_HAIRPIN, (address, address)),
     )
 
@@ -100,6 +112,11 @@ def _filter(name: str, hook: int) -> Chain:
     return Chain(name, "filter", hook, PRIORITY_FILTER)
 
 
+def _sibling(uplink_address: bytes, host: int) -> bytes:
+    """Returns another address of a router's uplink."""
+    return uplink_address[:-1] + bytes((uplink_address[-1] - ROUTER_HOST + host,))
+
+
 def node_ruleset(family: Family) -> Ruleset:
     """Returns the node's table: published ports, masquerading, network isolation and the operator's chain."""
     after = R[family.words :]
@@ -110,6 +127,17 @@ def node_ruleset(family: Family) -> Ruleset:
     if family is IPV6:
         pool, length = (limits.UPLINK_POOL6, limits.UPLINK_PREFIX_LENGTH6)
     from_uplink_pool = (x.source_address(family, R0), x.in_subnet(R0, pool, length))
+    route_mask = (1 << family.bits) - (1 << family.bits - length) + (1 << UPLINK_HOST_BITS) - 1
+    to_route_address = (
+        *to_routers,
+        x.destination_address(family, R0),
+        x.masked(R0, route_mask.to_bytes(family.size_bytes, "big")),
+        x.equals(R0, pool[:-1] + bytes((ROUTE_HOST,))),
+    )
+    only_haproxy = (
+        _rule(*to_route_address, x.socket_user(R0), x.member(NODE_ROUTE_USERS, R0), x.accept()),
+        _rule(*to_route_address, x.is_new_connection(R0), x.reject_prohibited(family)),
+    )
     loopback_pool = (b"\x7f\0\0\0", 8) if family is IPV4 else (bytes(15) + b"\1", 128)
     publish = (
         _rule(
@@ -142,10 +170,12 @@ def node_ruleset(family: Family) -> Ruleset:
             (Chain(limits.USER_CHAIN), None),
             (_nat("prerouting", HOOK_PREROUTING, PRIORITY_DSTNAT), publish),
             (_nat("output", HOOK_OUTPUT, PRIORITY_DSTNAT), publish),
+            (_filter("routes", HOOK_OUTPUT), only_haproxy),
             *(((_filter("input", HOOK_INPUT), (keep_loopback_closed,)),) if family is IPV4 else ()),
             (
                 _filter("forward", HOOK_FORWARD),
                 (
+                    _rule(*to_route_address, x.drop()),
                     _rule(x.jump(limits.USER_CHAIN)),
                     # Published ports are the only way into a network, from outside or from another network.
                     _rule(*to_routers, x.is_new_connection(R0), x.is_untranslated(R0), x.drop()),
@@ -187,6 +217,7 @@ def router_ruleset(
     to_uplink = (x.output_link_name(R0), x.equals(R0, limits.ROUTER_UPLINK.encode() + b"\0"))
     from_tasks = (x.input_link_name(R0), x.equals(R0, limits.TASK_LINK_PREFIX.encode()))
     in_subnets = [x.in_subnet(R0, subnet.network, subnet.prefix_length) for subnet in subnets]
+    came_by_uplink = (x.original_destination(family, R0), x.in_subnet(R0, uplink_address, family.bits - 1))
     hide_source = (x.immediate(R2, uplink_address), x.source_nat(family, R2))
     # Mesh connections use the node's alias as their source, so that the remote router knows where to reply.
     mesh_replies: tuple[NftRule, ...] = ()
@@ -206,8 +237,7 @@ def router_ruleset(
             _rule(
                 x.output_link_name(R0),
                 x.equals(R0, limits.OVERLAY_LINK.encode() + b"\0"),
-                x.original_destination(family, R0),
-                x.equals(R0, uplink_address),
+                *came_by_uplink,
                 x.immediate(R2, underlay),
                 x.source_nat(family, R2),
             ),
@@ -247,8 +277,7 @@ def router_ruleset(
                     *anti_spoofing,
                     # An external client's address may be inside the subnet, but replies must still use the uplink.
                     _rule(
-                        x.original_destination(family, R0),
-                        x.equals(R0, uplink_address),
+                        *came_by_uplink,
                         x.is_reply(R0),
                         x.immediate(R0, REPLY_MARK.to_bytes(4, sys.byteorder)),
                         x.set_mark(R0),
@@ -267,6 +296,16 @@ def router_ruleset(
                         x.destination_port(R1),
                         x.random_slot(R2, limits.SLOTS),
                         x.lookup(ROUTER_PUBLISHED, R0, R0),
+                        x.destination_nat(family, R0, after[0]),
+                    ),
+                    # The source is checked here too, so that only the node gets in while its own table is missing.
+                    _rule(
+                        *from_uplink,
+                        *(x.destination_address(family, R0), x.equals(R0, _sibling(uplink_address, ROUTE_HOST))),
+                        *(x.source_address(family, R0), x.equals(R0, _sibling(uplink_address, NODE_HOST))),
+                        x.layer4_protocol(R0),
+                        x.destination_port(R1),
+                        x.lookup(ROUTER_ROUTES, R0, R0),
                         x.destination_nat(family, R0, after[0]),
                     ),
                     _rule(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import socket
+import sys
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from orch_kernel import KernelError
@@ -15,7 +16,14 @@ from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of, mac_of
 from orch_network.datapath.address_family import Uplink
 from orch_network.datapath.conntrack_timeouts import raise_timeouts
 from orch_network.datapath.router import Router
-from orch_network.datapath.rules import NODE_PUBLISHED, NODE_PUBLISHED_AT, Ruleset, node_ruleset, port_words
+from orch_network.datapath.rules import (
+    NODE_PUBLISHED,
+    NODE_PUBLISHED_AT,
+    NODE_ROUTE_USERS,
+    Ruleset,
+    node_ruleset,
+    port_words,
+)
 from orch_network.datapath.tables import change_elements, repair_elements, repair_ruleset
 from orch_network.errors import NetworkLimitExceeded
 from orch_network.host.port_reservations import PortReservations
@@ -42,7 +50,7 @@ def uplink_name(root: str, network_id: str) -> str:
 
 
 def free_uplink(used: Collection[int]) -> Uplink:
-    """Returns the lowest unused pair of uplink addresses."""
+    """Returns the lowest unused subnet for an uplink."""
     for index in range(limits.MAX_NETWORKS):
         if index not in used:
             return Uplink(index)
@@ -52,8 +60,9 @@ def free_uplink(used: Collection[int]) -> Uplink:
 class NodeTable:
     """The node's ``orch`` table for one address family, including its published ports."""
 
-    def __init__(self, nftables: Nftables) -> None:
+    def __init__(self, nftables: Nftables, route_users: Mapping[bytes, bytes]) -> None:
         self._nftables = nftables
+        self._route_users = route_users
         self._family = nftables.family
         self._ruleset: Ruleset = node_ruleset(self._family)
         self._elements: dict[str, dict[bytes, bytes]] = _empty_maps()
@@ -124,7 +133,8 @@ class NodeTable:
     def repair(self) -> list[tuple[str, str]]:
         """Repairs the table. Returns the repairs as (kind, detail)."""
         repairs = [("node-table", text) for text in repair_ruleset(self._nftables, self._ruleset)]
-        repairs += [("node-elements", text) for text in repair_elements(self._nftables, self._elements)]
+        desired = {**self._elements, NODE_ROUTE_USERS: self._route_users}
+        repairs += [("node-elements", text) for text in repair_elements(self._nftables, desired)]
         if repairs:
             # NAT rules only see a flow's first packet, so flows that started without them would never recover.
             conntrack.flush_untranslated(self._nftables.netlink, self._family, self._needs_translation)
@@ -179,7 +189,8 @@ class HostNetwork:
     def __init__(self) -> None:
         self._link = NetlinkSocket(NETLINK_ROUTE)
         self._nftables = Nftables()
-        self._tables = {IPV4: NodeTable(self._nftables)}
+        self._route_users: dict[bytes, bytes] = {}
+        self._tables = {IPV4: NodeTable(self._nftables, self._route_users)}
         self.reservations = PortReservations()
 
     def close(self) -> None:
@@ -206,7 +217,7 @@ class HostNetwork:
         self._configure(router, self._index(router.link_name))
 
     def _add_ipv6(self) -> None:
-        self._tables[IPV6] = NodeTable(self._nftables.for_family(IPV6))
+        self._tables[IPV6] = NodeTable(self._nftables.for_family(IPV6), self._route_users)
         self._nftables.invalidate()
 
     def create_vxlan(self, router: Router, vxlan_netlink: NetlinkSocket | None = None) -> None:
@@ -348,6 +359,15 @@ class HostNetwork:
                 repairs.append(("taken-port", f"port {port.published}/{port.protocol} became free and was published"))
         return repairs
 
+    def allow_route_user(self, user_id: int, *, apply: bool = True) -> None:
+        """Sets the only user that may connect to the routers' addresses for routes, now or at the next repair."""
+        if (key := user_id.to_bytes(4, sys.byteorder)) not in self._route_users:
+            self._route_users.clear()
+            self._route_users[key] = b""
+            self._nftables.invalidate()
+            if apply:
+                self.repair_table()
+
     def repair_table(self) -> list[tuple[str, str]]:
         """Repairs the node's tables. Returns the repairs as (kind, detail)."""
         if self._nftables.is_in_sync():
@@ -418,9 +438,9 @@ def _uplink_addresses(router: Router) -> list[tuple[bytes, int]]:
 
 
 def _uplink_neighbours(router: Router, index: int) -> list[rt.Neighbour]:
-    """Returns the router's static IPv6 neighbour entry, which replaces neighbour discovery."""
-    desired = rt.Neighbour(index, router.uplink.router_address(IPV6), router.uplink.router_mac)
-    return [desired] if router.has_ipv6 else []
+    """Returns the router's static IPv6 neighbour entries, which replace neighbour discovery."""
+    addresses = (router.uplink.router_address(IPV6), router.uplink.route_address(IPV6)) if router.has_ipv6 else ()
+    return [rt.Neighbour(index, address, router.uplink.router_mac) for address in addresses]
 
 
 def _uplink_routes(router: Router, index: int) -> list[rt.Route]:

@@ -17,7 +17,7 @@ REG_VERDICT = 0
 #: The sixteen 32-bit registers.
 REG = tuple(range(8, 24))
 
-NF_DROP = 0
+NF_DROP, _NF_ACCEPT = 0, 1
 _NFT_JUMP = -3
 PROTOCOL_TCP, PROTOCOL_UDP, PROTOCOL_SCTP = 6, 17, 132
 
@@ -93,6 +93,11 @@ def input_link_name(register: int) -> bytes:
 def output_link_name(register: int) -> bytes:
     """Loads ``oifname`` (16 bytes)."""
     return _expression("meta", _u32(2, 7), _u32(1, register))
+
+
+def socket_user(register: int) -> bytes:
+    """Loads ``meta skuid``. The rule stops if the packet has no local socket."""
+    return _expression("meta", _u32(2, 10), _u32(1, register))
 
 
 def connection_state(register: int) -> bytes:
@@ -229,6 +234,11 @@ def masquerade() -> bytes:
 def drop() -> bytes:
     """Drops the packet."""
     return _verdict(NF_DROP)
+
+
+def accept() -> bytes:
+    """Ends the chain and lets the packet pass."""
+    return _verdict(_NF_ACCEPT)
 
 
 def jump(chain: str) -> bytes:

@@ -52,6 +52,7 @@ from orch_network.protocol import Network, Task
 from orch_network.proxy.config import ProxyConfigWriter
 from orch_network.server.cluster_subnets import ClusterSubnets
 from orch_network.server.flows import FlowFlusher
+from orch_network.server.route_targets import RouteTargets
 from orch_network.server.services import Services
 from orch_network.store import DesiredStateStore
 
@@ -122,6 +123,7 @@ class NetworkController:
             find_router=self.router,
             flush_flows=self.flows.schedule,
         )
+        self.route_targets = RouteTargets(store, self.node, self.routers)
         self._pending_attaches: list[tuple[Task, FreshNamespace]] = []
         self._refill: Timer | None = None
         os.makedirs(paths.namespaces, mode=0o700, exist_ok=True)

@@ -15,6 +15,7 @@ from orch_network.protocol import (
     read_node_key,
     read_port,
     read_port_key,
+    read_route_target,
     read_service,
     read_task,
 )
@@ -115,6 +116,20 @@ def _service_operations(controller: NetworkController) -> dict[str, Operation]:
         controller.services.remove(network_id, service_id)
         return _DONE
 
+    def targets_set(message: dict[str, Any]) -> OperationResult:
+        fields = Fields(message, protocol.OP_TARGETS_SET)
+        service_id, user_id = fields.identifier("service_id"), fields.integer("user_id", 0, limits.MAX_USER_ID)
+        targets = fields.objects("targets", limits.MAX_ROUTE_TARGETS, read_route_target)
+        fields.done()
+        return OperationResult({"addresses": controller.route_targets.replace(service_id, targets, user_id)})
+
+    def targets_keep(message: dict[str, Any]) -> OperationResult:
+        fields = Fields(message, protocol.OP_TARGETS_KEEP)
+        ids = fields.objects("ids", limits.MAX_ROUTE_TARGETS, _read_id)
+        fields.done()
+        controller.route_targets.retain(ids)
+        return _DONE
+
     def flows_settle(message: dict[str, Any]) -> OperationResult:
         Fields(message, "flows_settle").done()
         return OperationResult({"settled": controller.flows.flush_now()})
@@ -124,6 +139,8 @@ def _service_operations(controller: NetworkController) -> dict[str, Operation]:
         protocol.OP_SERVICES_KEEP: services_keep,
         protocol.OP_SERVICE_PATCH: service_patch,
         protocol.OP_SERVICE_REMOVE: service_remove,
+        protocol.OP_TARGETS_SET: targets_set,
+        protocol.OP_TARGETS_KEEP: targets_keep,
         protocol.OP_FLOWS_SETTLE: flows_settle,
     }
 

@@ -91,6 +91,7 @@ def _restore_services(controller: NetworkController) -> None:
     for network_id, router in controller.routers.items():
         router.restore(services.get(network_id, ()), controller.publisher.for_network(network_id))
     controller.publisher.restore()
+    controller.route_targets.restore()
 
 
 def _restore_task(controller: NetworkController, task: Task, inherited_fds: dict[str, int]) -> None:

@@ -6,9 +6,9 @@ task again.
 
 from __future__ import annotations
 
-from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.store.tables import StoreReader
 from orch_model.ids import ID_LENGTH
+from orch_model.services.constraints import first_violated
 from orch_model.templates.placeholders import NodeFacts, expand, hostname_problem
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import ServiceSpec

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.state.quotas import (
     Usage,
     all_quotas,
@@ -17,6 +16,7 @@ from orch_manager.state.quotas import (
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
+from orch_model.services.constraints import first_violated
 from orch_model.services.modes import concurrent_tasks, is_global
 from orch_proto.control_pb2 import QuotaUsage
 from orch_proto.objects_pb2 import Node, Service

@@ -23,10 +23,10 @@ from orch_manager.admission.reservations import check_reservations
 from orch_manager.admission.standalone import check_standalone
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import check_attachments
-from orch_manager.control_loops.scheduler.constraints import preference_problem
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.volume_options import inherit_drivers, restore_passwords
 from orch_manager.store.tables import StoreReader
+from orch_model.services.constraints import preference_problem
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec

@@ -18,7 +18,6 @@ from google.protobuf.message import DecodeError
 from orch_manager.admission import network_drivers
 from orch_manager.admission.hostnames import SAMPLE_NODE, sample_task
 from orch_manager.control_loops.allocator.addresses import AllocationError, check_subnet
-from orch_manager.control_loops.scheduler.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model.access.paths import path_problems
 from orch_model.access.task_access import API_ROLES, socket_access
 from orch_model.generic_resources import reservation_problems
@@ -27,6 +26,7 @@ from orch_model.limits import STACK_NAME, spec_size_problems, stack_size_problem
 from orch_model.network.published_ports import ClusterPorts, PortIndex, host_port_of, is_interface_name
 from orch_model.network.routes import Subnet
 from orch_model.nodes import NODE_ATTRIBUTES
+from orch_model.services.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_problems
 from orch_model.services.modes import JOB_MODES, concurrent_tasks
 from orch_model.templates.files import template_problem

@@ -11,7 +11,6 @@ from functools import cached_property, lru_cache
 from typing import Any, Final
 
 from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
-from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.state.objects import cluster_rules, referenced_ids
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.schema import StoreObject
@@ -23,6 +22,7 @@ from orch_model.access.shared_data import SharedData
 from orch_model.images.image_mounts import all_images, image_mounts
 from orch_model.images.references import can_pin
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_job
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX, is_local_driver
 from orch_proto.node_pb2 import NodeCall

@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import has_lost_its_copy, has_started, record_starts
 from orch_manager.store.store import Store
@@ -18,6 +17,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model import generic_resources
 from orch_model.ids import ID_LENGTH
 from orch_model.services import restart
+from orch_model.services.constraints import first_violated
 from orch_model.services.task_counts import is_on_node
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import Replacement, StatusBatch, TaskStatusUpdate

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_manager.control_loops.scheduler.constraints import ConstraintSyntaxError, parse
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
 from orch_manager.state import task_states
 from orch_model import compatibility
+from orch_model.services.constraints import ConstraintSyntaxError, parse
 from orch_proto.objects_pb2 import Node, NodeState, Task
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole
 from orch_proto.types_pb2 import PortConfig, PublishMode

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from orch_manager.authorization.ownership import out_of_scope, owns, owns_name
 from orch_manager.authorization.protection import Protection
-from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state import task_states
@@ -15,6 +14,7 @@ from orch_manager.state.objects import cluster_rules
 from orch_manager.state.volume_copies import CURRENT, copy_on, local_volumes, node_name, require_room
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
+from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_standalone
 from orch_model.services.task_counts import is_on_node
 from orch_model.templates.placeholders import NodeFacts, expand, slot_name

@@ -8,8 +8,8 @@ also leave a node that was removed, no longer meets their constraints, or stays 
 from __future__ import annotations
 
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
-from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.state import task_states
+from orch_model.services.constraints import first_violated
 from orch_model.services.slots import given_up_at_ms
 from orch_proto.objects_pb2 import NodeState, Task
 from orch_proto.specs_pb2 import NodeAvailability

@@ -28,11 +28,11 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetHandover,
 )
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
-from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import stays_with_volumes
 from orch_model.services import restart
+from orch_model.services.constraints import first_violated
 from orch_model.services.modes import Slot, concurrent_tasks, is_global, slot_of
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Final
 
-from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.control_loops.scheduler.filters import (
     FILTERS,
     Requirements,
@@ -18,6 +17,7 @@ from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.control_loops.scheduler.volumes import Site
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import LEFT_BEHIND, SUPERSEDED, UNUSED, is_replica, local_volumes
+from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_standalone
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Refusal, Task, VolumeCopy

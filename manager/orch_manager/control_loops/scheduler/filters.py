@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, host_ports
 from orch_manager.state import task_states
 from orch_model.access import privileges
@@ -17,6 +16,7 @@ from orch_model.images.platforms import can_run, normal_architecture
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network import features
 from orch_model.network.published_ports import HostPort
+from orch_model.services.constraints import first_violated
 from orch_model.volumes.drivers import missing_plugin
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Refusal, Task

@@ -6,7 +6,6 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
-from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, place
 from orch_manager.control_loops.scheduler.quotas import within_quotas
@@ -17,6 +16,7 @@ from orch_manager.state.volume_copies import expected_volumes
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.services.constraints import first_violated
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Node, Service, Task, VolumeCopy
 

@@ -14,7 +14,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from orch_manager.control_loops.scheduler.affinity import Affinities, Affinity
-from orch_manager.control_loops.scheduler.constraints import preference_value
 from orch_manager.control_loops.scheduler.filters import (
     Requirements,
     explain,
@@ -27,6 +26,7 @@ from orch_manager.control_loops.scheduler.filters import (
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state.faults import attempt
 from orch_manager.state.volume_copies import local_volumes, volume_sources
+from orch_model.services.constraints import preference_value
 from orch_model.services.modes import slot_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Refusal, Task
