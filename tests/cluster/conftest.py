@@ -12,6 +12,7 @@ import pytest
 
 import leaks
 from cluster.playground_driver import Playground, unique_subnet
+from cluster.route_lab import Lab, route_lab
 from cluster.shared_playgrounds import build_test_image, running_playground
 
 
@@ -73,3 +74,17 @@ def talker(trio: Playground) -> str:
     (context / "Dockerfile").write_text('FROM test:1\nCOPY talker /bin/talker\nCMD ["talker"]\n')
     trio.orch("image", "build", "--tag", "talker:1", str(context))
     return "talker:1"
+
+
+@pytest.fixture(scope="module")
+def module_lab(trio: Playground) -> Iterator[Lab]:
+    """`trio` with a CA of its own for one module. Use `lab`."""
+    with route_lab(trio) as created:
+        yield created
+
+
+@pytest.fixture
+def lab(module_lab: Lab) -> Iterator[Lab]:
+    """Three nodes that order certificates from pebble. Teardown removes all stacks."""
+    yield module_lab
+    module_lab.remove_stacks()

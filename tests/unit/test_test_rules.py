@@ -20,6 +20,7 @@ STOPWATCHES = {
     "cluster/load.py": "reports when requests failed",
     "cluster/test_load.py": "orders failed requests and the failure of a node",
     "cluster/test_playground.py": "checks a delay that it injected",
+    "cluster/web_clients.py": "reports how long requests took",
     "faults/scenario.py": "reports how long a recovery took",
     "guest/test_rolling_reboot.py": "prints how long a reboot took",
     "simulation/agents.py": "uses a virtual clock",
