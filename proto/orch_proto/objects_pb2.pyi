@@ -1130,6 +1130,7 @@ class Task(_message.Message):
     EXPECTED_VOLUMES_FIELD_NUMBER: _builtins.int
     HANDOVER_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     AWAITS_PROXY_FIELD_NUMBER: _builtins.int
+    FINISHES_REQUESTS_FIELD_NUMBER: _builtins.int
     STOP_FIRST_REASON_FIELD_NUMBER: _builtins.int
     OWNER_NAME_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
@@ -1165,6 +1166,8 @@ class Task(_message.Message):
     """Since when the task has been due to stop, but keeps running until another one can take over. Otherwise 0."""
     awaits_proxy: _builtins.bool
     """The stopping task keeps serving until a proxy that polls the Docker API can have noticed."""
+    finishes_requests: _builtins.bool
+    """The stopping task may be answering requests to its service's routes. Set only in assignments."""
     stop_first_reason: _builtins.str
     """Why the slot's old task was stopped before this one ran, although the service asks for start-first."""
     owner_name: _builtins.str
@@ -1223,13 +1226,14 @@ class Task(_message.Message):
         expected_volumes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         handover_since_unix_ms: _builtins.int = ...,
         awaits_proxy: _builtins.bool = ...,
+        finishes_requests: _builtins.bool = ...,
         stop_first_reason: _builtins.str = ...,
         owner_name: _builtins.str = ...,
         refusals: _abc.Iterable[Global___Refusal] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "refusals", b"refusals", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "refusals", b"refusals", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__job_iteration: _TypeAlias = _typing.Literal["job_iteration"]  # noqa: Y015
     _WhichOneofArgType__job_iteration: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration"]  # noqa: Y015

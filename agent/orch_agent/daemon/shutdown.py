@@ -70,7 +70,7 @@ class NodeShutdown:
         """
         log.info("node.stopping", reason=enum_word(objects.NodeStopReason, reason))
         # Requests that this node is forwarding to other nodes need its network for a moment longer.
-        forward_until = time.monotonic() + (defaults.STOP_DELAY_MS / 1000 if self._network.published() else 0)
+        forward_until = time.monotonic() + (defaults.STOP_DELAY_MS / 1000 if self._network.is_forwarding else 0)
         self._network.close_ports()
         self._session.announce_stop(reason)
         await _wait_until(lambda: self._is_drain_ordered() or self._worker.is_offline, _LEADER_WAIT_S)

@@ -532,6 +532,11 @@ class NetworkSync:
         self._dirty_services |= self._sent_ports.keys()
         self._wake.set()
 
+    @property
+    def is_forwarding(self) -> bool:
+        """Whether this node has published ports or serves routes."""
+        return bool(self._sent_ports or self._route_endpoints)
+
     def published(self) -> list[protocol.PublishedPort]:
         """Returns the ports sent to the network process, with the host addresses that were originally requested."""
         return [port for ports in self._sent_ports.values() for port in ports.values()]

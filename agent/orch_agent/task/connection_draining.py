@@ -2,13 +2,22 @@
 
 The leader reports when all nodes have removed the task from load balancing. Without a leader, the task waits for
 `defaults.STOP_DELAY_MS`. A task with a fixed stop delay waits for that instead.
+
+Requests to routes get longer. After that time, a task that has some waits only for clients outside its own networks.
 """
 
 from __future__ import annotations
 
 import asyncio
+import sys
+from collections.abc import Collection
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_interface
 from pathlib import Path
 from typing import Final
+
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Task
 
 _POLL_INTERVAL_S: Final = 0.05
 #: A socket table larger than this is assumed to contain connections.
@@ -30,19 +39,29 @@ class ConnectionDrain:
         self._at_once = self._at_once or at_once
         self._drained.set()
 
-    async def wait(self, pid: int) -> None:
+    async def wait(self, task: Task, pid: int) -> None:
         """Waits until the task may be stopped. The caller must apply a timeout.
 
         Args:
+            task: the task.
             pid: a process in the task's network namespace.
         """
-        await self._drained.wait()
-        while not self._at_once and await asyncio.to_thread(has_clients, pid):  # noqa: ASYNC110 -- there is no event to wait for
+        with suppress(TimeoutError):
+            async with asyncio.timeout(defaults.STOP_DELAY_MS / 1000):
+                await self._drained.wait()
+                await self._wait_for_clients(pid)
+                return
+        if task.finishes_requests:
+            own = ["127.0.0.0/8", "::1", *(address for network in task.networks for address in network.addresses)]
+            await self._wait_for_clients(pid, [ip_interface(address).network for address in own])
+
+    async def _wait_for_clients(self, pid: int, ignored: Collection[IPv4Network | IPv6Network] = ()) -> None:
+        while not self._at_once and await asyncio.to_thread(has_clients, pid, ignored):  # noqa: ASYNC110 -- there is no event to wait for
             await asyncio.sleep(_POLL_INTERVAL_S)
 
 
-def has_clients(pid: int) -> bool:
-    """Returns whether a listening TCP port in a process's network namespace has clients. False if it has exited."""
+def has_clients(pid: int, ignored: Collection[IPv4Network | IPv6Network] = ()) -> bool:
+    """Returns whether a listening TCP port in a process's network namespace has clients outside `ignored`."""
     listening: set[str] = set()
     connected: set[str] = set()
     for name in ("tcp", "tcp6"):
@@ -54,10 +73,19 @@ def has_clients(pid: int) -> bool:
         if len(table) == _TABLE_BYTES:
             return True
         for line in table.splitlines()[1:]:
-            _, local, _, state = line.split(maxsplit=4)[:4]
+            _, local, remote, state = line.split(maxsplit=4)[:4]
             port = local.rpartition(":")[2]
             if state == _LISTEN:
                 listening.add(port)
-            elif state in _OPEN:
+            elif state in _OPEN and port not in connected and not any(_address(remote) in each for each in ignored):
                 connected.add(port)
     return not listening.isdisjoint(connected)
+
+
+def _address(text: str) -> IPv4Address | IPv6Address:
+    """Parses ADDRESS:PORT from a socket table, where an address consists of 32-bit words in the host's byte order."""
+    digits = text.partition(":")[0]
+    packed = b"".join(int(digits[at : at + 8], 16).to_bytes(4, sys.byteorder) for at in range(0, len(digits), 8))
+    if len(digits) == 8:
+        return IPv4Address(packed)
+    return IPv6Address(packed).ipv4_mapped or IPv6Address(packed)

@@ -455,7 +455,7 @@ class TaskController:
             return await self._has_exited()
         if not self.task.networks:
             return False
-        draining = asyncio.get_running_loop().create_task(self.drain.wait(self.status.container.pid))
+        draining = asyncio.get_running_loop().create_task(self.drain.wait(self.task, self.status.container.pid))
         try:
             waiting: set[asyncio.Future[Any]] = {self._exit, draining}
             await asyncio.wait(waiting, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)

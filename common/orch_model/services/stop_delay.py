@@ -32,5 +32,6 @@ def fixed_stop_delay_ms(task: Task) -> int | None:
 
 def longest_stop_delay_ms(task: Task) -> int:
     """Returns the longest time between the order to stop and the task's ``pre_stop`` hooks."""
-    fixed_ms = fixed_stop_delay_ms(task)
-    return defaults.STOP_DELAY_MS if fixed_ms is None else fixed_ms
+    if (fixed_ms := fixed_stop_delay_ms(task)) is not None:
+        return fixed_ms
+    return defaults.ROUTE_STOP_DELAY_MS if task.finishes_requests else defaults.STOP_DELAY_MS

@@ -1,7 +1,8 @@
 """Computes incremental assignments for one node: its tasks and only the objects that they need.
 
 A task stays assigned until it is deleted, so that its logs and exit status remain available. Its secrets, configs and
-networks are withdrawn as soon as it finishes.
+networks are withdrawn as soon as it finishes. A node that serves routes also gets their services, networks and
+certificates.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from orch_manager.dispatcher.endpoints import EndpointCache, routing_mesh_network
+from orch_manager.dispatcher.routes import ingress_settings, takes_requests
 from orch_manager.state import task_states
 from orch_manager.state.objects import cluster_rules
 from orch_manager.state.quotas import all_quotas, owner_name
@@ -29,7 +31,7 @@ from orch_proto.dispatcher_pb2 import (
     ClusterSubnets,
     ServiceEndpoints,
 )
-from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
+from orch_proto.objects_pb2 import Cluster, Config, HostCertificate, Network, Node, Secret, Service, Task
 
 _UPDATE: Final = AssignmentAction.ASSIGNMENT_ACTION_UPDATE
 _REMOVE: Final = AssignmentAction.ASSIGNMENT_ACTION_REMOVE
@@ -79,8 +81,9 @@ class NodeAssignments:
         self._users: Counter[Key] = Counter()
         self._objects: dict[Key, int] = {}
         self._services: dict[str, ServiceEndpoints] = {}
-        #: The ingress network assigned to this node for each service with published ports.
-        self._meshed: dict[str, str] = {}
+        #: What this node needs for the published ports and routes of each service.
+        self._service_needs: dict[str, frozenset[Key]] = {}
+        self._serves_routes = False
         self._subnets: ClusterSubnets | None = None
         self._policy: AssignedPolicy | None = None
         self._dirty_tasks: dict[str, None] = {}
@@ -91,7 +94,10 @@ class NodeAssignments:
         """Marks everything as changed, at the start of a session or after lost events."""
         self._dirty_tasks.update(dict.fromkeys(task.id for task in self._reader.find(Task, node_id=self._node_id)))
         self._dirty_tasks.update(dict.fromkeys(self._tasks))
-        self._dirty_objects.update(dict.fromkeys(self._objects))
+        self._dirty_objects.update(dict.fromkeys([*self._objects, *self._users]))
+        self._mark_services()
+
+    def _mark_services(self) -> None:
         self._dirty_services.update(dict.fromkeys(service.id for service in self._reader.all(Service)))
         self._dirty_services.update(dict.fromkeys(self._services))
 
@@ -103,7 +109,7 @@ class NodeAssignments:
                 return False
             self._dirty_tasks[object_id] = None
             return True
-        if (kind, object_id) in self._objects:
+        if (kind, object_id) in self._objects or (kind is HostCertificate and (kind, object_id) in self._users):
             self._dirty_objects[(kind, object_id)] = None
             return True
         return kind is Network  # every node needs the subnets of all networks
@@ -117,7 +123,10 @@ class NodeAssignments:
         """Returns the node's policy rules, or None if they have not changed since the last call."""
         node = self._reader.get(Node, self._node_id) or Node()
         port = next((cluster.spec.network.data_path_port for cluster in self._reader.all(Cluster)), 0)
-        policy = AssignedPolicy(cluster=cluster_rules(self._reader), node=node.spec.policy, data_path_port=port)
+        ingress = ingress_settings(self._reader, self._node_id)
+        policy = AssignedPolicy(
+            cluster=cluster_rules(self._reader), node=node.spec.policy, data_path_port=port, ingress=ingress
+        )
         policy.quotas.extend(all_quotas(self._reader))
         before, self._policy = self._policy, policy
         return None if before == self._policy else self._policy
@@ -159,7 +168,7 @@ class NodeAssignments:
             await self._endpoints.fill(list(self._dirty_services))
 
     def _interested(self, endpoints: ServiceEndpoints) -> bool:
-        return bool(endpoints.ports) or any(
+        return bool(endpoints.ports or (endpoints.routes and self._serves_routes)) or any(
             self._users[(Network, on_network.network_id)] > 0 for on_network in endpoints.networks
         )
 
@@ -170,34 +179,43 @@ class NodeAssignments:
             with_services: if False, service changes are deferred unless the node's networks have changed. A task must
                 be able to find its peers when it starts.
         """
+        if self._serves_routes != (ingress_settings(self._reader, self._node_id) is not None):
+            self._serves_routes, with_services = not self._serves_routes, True
+            self._mark_services()
         # Sharing a network changes the names of its services.
         touched: dict[Key, None] = {key: None for key in self._dirty_objects if key[0] is Network}
         tasks = [change for task_id in self._dirty_tasks if (change := self._task_change(task_id, touched))]
         self._dirty_tasks.clear()
         with_services = with_services or any(kind is Network for kind, _ in touched)
         if with_services:
-            self._touch_meshed_networks(touched)
+            self._touch_service_needs(touched)
         updated_objects, removed_objects = self._object_changes(touched)
         services = self._service_changes(touched) if with_services else []
         return [*updated_objects, *tasks, *services, *removed_objects]
 
-    def _touch_meshed_networks(self, touched: dict[Key, None]) -> None:
-        """Assigns the networks behind ingress ports, which every node needs even if it has no tasks on them."""
+    def _touch_service_needs(self, touched: dict[Key, None]) -> None:
+        """Assigns what ingress ports and routes need, even if the node has no tasks of their services."""
         for service_id in self._dirty_services:
             endpoints = self._endpoints.get(service_id)
-            after = routing_mesh_network(endpoints) if endpoints is not None else ""
-            network = self._reader.get(Network, after) if after else None
-            if network is None or not network.ipam.pools:
-                after = ""
-            before = self._meshed.pop(service_id, "")
-            if after:
-                self._meshed[service_id] = after
-            if after == before:
-                continue
-            for network_id, change in ((after, 1), (before, -1)):
-                if network_id:
-                    self._users[(Network, network_id)] += change
-                    touched[(Network, network_id)] = None
+            needs = self._needs_of_service(endpoints) if endpoints is not None else frozenset()
+            self._count_users(self._service_needs.pop(service_id, frozenset()), needs, touched)
+            if needs:
+                self._service_needs[service_id] = needs
+
+    def _needs_of_service(self, endpoints: ServiceEndpoints) -> frozenset[Key]:
+        network_ids = {routing_mesh_network(endpoints)} - {""}
+        keys: set[Key] = set()
+        if self._serves_routes and endpoints.routes:
+            network_ids.update(on.network_id for on in endpoints.networks if on.carries_routes)
+            keys.update((HostCertificate, route.host) for route in endpoints.routes)
+        networks = (self._reader.get(Network, network_id) for network_id in network_ids)
+        keys.update((Network, network.id) for network in networks if network is not None and network.ipam.pools)
+        return frozenset(keys)
+
+    def _count_users(self, before: frozenset[Key], after: frozenset[Key], touched: dict[Key, None]) -> None:
+        for key in before ^ after:
+            self._users[key] += 1 if key in after else -1
+            touched[key] = None
 
     def _task_change(self, task_id: str, touched: dict[Key, None]) -> AssignmentChange | None:
         task = self._reader.get(Task, task_id)
@@ -208,12 +226,7 @@ class NodeAssignments:
             needs = before  # the task is still sent, because its node would otherwise stop it
         if needs:
             self._needs[task_id] = needs
-        for key in needs - before:
-            self._users[key] += 1
-            touched[key] = None
-        for key in before - needs:
-            self._users[key] -= 1
-            touched[key] = None
+        self._count_users(before, needs, touched)
         if task is None or not own:
             if self._tasks.pop(task_id, None) is None:
                 return None
@@ -223,6 +236,8 @@ class NodeAssignments:
         self._tasks[task_id] = _orders(task)
         change = AssignmentChange(action=_UPDATE, assignment=Assignment(task=task))
         change.assignment.task.owner_name = owner_name(self._reader, task)
+        if not task_states.should_run(task):
+            change.assignment.task.finishes_requests = takes_requests(self._reader.get(Service, task.service_id))
         return change
 
     def _object_changes(self, touched: dict[Key, None]) -> tuple[list[AssignmentChange], list[AssignmentChange]]:
@@ -230,8 +245,7 @@ class NodeAssignments:
         for key in [*touched, *self._dirty_objects]:
             kind, object_id = key
             item = self._reader.get(kind, object_id)
-            if self._users[key] > 0 and item is not None:
-                version = item.meta.version_index
+            if self._users[key] > 0 and item is not None and (version := _version(item)) is not None:
                 if self._objects.get(key) != version:
                     self._objects[key] = version
                     updated_objects.append(AssignmentChange(action=_UPDATE, assignment=_wrap(item)))
@@ -263,7 +277,16 @@ class NodeAssignments:
         return result
 
 
+def _version(item: StoreObject) -> int | None:
+    """Returns a number that changes whenever nodes need the object again, or None if it has nothing for them."""
+    if isinstance(item, HostCertificate):
+        return hash(item.pem) if item.pem else None
+    return item.meta.version_index
+
+
 def _wrap(item: StoreObject) -> Assignment:
+    if isinstance(item, HostCertificate):
+        return Assignment(certificate=HostCertificate(id=item.id, pem=item.pem))
     if isinstance(item, Network):
         return Assignment(network=item)
     if isinstance(item, Secret):

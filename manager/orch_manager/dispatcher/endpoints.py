@@ -8,6 +8,7 @@ from functools import cache, partial
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+from orch_manager.dispatcher.routes import route_network, takes_requests
 from orch_manager.state import task_states
 from orch_manager.state.faults import tolerate
 from orch_manager.state.objects import is_guest, joined_networks
@@ -75,6 +76,10 @@ def describe(reader: StoreReader, service: Service, entries: dict[str, _TaskEntr
         ports=service.endpoint.ports,
         proxy_protocol=spec.endpoint.proxy_protocol,
     )
+    if spec.endpoint.routes and not service.pending_delete:
+        description.routes.extend(spec.endpoint.routes)
+        description.idle_after_ms = spec.idle_after_ms
+        description.is_idle = bool(service.idle_since_unix_ms)
     addresses: dict[str, list[str]] = {}
     for vip in service.endpoint.virtual_ips:
         addresses.setdefault(vip.network_id, []).append(vip.address)
@@ -91,16 +96,31 @@ def describe(reader: StoreReader, service: Service, entries: dict[str, _TaskEntr
         on_network[network.id] = description.networks.add(
             network_id=network.id, virtual_ip=ipv4, virtual_ip6=ipv6, aliases=list(aliases)
         )
+    is_routed, route_network_of = takes_requests(service), cache(partial(route_network, reader))
+    # The service's own network stays on the nodes while it has no tasks, so that the first one is reachable at once.
+    carriers = {route_network_of(tuple(on_network))} if is_routed else set()
     for entry in _refreshed(reader, service, {} if entries is None else entries):
         for network_id, endpoint in entry.endpoints.items():
             if network_id not in on_network:
                 on_network[network_id] = _former_network(reader, network_id, description, short)
             if endpoint is not None and (listed := on_network[network_id]) is not None:
-                (listed.endpoints if entry.gets_traffic else listed.silent).append(endpoint)
+                (endpoints := listed.endpoints if entry.gets_traffic else listed.silent).append(endpoint)
+                if is_routed and network_id == route_network_of(tuple(entry.endpoints)):
+                    endpoints[-1].takes_requests, endpoints[-1].spec_version = True, entry.task.spec_version
+                    carriers.add(network_id)
     for on in description.networks:
+        on.carries_routes = on.network_id in carriers
         on.guest = is_guest(reader, service, reader.get(Network, on.network_id) or Network())
     description.ingress_network_id = _ingress_network(reader, description)
-    if routing_mesh_network(description):
+    _add_nodes(reader, description)
+    if description.ByteSize() > defaults.MESSAGE_BYTES // 2:
+        raise ValueError("its endpoints are too large to send to the nodes")
+    return description
+
+
+def _add_nodes(reader: StoreReader, description: ServiceEndpoints) -> None:
+    """Adds the addresses and keys of the nodes that may exchange traffic with a service's tasks."""
+    if routing_mesh_network(description) or any(on.carries_routes for on in description.networks):
         nodes = (node.description.data_path_address for node in reader.all(Node))
         description.mesh_addresses.extend(sorted({address for address in nodes if address}))
     if any(network.spec.encrypted for on in description.networks if (network := reader.get(Network, on.network_id))):
@@ -109,14 +129,11 @@ def describe(reader: StoreReader, service: Service, entries: dict[str, _TaskEntr
             for node in sorted(reader.all(Node), key=lambda node: node.id)
             if node.description.data_path_key
         )
-    if description.ByteSize() > defaults.MESSAGE_BYTES // 2:
-        raise ValueError("its endpoints are too large to send to the nodes")
-    return description
 
 
 def _concerns_others(network: Network, description: ServiceEndpoints) -> bool:
-    """Returns whether other nodes need a service's tasks on a network. Ingress carries only published ports."""
-    return not network.spec.ingress or bool(description.ports)
+    """Returns whether other nodes need a service's tasks on a network. Ingress carries only ports and routes."""
+    return not network.spec.ingress or bool(description.ports or description.routes)
 
 
 def _former_network(
@@ -255,7 +272,7 @@ def changes_endpoints(old: Task | None, new: Task | None) -> bool:
     return _endpoint_state(old) != _endpoint_state(new)
 
 
-def _endpoint_state(task: Task | None) -> tuple[bool, bool] | None:
+def _endpoint_state(task: Task | None) -> tuple[bool, bool, int] | None:
     if task is None or not _is_on_network(task):
         return None
-    return gets_traffic(task), task_states.should_run(task)
+    return gets_traffic(task), task_states.should_run(task), task.spec_version

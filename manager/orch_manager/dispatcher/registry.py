@@ -35,6 +35,7 @@ from orch_proto.objects_pb2 import (
     NODE_STOP_REASON_NONE,
     Cluster,
     Config,
+    HostCertificate,
     Network,
     Node,
     NodeDescription,
@@ -103,7 +104,7 @@ class SessionRegistry:
         self.is_leader = True
         self._attach_deadline_s = self.clock.monotonic_s() + defaults.AGENT_ATTACH_WAIT_MS / 1000
         try:
-            with self.store.watch(Task, Service, Network, Node, Secret, Config, Cluster) as watch:
+            with self.store.watch(Task, Service, Network, Node, Secret, Config, Cluster, HostCertificate) as watch:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(self._follow(watch), name="dispatcher-changes")
                     group.create_task(self._mark_overdue(), name="dispatcher-liveness")
@@ -163,6 +164,9 @@ class SessionRegistry:
             return
         if event.kind is Service:
             self._service_changed(event.object_id)
+            if isinstance(new, Service) and isinstance(old, Service) and new.pending_delete > old.pending_delete:
+                for draining in filter(_is_draining, self.store.find(Task, service_id=new.id)):
+                    self._notify_drained(draining.node_id, [draining.id], at_once=True)
             return
         if event.kind is Cluster:
             self._cluster_changed()
@@ -247,9 +251,10 @@ class SessionRegistry:
         if not isinstance(old, Node) or _data_path(old) != _data_path(event.new):
             self._data_paths_changed()
         session = self.sessions.get(event.object_id)
-        if session is not None and isinstance(old, Node) and _concerns_node(old, event.new):
-            session.send(ManagerMessage(node=event.new))
-            session.mark_assignments()  # the policy may have changed
+        if session is not None and isinstance(old, Node):
+            if _concerns_node(old, event.new):
+                session.send(ManagerMessage(node=event.new))
+            session.mark_assignments()  # its policy may have changed, or whether it serves routes
 
     def _node_removed(self, node_id: str) -> None:
         self.liveness.forget(node_id)

@@ -82,6 +82,13 @@ STOP_DELAY_MS: Final = _group.add(
     "limit",
     "the longest wait for connections to close before the stop signal; usually much shorter",
 )
+ROUTE_STOP_DELAY_MS: Final = _group.add(
+    "connection draining for routes",
+    30_000,
+    "ms",
+    "limit",
+    "slow requests can finish; only an open WebSocket or stream takes all of it",
+)
 PROXY_STOP_DELAY_MS: Final = _group.add(
     "x-orch.stop_delay behind Traefik",
     20_000,

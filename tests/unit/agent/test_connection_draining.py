@@ -107,7 +107,7 @@ def test_only_incoming_connections_count_as_clients() -> None:
             assert has_clients(os.getpid())
             drain = ConnectionDrain()
             drain.mark_drained(at_once=False)
-            waiting = asyncio.create_task(drain.wait(os.getpid()))
+            waiting = asyncio.create_task(drain.wait(objects.Task(), os.getpid()))
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(asyncio.shield(waiting), 0.2)
             drain.mark_drained(at_once=True)
