@@ -6,15 +6,18 @@ import asyncio
 import os
 import signal
 import socket
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 
 import pytest
 from google.protobuf import text_format
 
+from orch_agent.task import connection_draining
 from orch_agent.task.connection_draining import ConnectionDrain, has_clients
-from orch_model.services.stop_delay import has_polling_proxy
+from orch_model.services.stop_delay import has_polling_proxy, longest_stop_delay_ms
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Task
 from unit.agent.scripted import make_harness, play
 
 
@@ -107,7 +110,7 @@ def test_only_incoming_connections_count_as_clients() -> None:
             assert has_clients(os.getpid())
             drain = ConnectionDrain()
             drain.mark_drained(at_once=False)
-            waiting = asyncio.create_task(drain.wait(objects.Task(), os.getpid()))
+            waiting = asyncio.create_task(drain.wait(Task(), os.getpid()))
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(asyncio.shield(waiting), 0.2)
             drain.mark_drained(at_once=True)
@@ -118,3 +121,43 @@ def test_only_incoming_connections_count_as_clients() -> None:
 
     play(scenario)
     assert not has_clients(1 << 30), "an exited process has no clients"
+
+
+@pytest.mark.parametrize(
+    ("listen", "connect", "subnet"),
+    [("127.0.0.1", "127.0.0.1", "127.0.0.0/8"), ("::", "127.0.0.1", "127.0.0.0/8"), ("::1", "::1", "::1")],
+)
+def test_clients_are_told_apart_by_address(listen: str, connect: str, subnet: str) -> None:
+    """Clients in a subnet can be ignored, in both families and on a socket for both."""
+    family = socket.AF_INET6 if ":" in listen else socket.AF_INET
+    server = socket.create_server((listen, 0), family=family, dualstack_ipv6=listen == "::")
+    with server, socket.create_connection((connect, server.getsockname()[1])):
+        assert has_clients(os.getpid(), [ip_network("10.0.0.0/8"), ip_network("fd00::/8")])
+        assert not has_clients(os.getpid(), [ip_network(subnet), ip_network("0.0.0.0/0"), ip_network("::1")])
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_requests_to_routes_outlast_the_usual_delay(monkeypatch: pytest.MonkeyPatch, is_confirmed: bool) -> None:  # noqa: FBT001
+    """The proxy's connection keeps a routed task running. A neighbour's idle one, or a lost confirmation, does not."""
+    monkeypatch.setattr(defaults, "STOP_DELAY_MS", 10)
+    clients = [ip_address("10.0.1.9"), ip_address("169.254.64.1")]
+    monkeypatch.setattr(
+        connection_draining,
+        "has_clients",
+        lambda _pid, ignored: any(all(client not in subnet for subnet in ignored) for client in clients),
+    )
+
+    async def scenario() -> None:
+        task, drain = Task(), ConnectionDrain()
+        task.networks.add(addresses=["10.0.1.5/24"])
+        if is_confirmed:
+            drain.mark_drained(at_once=False)
+        await drain.wait(task, 1)
+        task.finishes_requests = True
+        assert longest_stop_delay_ms(task) == defaults.ROUTE_STOP_DELAY_MS
+        waiting = asyncio.create_task(drain.wait(task, 1))
+        assert not (await asyncio.wait({waiting}, timeout=0.1))[0]
+        clients.pop()
+        await waiting
+
+    play(scenario)

@@ -1,0 +1,199 @@
+"""What the nodes that serve routes receive, and what an agent makes of it."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from typing import TypeVar
+
+import pytest
+
+from orch_agent.assignments import AssignmentDelta, Assignments
+from orch_agent.network.desired_state import LocalNode, services_on_networks
+from orch_agent.network.route_endpoints import route_endpoints
+from orch_manager.dispatcher.assignments import NodeAssignments, split_into_messages
+from orch_manager.dispatcher.endpoints import EndpointCache
+from orch_manager.state import task_states
+from orch_manager.store.schema import StoreObject
+from orch_manager.store.tables import State
+from orch_model.network.ingress import ingress_network
+from orch_proto.dispatcher_pb2 import AssignmentChange
+from orch_proto.objects_pb2 import NODE_STATE_READY, Cluster, HostCertificate, Network, Node, Service, Task
+
+HOST = "shop.example.com"
+_T = TypeVar("_T", bound=StoreObject)
+
+
+class Edge:
+    """A node without tasks, in a cluster whose other node runs a routed service on an internal network."""
+
+    def __init__(self) -> None:
+        self.state = State()
+        self.cache = EndpointCache(self.state)
+        self.session = NodeAssignments("edge", self.state, self.cache)
+        self.agent = Assignments()
+        self.changes: list[AssignmentChange] = []
+        self.put(Cluster(id="cluster", acme_thumbprint="print"))
+        for number, name in enumerate(("edge", "far"), 1):
+            node = Node(id=name)
+            node.status.state, node.description.data_path_address = NODE_STATE_READY, f"192.0.2.{number}"
+            self.put(node)
+        for network in (Network(id="old"), Network(id="new"), ingress_network("ingress")):
+            network.spec.internal = network.id == "old"
+            network.ipam.pools.add(subnet="10.0.0.0/24")
+            self.put(network)
+        service = Service(id="web")
+        service.spec.annotations.name = "web"
+        service.spec.task.networks.add(target="old")
+        service.spec.endpoint.routes.add(host=HOST, port=80)
+        self.put(service)
+        self.put(task("first", "old"))
+        self.put(HostCertificate(id=HOST, pem=b"key"))
+        self.put(HostCertificate(id="unrouted.example.com", pem=b"other key"))
+        self.session.mark_everything()
+
+    def edit(self, kind: type[_T], object_id: str) -> _T:
+        found = self.state.get(kind, object_id)
+        assert found is not None
+        return deepcopy(found)
+
+    def put(self, item: StoreObject) -> None:
+        old = self.state.get(type(item), item.id)
+        item.meta.version_index += 1
+        self.state.put(item)
+        self.session.observe(type(item), item.id, old, item)
+        if isinstance(item, Task | Service):
+            self.cache.forget("web")
+            self.session.service_changed("web")
+
+    def deliver(self) -> AssignmentDelta:
+        self.changes, result = self.session.changes(), self.agent.result
+        (message,) = split_into_messages(self.changes, complete=not result, applies_to=result, results_in="next")
+        if (policy := self.session.changed_policy()) is not None:
+            message.policy.CopyFrom(policy)
+        delta = self.agent.apply(message)
+        assert delta is not None
+        return delta
+
+    def reached(self) -> dict[str, str]:
+        """Delivers the changes, and returns the network through which each task gets requests."""
+        self.deliver()
+        assigned = self.agent.assigned
+        endpoints = route_endpoints(assigned.services["web"], LocalNode("edge", "192.0.2.1"), assigned.networks)
+        return {endpoint.task_id: endpoint.network_id for endpoint in endpoints}
+
+
+def task(task_id: str, *networks: str, node_id: str = "far") -> Task:
+    made = Task(id=task_id, service_id="web", node_id=node_id, desired_state=task_states.RUNNING, spec_version=7)
+    made.status.state = task_states.RUNNING
+    for network_id in networks:
+        made.networks.add(network_id=network_id, addresses=[f"10.0.0.{len(task_id)}/24"])
+    return made
+
+
+def test_an_ingress_node_gets_the_service_its_network_and_its_certificate() -> None:
+    """It gets no other key, and the task's node learns where to send its replies."""
+    edge = Edge()
+    assert edge.reached() == {"first": "old"}
+    assigned = edge.agent.assigned
+    assert assigned.certificates == {HOST: HostCertificate(id=HOST, pem=b"key")}
+    assert assigned.ingress is not None
+    assert assigned.ingress.acme_thumbprint == "print"
+    assert assigned.services["web"].networks[0].endpoints[0].spec_version == 7
+    far = services_on_networks(assigned.services["web"], LocalNode("far", "192.0.2.2"), {"old"})
+    assert far["old"].peers == ("192.0.2.1",)
+    assert edge.session.service_changed("web"), "drains wait for this node"
+
+
+def test_a_certificate_is_sent_only_when_it_changes() -> None:
+    """A new or renewed certificate is one change. A failed attempt is none."""
+    edge = Edge()
+    edge.put(HostCertificate(id=HOST))
+    assert not edge.deliver().certificates
+    for pem in (b"first", b"second"):
+        edge.put(HostCertificate(id=HOST, pem=pem))
+        assert edge.deliver().certificates == {HOST}
+        assert len(edge.changes) == 1
+    failed = edge.edit(HostCertificate, HOST)
+    failed.status.error = "the CA is down"
+    edge.put(failed)
+    edge.deliver()
+    assert edge.changes == []
+
+
+def test_keys_follow_the_constraint_and_the_labels() -> None:
+    """A node that stops serving routes loses the keys, although it still runs a task of the service."""
+    edge = Edge()
+    edge.put(task("local", "old", node_id="edge"))
+    edge.deliver()
+    cluster = edge.edit(Cluster, "cluster")
+    cluster.spec.ingress.constraints.append("node.labels.edge == yes")
+    edge.put(cluster)
+    delta, assigned = edge.deliver(), edge.agent.assigned
+    assert (delta.ingress_changed, delta.certificates) == (True, {HOST})
+    assert (assigned.ingress, assigned.certificates) == (None, {})
+    edge.put(HostCertificate(id=HOST, pem=b"renewed"))
+    assert not edge.deliver().certificates
+    node = edge.edit(Node, "edge")
+    node.spec.annotations.labels["edge"] = "yes"
+    edge.put(node)
+    assert edge.deliver().ingress_changed
+    assert assigned.certificates[HOST].pem == b"renewed"
+
+
+@pytest.mark.parametrize("networks", [("new",), ("old", "new"), ()])
+def test_tasks_keep_their_network_while_the_service_moves(networks: tuple[str, ...]) -> None:
+    """Old and new tasks are reached side by side, and the old network stays until its last task has stopped."""
+    edge, joined = Edge(), networks or ("ingress",)
+    service = edge.edit(Service, "web")
+    service.spec.task.ClearField("networks")
+    for network_id in networks:
+        service.spec.task.networks.add(target=network_id)
+    edge.put(service)
+    edge.put(task("second", *joined))
+    assert edge.reached() == {"first": "old", "second": joined[-1]}
+    old = edge.edit(Task, "first")
+    old.desired_state = task_states.SHUTDOWN
+    edge.put(old)
+    assert edge.reached() == {"second": joined[-1]}
+    assert edge.agent.assigned.networks.keys() == {"old", joined[-1]}
+    old = edge.edit(Task, "first")
+    old.status.state = task_states.SHUTDOWN
+    edge.put(old)
+    edge.deliver()
+    assert edge.agent.assigned.networks.keys() == {joined[-1]}
+
+
+def test_routes_need_no_tasks() -> None:
+    """An idle service keeps its network. One that only redirects needs none, and one being removed needs nothing."""
+    edge = Edge()
+    edge.state.remove(Task, "first")
+    service = edge.edit(Service, "web")
+    service.spec.idle_after_ms, service.idle_since_unix_ms = 1000, 1
+    edge.put(service)
+    assert edge.reached() == {}
+    assigned = edge.agent.assigned
+    assert (assigned.services["web"].is_idle, assigned.services["web"].idle_after_ms) == (True, 1000)
+    assert assigned.networks.keys() == {"old"}
+    service = edge.edit(Service, "web")
+    service.spec.endpoint.routes[0].redirect = "example.com"
+    edge.put(service)
+    edge.deliver()
+    assert (list(assigned.networks), list(assigned.services), list(assigned.certificates)) == ([], ["web"], [HOST])
+    service = edge.edit(Service, "web")
+    service.pending_delete = True
+    edge.put(service)
+    edge.deliver()
+    assert (assigned.services, assigned.certificates) == ({}, {})
+
+
+def test_a_task_finishes_requests_to_a_route_that_is_younger_than_it() -> None:
+    """The longer stop delay comes with the order to stop."""
+    edge = Edge()
+    edge.put(task("local", "old", node_id="edge"))
+    edge.deliver()
+    assert not edge.agent.assigned.tasks["local"].finishes_requests, "an unhealthy task is replaced without delay"
+    stopping = edge.edit(Task, "local")
+    stopping.desired_state = task_states.SHUTDOWN
+    edge.put(stopping)
+    edge.deliver()
+    assert edge.agent.assigned.tasks["local"].finishes_requests
