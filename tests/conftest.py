@@ -19,6 +19,9 @@ os.environ["PATH"] = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/
 # The tests deploy hundreds of times, so new tasks are monitored briefly. Benchmarks do not load this file.
 os.environ["ORCH_MONITOR"] = "500ms"
 
+# A cluster that a test creates never orders certificates from the default CA.
+os.environ["ORCH_ACME_DIRECTORY"] = "off"
+
 # Fixed examples make runs reproducible; the long tests use random ones. There is no deadline, because timing depends on
 # the machine's load.
 settings.register_profile(

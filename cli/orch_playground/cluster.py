@@ -8,6 +8,7 @@ from collections.abc import Coroutine, Iterable
 from typing import Any, Final
 
 from orch import Client, Datastore, OrchError, Unavailable, connect, connect_daemon
+from orch_model.cluster_settings import ACME_OFF
 from orch_playground import daemon, disk, etcd
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import ProcessId
@@ -15,6 +16,7 @@ from orch_playground.record import PlaygroundRecord
 from orch_proto import (
     objects_pb2,
 )
+from orch_proto.specs_pb2 import ClusterSpec, IngressConfig
 
 _READY_TIMEOUT_S: Final = 40.0
 _CALL_TIMEOUT_S: Final = 2.0
@@ -70,7 +72,8 @@ async def bootstrap(playground: PlaygroundRecord, *, on_etcd: bool) -> None:
     async with connect_daemon(str(first.manager_socket)) as node:
         spec = etcd.datastore_spec(playground.layout)
         datastore = Datastore(spec.endpoints, spec.ca_file, spec.cert_file, spec.key_file) if on_etcd else None
-        await node.init(advertise_address=str(first.address), datastore=datastore)
+        settings = ClusterSpec(ingress=IngressConfig(acme_directory=ACME_OFF))
+        await node.init(settings, advertise_address=str(first.address), datastore=datastore)
     async with connect(str(first.manager_socket)) as client:
         tokens = await client.cluster.join_tokens()
         await _run_concurrently(

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import subprocess
 import time
 from collections import deque
 from typing import Final
 
 from orch import FailedPrecondition, OutcomeUnknown, Unavailable, connect_daemon
+from orch_model.cluster_settings import ACME_DIRECTORY_VARIABLE, ACME_OFF
 from orch_playground import etcd, record, tools
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import ProcessId, identify
@@ -42,9 +44,10 @@ def start(playground: PlaygroundRecord, node: NodeLayout) -> ProcessId:
         *(tools.find("unshare"), "--uts", "--", "sh", "-c", _NAMED_START, node.hostname),
         *(etcd.command(playground.layout, node) if node.is_etcd else _orchd_command(playground, node)),
     ]
+    environment = {**os.environ, ACME_DIRECTORY_VARIABLE: ACME_OFF}  # also for a cluster that is created later
     with node.log_file.open("ab") as log:
         process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd="/", start_new_session=True
+            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd="/", env=environment, start_new_session=True
         )
     identity = identify(process.pid)
     if identity is None:

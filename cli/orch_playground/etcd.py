@@ -65,7 +65,7 @@ def create_certificates(layout: Layout) -> None:
     """Creates a CA, and a certificate for the members and one for their clients. The CA's key is discarded."""
     now_ms = time.time_ns() // 1_000_000
     validity = {"now_unix_ms": now_ms, "lifetime_ms": defaults.ROOT_CERTIFICATE_LIFETIME_MS}
-    authority = certificates.new_authority("etcd", **validity)
+    authority = certificates.new_authority("etcd", now_unix_ms=now_ms)
     server_key, client_key = certificates.new_key(), certificates.new_key()
     addresses = [str(member.address) for member in layout.etcd_members]
     client = certificates.Subject("orch", certificates.CertificateRole.WORKER, "etcd")

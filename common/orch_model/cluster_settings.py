@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+import ipaddress
+import re
+import ssl
 from collections.abc import Iterator
+from typing import Final
 
 from orch_model.access import privileges
 from orch_model.limits import STACK_LABEL
 from orch_model.network.addressing import port_problem
-from orch_proto.specs_pb2 import ClusterSpec, PolicyRules
+from orch_model.services.constraints import ConstraintSyntaxError, parse
+from orch_proto.specs_pb2 import ClusterSpec, IngressConfig, PolicyRules
+
+#: In place of an ACME directory: the local CA signs for all hosts.
+ACME_OFF: Final = "off"
+#: In a manager's environment, it replaces the default directory.
+ACME_DIRECTORY_VARIABLE: Final = "ORCH_ACME_DIRECTORY"
+_CERTIFICATES: Final = re.compile(rb"(-----BEGIN CERTIFICATE-----[\sA-Za-z0-9+/=]+-----END CERTIFICATE-----\s*)+")
 
 
 def policy_problems(rules: PolicyRules) -> Iterator[str]:
@@ -23,8 +34,37 @@ def policy_problems(rules: PolicyRules) -> Iterator[str]:
             yield f"{privileges.ADMIN_SOCKET} cannot be granted to a stack: it would make its deployers admins"
 
 
+def _is_certificate_bundle(pem: bytes) -> bool:
+    """Returns whether data holds certificates and nothing else. All users can read it, so a key must not get in."""
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem.decode("ascii"))
+    except (ssl.SSLError, ValueError):
+        return False
+    return _CERTIFICATES.fullmatch(pem) is not None
+
+
+def _ingress_problems(config: IngressConfig) -> Iterator[str]:
+    if not re.fullmatch(rf"|{ACME_OFF}|https://[-\w.:\[\]]+(/[!-~]*)?", config.acme_directory, re.ASCII):
+        yield f"the ACME directory {config.acme_directory!r} is neither an https:// URL nor {ACME_OFF}"
+    if config.acme_ca_pem and not _is_certificate_bundle(config.acme_ca_pem):
+        yield "the ACME server's CA must be certificates in PEM format, and nothing else"
+    if config.acme_email and not re.fullmatch(r"[-\w.+']+@[-\w]+(\.[-\w]+)+", config.acme_email, re.ASCII):
+        yield f"{config.acme_email!r} is not a valid email address"
+    for text in config.trusted_proxies:
+        try:
+            ipaddress.ip_network(text if re.fullmatch(r"[0-9a-fA-F:.]+(/[0-9]+)?", text) else "")
+        except ValueError:
+            yield f"the trusted proxy {text!r} is not an address or a range such as 192.0.2.0/24"
+    for text in config.constraints:
+        try:
+            parse(text)
+        except ConstraintSyntaxError as error:
+            yield str(error)
+
+
 def cluster_problems(spec: ClusterSpec) -> Iterator[str]:
     """Yields the problems with the cluster settings. A value of 0 selects the default."""
     yield from policy_problems(spec.policy)
+    yield from _ingress_problems(spec.ingress)
     if problem := port_problem(spec.network.data_path_port):
         yield problem

@@ -194,6 +194,13 @@ class Authority:
         usages = [ExtendedKeyUsageOID.SERVER_AUTH]
         return self._sign(request_pem, subject, names, usages, lifetime_ms=lifetime_ms, now_unix_ms=now_unix_ms)
 
+    def issue_route(self, request_pem: bytes, host: str, *, lifetime_ms: int, now_unix_ms: int) -> bytes:
+        """Issues a certificate for a route's host. Only the local CA may, because no name is reserved. See `issue`."""
+        subject = _name((NameOID.COMMON_NAME, host if len(host) <= 64 else "orch route"))  # RFC 5280, appendix A
+        names: list[x509.GeneralName] = [x509.DNSName(host)]
+        usages = [ExtendedKeyUsageOID.SERVER_AUTH]
+        return self._sign(request_pem, subject, names, usages, lifetime_ms=lifetime_ms, now_unix_ms=now_unix_ms)
+
     def _sign(
         self,
         request_pem: bytes,
@@ -244,13 +251,13 @@ class Authority:
 
 
 def new_authority(
-    cluster_id: str, *, now_unix_ms: int, lifetime_ms: int = defaults.ROOT_CERTIFICATE_LIFETIME_MS
+    cluster_id: str, *, now_unix_ms: int, lifetime_ms: int = defaults.ROOT_CERTIFICATE_LIFETIME_MS, title: str = "root"
 ) -> Authority:
     """Creates a root CA. Its name includes the key ID to distinguish it from the cluster's other roots."""
     key_pem = new_key()
     key = _load_key(key_pem)
     name = _name(
-        (NameOID.ORGANIZATION_NAME, cluster_id), (NameOID.COMMON_NAME, f"orch root {_key_id(key.public_key())[:16]}")
+        (NameOID.ORGANIZATION_NAME, cluster_id), (NameOID.COMMON_NAME, f"orch {title} {_key_id(key.public_key())[:16]}")
     )
     builder = _authority_builder(
         subject=name,

@@ -30,7 +30,9 @@ from orch_manager.migration.directories import StateDirectory
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.server.readiness import ProblemFile
 from orch_manager.server.startup import StartupOptions, prepare_state
+from orch_model.cluster_settings import ACME_DIRECTORY_VARIABLE
 from orch_proto import defaults
+from orch_proto.defaults import ACME_DIRECTORY
 from orch_proto.raft_pb2 import GetDatastoreResponse
 from orch_proto.version import VERSION
 from orch_raft.transport.client import GrpcTransport
@@ -130,6 +132,7 @@ async def _run(arguments: argparse.Namespace) -> None:
         problem_file=arguments.problem_file,
         state_dir=arguments.state_dir,
         client_certificate=client_certificate,
+        acme_directory=os.environ.get(ACME_DIRECTORY_VARIABLE) or ACME_DIRECTORY,
     )
     await Manager(options, prepared.make_engine).run(stop)
 

@@ -1932,6 +1932,7 @@ class CertificateStatus(_message.Message):
     IS_PROVISIONAL_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     NEXT_ATTEMPT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    TERMS_URL_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     source: Global___CertificateSource.ValueType
     issuer: _builtins.str
@@ -1941,9 +1942,13 @@ class CertificateStatus(_message.Message):
     is_provisional: _builtins.bool
     """The local CA's certificate only stands in until an order succeeds."""
     error: _builtins.str
-    """Why the last attempt to obtain or renew it failed, and what to do about it. Empty after a success."""
+    """Why the last attempt to obtain or renew it failed, and what to do about it. It names the host, and is empty after a
+    success.
+    """
     next_attempt_unix_ms: _builtins.int
     """When it will be ordered or renewed next, or 0 if orch does not renew it."""
+    terms_url: _builtins.str
+    """The CA's terms of service, if the host's last order was the cluster's first one there, which accepted them."""
     def __init__(
         self,
         *,
@@ -1955,10 +1960,11 @@ class CertificateStatus(_message.Message):
         is_provisional: _builtins.bool = ...,
         error: _builtins.str = ...,
         next_attempt_unix_ms: _builtins.int = ...,
+        terms_url: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "host", b"host", "is_provisional", b"is_provisional", "issuer", b"issuer", "next_attempt_unix_ms", b"next_attempt_unix_ms", "not_after_unix_ms", b"not_after_unix_ms", "not_before_unix_ms", b"not_before_unix_ms", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "host", b"host", "is_provisional", b"is_provisional", "issuer", b"issuer", "next_attempt_unix_ms", b"next_attempt_unix_ms", "not_after_unix_ms", b"not_after_unix_ms", "not_before_unix_ms", b"not_before_unix_ms", "source", b"source", "terms_url", b"terms_url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1974,14 +1980,20 @@ class HostCertificate(_message.Message):
     META_FIELD_NUMBER: _builtins.int
     PEM_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
+    SECRET_ID_FIELD_NUMBER: _builtins.int
+    ACME_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The host."""
     pem: _builtins.bytes
     """The chain, followed by the key."""
+    secret_id: _builtins.str
+    """The secret that `pem` was copied from, if any."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
     def status(self) -> Global___CertificateStatus: ...
+    @_builtins.property
+    def acme(self) -> Global___AcmeRecord: ...
     def __init__(
         self,
         *,
@@ -1989,14 +2001,104 @@ class HostCertificate(_message.Message):
         meta: _types_pb2.Meta | None = ...,
         pem: _builtins.bytes = ...,
         status: Global___CertificateStatus | None = ...,
+        secret_id: _builtins.str = ...,
+        acme: Global___AcmeRecord | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "status", b"status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "meta", b"meta", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "pem", b"pem", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "id", b"id", "meta", b"meta", "pem", b"pem", "secret_id", b"secret_id", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HostCertificate: _TypeAlias = HostCertificate  # noqa: Y015
+
+@_typing.final
+class AcmeRecord(_message.Message):
+    """The orders for a host. It outlives the host's routes while its certificate or its limits matter."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PEM_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    SUGGESTED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CHECK_UNIX_MS_FIELD_NUMBER: _builtins.int
+    SETTINGS_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    RETRY_UNIX_MS_FIELD_NUMBER: _builtins.int
+    HOLD_UNIX_MS_FIELD_NUMBER: _builtins.int
+    FAILED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    UNFINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    TERMS_URL_FIELD_NUMBER: _builtins.int
+    pem: _builtins.bytes
+    """The last chain and key that were issued, and the directory that issued them."""
+    directory: _builtins.str
+    suggested_unix_ms: _builtins.int
+    """When the CA wants them renewed (RFC 9773) or 0, and when to ask it next."""
+    check_unix_ms: _builtins.int
+    settings: _builtins.bytes
+    """A digest of the cluster's ACME settings. Other settings end the back-off."""
+    failures: _builtins.int
+    """The orders that have failed in a row, and the reason of the last one."""
+    error: _builtins.str
+    retry_unix_ms: _builtins.int
+    """The end of the back-off, which a deploy cuts short, and the time before which nothing starts an order."""
+    hold_unix_ms: _builtins.int
+    terms_url: _builtins.str
+    @_builtins.property
+    def failed_unix_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The recent failed validations, and the recent orders without a result, which may have caused one each."""
+
+    @_builtins.property
+    def unfinished_unix_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        pem: _builtins.bytes = ...,
+        directory: _builtins.str = ...,
+        suggested_unix_ms: _builtins.int = ...,
+        check_unix_ms: _builtins.int = ...,
+        settings: _builtins.bytes = ...,
+        failures: _builtins.int = ...,
+        error: _builtins.str = ...,
+        retry_unix_ms: _builtins.int = ...,
+        hold_unix_ms: _builtins.int = ...,
+        failed_unix_ms: _abc.Iterable[_builtins.int] | None = ...,
+        unfinished_unix_ms: _abc.Iterable[_builtins.int] | None = ...,
+        terms_url: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_unix_ms", b"check_unix_ms", "directory", b"directory", "error", b"error", "failed_unix_ms", b"failed_unix_ms", "failures", b"failures", "hold_unix_ms", b"hold_unix_ms", "pem", b"pem", "retry_unix_ms", b"retry_unix_ms", "settings", b"settings", "suggested_unix_ms", b"suggested_unix_ms", "terms_url", b"terms_url", "unfinished_unix_ms", b"unfinished_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcmeRecord: _TypeAlias = AcmeRecord  # noqa: Y015
+
+@_typing.final
+class NewOrder(_message.Message):
+    """An order that is not a renewal."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OWNER_FIELD_NUMBER: _builtins.int
+    STARTED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    owner: _builtins.str
+    """The first word of the name of the stack or service."""
+    started_unix_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        owner: _builtins.str = ...,
+        started_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["owner", b"owner", "started_unix_ms", b"started_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NewOrder: _TypeAlias = NewOrder  # noqa: Y015
 
 @_typing.final
 class IssuerKeys(_message.Message):
@@ -2008,11 +2110,19 @@ class IssuerKeys(_message.Message):
     META_FIELD_NUMBER: _builtins.int
     ACME_ACCOUNT_KEY_PEM_FIELD_NUMBER: _builtins.int
     LOCAL_CA_KEY_PEM_FIELD_NUMBER: _builtins.int
+    ACCEPTED_DIRECTORY_FIELD_NUMBER: _builtins.int
+    NEW_ORDERS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     acme_account_key_pem: _builtins.bytes
     local_ca_key_pem: _builtins.bytes
+    accepted_directory: _builtins.str
+    """The directory whose terms were accepted last."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
+    @_builtins.property
+    def new_orders(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewOrder]:
+        """Oldest first, as far as they count against the limit."""
+
     def __init__(
         self,
         *,
@@ -2020,10 +2130,12 @@ class IssuerKeys(_message.Message):
         meta: _types_pb2.Meta | None = ...,
         acme_account_key_pem: _builtins.bytes = ...,
         local_ca_key_pem: _builtins.bytes = ...,
+        accepted_directory: _builtins.str = ...,
+        new_orders: _abc.Iterable[Global___NewOrder] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_account_key_pem", b"acme_account_key_pem", "id", b"id", "local_ca_key_pem", b"local_ca_key_pem", "meta", b"meta"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_directory", b"accepted_directory", "acme_account_key_pem", b"acme_account_key_pem", "id", b"id", "local_ca_key_pem", b"local_ca_key_pem", "meta", b"meta", "new_orders", b"new_orders"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 _SEPARATORS: Final = ("-", "_", ".")
@@ -20,6 +21,11 @@ def prefix_covers(prefix: str, name: str) -> bool:
 def prefixes_overlap(first: str, second: str) -> bool:
     """Returns whether some name is covered by both prefixes."""
     return prefix_covers(first, second) or prefix_covers(second, first)
+
+
+def first_word(name: str) -> str:
+    """Returns the start of a name, which is the same for all names that a stack prefix covers."""
+    return re.split("[-_.]", name, maxsplit=1)[0] or name[:1]
 
 
 def covered_stacks(prefix: str) -> str:

@@ -13,6 +13,7 @@ from orch_manager.audit.reader import AuditReader
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import hide_other_stacks, is_visible
 from orch_manager.authorization.protection import Protection
+from orch_manager.certificates.issuer import Issuer
 from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.destinations import DestinationApi
 from orch_manager.control.listing import list_objects
@@ -68,6 +69,7 @@ class ControlService(ControlServicer):
         migration: moves the state to another engine.
         destinations: handles the destinations of notifications.
         traffic: the requests that nodes have reported.
+        issuer: obtains the certificates of routes.
     """
 
     def __init__(
@@ -86,6 +88,7 @@ class ControlService(ControlServicer):
         migration: Migrator,
         destinations: DestinationApi,
         traffic: TrafficTable,
+        issuer: Issuer,
     ) -> None:
         self._store = store
         self._stacks = stacks
@@ -100,6 +103,7 @@ class ControlService(ControlServicer):
         self._events = events
         self._destinations = destinations
         self._traffic = traffic
+        self._issuer = issuer
 
     async def _barrier(self, *, stale: bool) -> None:
         """Makes subsequent reads linearizable, unless the client accepts stale data."""
@@ -113,7 +117,10 @@ class ControlService(ControlServicer):
         """Deploys a stack."""
         del context
         request.author = current_author()  # regardless of the name in the request
-        return await self._stacks.apply(request)
+        response = await self._stacks.apply(request)
+        if response.stack_id:
+            await self._issuer.retry(self._store.find(Service, stack_id=response.stack_id))
+        return response
 
     async def PlanStack(self, request: control.ApplyStackRequest, context: _Context) -> control.PlanStackResponse:
         """Returns what a deploy would change."""
@@ -156,6 +163,8 @@ class ControlService(ControlServicer):
         """Updates one object."""
         del context
         updated, warnings = await self._objects.update(request)
+        if isinstance(updated, Service) and await self._issuer.retry([updated]):
+            updated = self._store.get(Service, updated.id) or updated
         return control.UpdateResponse(object=redacted(updated), warnings=warnings)
 
     async def Remove(self, request: control.RemoveRequest, context: _Context) -> control.RemoveResponse:

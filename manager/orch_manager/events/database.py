@@ -9,7 +9,6 @@ In the queries, a plus sign before a column keeps SQLite from using that column'
 from __future__ import annotations
 
 import os
-import re
 import sqlite3
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
@@ -24,6 +23,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from google.protobuf.message import DecodeError
 
 from orch_manager.events import gaps
+from orch_model.access.stack_prefix import first_word
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.control_pb2 import ClusterEvent, EventBudget, EventCoverage, EventTier
@@ -56,11 +56,6 @@ _NONCE_BYTES: Final = 12
 #: One statement inserts many rows, because each statement must wait for the interpreter's lock again.
 _ROWS_PER_INSERT: Final = 200
 _ROW_OVERHEAD_BYTES: Final = 200
-
-
-def first_word(name: str) -> str:
-    """Returns the start of a name, which is the same for all names that a stack prefix covers."""
-    return re.split("[-_.]", name, maxsplit=1)[0] or name[:1]
 
 
 def _tier_of(event: ClusterEvent) -> EventTier.ValueType:

@@ -18,7 +18,7 @@ from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, EventLevel
-from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, StoreChanges, Task, Volume
+from orch_proto.objects_pb2 import CertificateStatus, Cluster, Node, Service, Stack, StoreChanges, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_support import loggers
 
@@ -204,6 +204,20 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
         yield DETAIL if new.stack_id else SUCCESS, "complete" if is_job(new) else "converged", ""
     if new.waits_for and new.waits_for != old.waits_for:
         yield DETAIL, "waiting", new.waits_for
+    known = {status.host: status for status in old.certificates}
+    for status in new.certificates:
+        yield from _certificate_facts(known.get(status.host, CertificateStatus()), status)
+
+
+def _certificate_facts(old: CertificateStatus, new: CertificateStatus) -> Iterator[_Fact]:
+    if new.terms_url and old.host and not old.terms_url:
+        yield CHANGE, "terms accepted", new.terms_url
+    if new.error and (new.error, new.next_attempt_unix_ms) != (old.error, old.next_attempt_unix_ms):
+        yield FAILURE, "certificate failed", new.error
+    if (new.issuer, new.not_after_unix_ms) != (old.issuer, old.not_after_unix_ms) and not new.is_provisional:
+        action = "certificate renewed" if new.source == old.source else "certificate issued"
+        level = SUCCESS if new.source == objects.CERTIFICATE_SOURCE_ACME else DETAIL
+        yield level, action, f"{new.host}, from {new.issuer}"
 
 
 def _spec_facts(old: ServiceSpec, new: ServiceSpec) -> Iterator[_Fact]:

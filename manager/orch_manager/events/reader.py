@@ -12,12 +12,12 @@ from weakref import WeakValueDictionary
 from orch_manager.authorization.ownership import covers_name
 from orch_manager.clock import Clock
 from orch_manager.events import gaps
-from orch_manager.events.database import ALL_TIERS, NOTABLE_TIERS, EventDatabase, first_word
+from orch_manager.events.database import ALL_TIERS, NOTABLE_TIERS, EventDatabase
 from orch_manager.events.recorder import PAGE_EVENTS, EventRecorder
 from orch_manager.state.queries import label_matches, labels_of, name_of
 from orch_manager.store.schema import StoreObject, kind_of_number
 from orch_manager.store.store import Store
-from orch_model.access.stack_prefix import prefix_covers
+from orch_model.access.stack_prefix import first_word, prefix_covers
 from orch_proto import defaults
 from orch_proto.control_pb2 import EVENT_TIER_DETAILS, ClusterEvent, EventsRequest, ObjectEvent, ObjectEventsRequest
 from orch_proto.objects_pb2 import Node, Service, Stack

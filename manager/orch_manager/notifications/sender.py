@@ -8,46 +8,25 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import re
-import signal
 import smtplib
-import socket
-import ssl
 import sys
-from contextlib import suppress
 from typing import Final
 
 import apprise
 import requests
 
+from orch_manager.children import network_reason, prepare_child
 from orch_proto.defaults import NOTIFY_ANSWER_TIMEOUT_MS, NOTIFY_SEND_TIMEOUT_MS
 
-_NOBODY: Final = 65534
 #: The modules of Apprise that act on the manager's own host: its desktop, programs, devices or log.
 _LOCAL_PLUGINS: Final = frozenset(("blink1", "dbus", "glib", "gnome", "macosx", "syslog", "windows"))
-#: Subclasses come first.
-_REASONS: Final = {
+_MAIL_REASONS: Final = {
     smtplib.SMTPAuthenticationError: "the mail server rejected the user name or password",
     smtplib.SMTPRecipientsRefused: "the mail server rejected the recipients",
     smtplib.SMTPSenderRefused: "the mail server rejected the sender",
     smtplib.SMTPNotSupportedError: "the mail server does not support STARTTLS or this way of signing in",
-    ssl.SSLCertVerificationError: "its certificate is not trusted, has expired or is for another host",
-    ssl.SSLError: "the TLS handshake failed",
-    socket.gaierror: "its host name cannot be resolved",
-    TimeoutError: "it did not answer in time",
 }
-
-
-def _reason(error: BaseException | None) -> str:
-    """Returns what an exception or one of its causes says about the network, or an empty string."""
-    while error is not None:
-        if known := next((text for kind, text in _REASONS.items() if isinstance(error, kind)), ""):
-            return known
-        if isinstance(error, OSError) and error.errno:
-            return os.strerror(error.errno).lower()
-        error = error.__cause__ or error.__context__
-    return ""
 
 
 class _Failures(logging.Handler):
@@ -57,7 +36,8 @@ class _Failures(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         status = re.search(r"error=(\d{3})\b", record.getMessage())
-        self.reason = (f"it answered with HTTP {status[1]}" if status else _reason(sys.exception())) or self.reason
+        reason = f"it answered with HTTP {status[1]}" if status else network_reason(sys.exception(), _MAIL_REASONS)
+        self.reason = reason or self.reason
 
 
 def _request(url: str, payload: dict[str, str] | None) -> str:
@@ -68,18 +48,8 @@ def _request(url: str, payload: dict[str, str] | None) -> str:
             method, url, json=payload, timeout=timeout_s, allow_redirects=not payload, stream=True
         )
     except (OSError, ValueError) as error:
-        return _reason(error) or "it did not answer with valid HTTP"
+        return network_reason(error) or "it did not answer with valid HTTP"
     return "" if response.status_code // 100 == 2 else f"it answered with HTTP {response.status_code}"
-
-
-def _drop_privileges() -> None:
-    """Becomes nobody, unless only root can read the modules that are imported later."""
-    with suppress(OSError):  # a rootless manager may have no other user
-        os.setgroups([])
-        os.setgid(_NOBODY)
-        os.setresuid(_NOBODY, 0, 0)  # access(2) checks the real user
-        user = _NOBODY if all(os.access(module.__file__ or "", os.R_OK) for module in (os, apprise)) else 0
-        os.setresuid(user, user, user)
 
 
 def _run(action: str, url: str, title: str = "", body: str = "", kind: str = "info") -> str:
@@ -105,10 +75,7 @@ def _run(action: str, url: str, title: str = "", body: str = "", kind: str = "in
 
 def main() -> None:
     """Serves one request."""
-    signal.alarm(2 * NOTIFY_SEND_TIMEOUT_MS // 1000)  # in case the manager is killed meanwhile
-    if authorities := ssl.get_default_verify_paths().cafile:  # the host's, not those that come with Requests
-        os.environ.setdefault("REQUESTS_CA_BUNDLE", authorities)
-    _drop_privileges()
+    prepare_child(NOTIFY_SEND_TIMEOUT_MS, apprise)
     sys.stdout.write(_run(**json.load(sys.stdin)))
 
 

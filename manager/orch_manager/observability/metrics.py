@@ -28,7 +28,7 @@ from orch_model.nodes import NODE_STATUSES, node_status
 from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import desired_tasks, is_job
 from orch_model.services.task_counts import count_tasks, down_nodes
-from orch_proto.objects_pb2 import Node, Service, Stack, Task
+from orch_proto.objects_pb2 import CertificateSource, HostCertificate, Node, Service, Stack, Task
 from orch_proto.types_pb2 import FailureReason, TaskState, UpdateState
 
 _FAST: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
@@ -54,6 +54,9 @@ class ManagerMetrics:
             "Attempts to deliver a message or heartbeat.",
             ["destination", "result"],
             registry=self.registry,
+        )
+        self.orders = CounterMetric(
+            "orch_certificate_orders_total", "Orders of certificates for routes.", ["result"], registry=self.registry
         )
         self.filtered = CounterMetric(
             "orch_scheduler_filtered_total", "Nodes rejected by each filter.", ["filter"], registry=self.registry
@@ -230,6 +233,7 @@ class StateCollector:
         yield from self._nodes()
         yield from self._tasks()
         yield from self._services()
+        yield from self._certificates()
         yield self._task_failures()
         yield self._faulted()
         objects = GaugeMetricFamily("orch_store_objects", "Objects in the store.", labels=["kind"])
@@ -315,6 +319,24 @@ class StateCollector:
         yield updating
         yield required
         yield slots
+
+    def _certificates(self) -> Iterator[Metric]:
+        start, expiry, failing = (
+            GaugeMetricFamily(f"orch_certificate_{name}", text, labels=["host", "source"])
+            for name, text in (
+                ("start_timestamp_seconds", "Start of the validity of a routed host's certificate."),
+                ("expiry_timestamp_seconds", "Expiry of a routed host's certificate."),
+                ("failing", "1 if the last attempt to obtain or renew it failed."),
+            )
+        )
+        for certificate in self._store.all(HostCertificate):
+            if self._store.find(Service, host=certificate.id):
+                status = certificate.status
+                labels = [certificate.id, enum_word(CertificateSource, status.source)]
+                start.add_metric(labels, status.not_before_unix_ms / 1000)
+                expiry.add_metric(labels, status.not_after_unix_ms / 1000)
+                failing.add_metric(labels, bool(status.error))
+        yield from (start, expiry, failing)
 
     def _faulted(self) -> Metric:
         family = GaugeMetricFamily(

@@ -24,6 +24,7 @@ from orch_manager.authorization.scope import StackScope
 from orch_manager.authorization.socket_access import check_socket_access
 from orch_manager.ca.revocation import CertificateCheck, DemotedManagers, RemovedNodes
 from orch_manager.ca.service import CAService
+from orch_manager.certificates.issuer import Issuer
 from orch_manager.clock import Clock, IdSource, SystemClock
 from orch_manager.control.autolock import UnlockKeys, current_key
 from orch_manager.control.cluster import ClusterApi
@@ -69,6 +70,7 @@ from orch_manager.server.leader_services import LeaderServices
 from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions
 from orch_manager.server.readiness import ProblemFile, StateRequired, wait_for_state
 from orch_manager.store.store import Store
+from orch_model.cluster_settings import ACME_OFF
 from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
 from orch_proto.control_pb2_grpc import add_ControlServicer_to_server
 from orch_proto.dispatcher_pb2_grpc import add_DispatcherServicer_to_server, add_RelayServicer_to_server
@@ -121,6 +123,8 @@ class ManagerOptions:
     state_dir: Path = Path("/nonexistent")
     #: The paths of the client certificate and key for etcd with which this node joined, if any.
     client_certificate: tuple[str, str] = ("", "")
+    #: The ACME directory of a cluster that names none. Only the real process passes a public one.
+    acme_directory: str = ACME_OFF
 
 
 class Manager:
@@ -188,6 +192,7 @@ class Manager:
         self.events = EventRecorder(self.store, options.state_dir / "events", self._clock, peers)
         events = EventReader(self.store, self.events, self._clock, options.node_id)
         self.notifier = Notifier(self.store, cluster.snapshot, events, self.metrics, self._clock)
+        self.issuer = Issuer(self.store, self.metrics, self._clock, options.acme_directory)
         self.leader_services = LeaderServices(
             self.store,
             self.registry,
@@ -199,6 +204,7 @@ class Manager:
                 "volume-holds": transfers.holds.release_abandoned,
                 "volume-inventory": inventory.run,
                 "notifications": self.notifier.run,
+                "certificates": self.issuer.run,
             },
         )
         audit_files = AuditFiles(options.audit_dir)
@@ -223,6 +229,7 @@ class Manager:
             migration=Migrator(self.store, self._migration),
             destinations=DestinationApi(self.store, self.notifier, self._ids),
             traffic=self.registry.traffic,
+            issuer=self.issuer,
         )
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids, run_dir=options.run_dir)
         self._dispatcher = DispatcherService(self.registry, self.leader, version=options.version)

@@ -21,3 +21,27 @@ IDLE_AFTER_MIN_MS: Final = _group.add("shortest x-orch.idle_after", 1000, "ms", 
 OWN_CERTIFICATE_BYTES: Final = _group.add(
     "chain and key of a route's own certificate", 15_000, "bytes", "limit", "HAProxy takes them in one command"
 )
+ACME_DIRECTORY: Final = _group.add_text(
+    "ACME directory", "https://acme-v02.api.letsencrypt.org/directory", "Let's Encrypt; a playground has `off`"
+)
+LOCAL_CERTIFICATE_LIFETIME_MS: Final = _group.add(
+    "lifetime of the local CA's certificates", 7_776_000_000, "ms", "default", "macOS rejects much longer ones"
+)
+ACME_ORDERS_AT_ONCE: Final = _group.add("concurrent orders", 4, "count", "limit", "each is a process of about 50 MiB")
+ACME_ORDER_TIMEOUT_MS: Final = _group.add("duration of an order", 120_000, "ms", "limit", "it usually takes seconds")
+ACME_NODE_WAIT_MS: Final = _group.add(
+    "time for which an order waits for the nodes", 15_000, "ms", "limit", "a renewal waits a third of it"
+)
+ACME_FAILED_VALIDATIONS: Final = _group.add(
+    "failed validations per host and hour", 4, "count", "limit", "the default CA allows 5"
+)
+ACME_VALIDATION_RETRY_MS: Final = _group.add(
+    "delay after a failed validation", 900_000, "ms", "default", "it doubles; a deploy retries at once"
+)
+ACME_RETRY_MS: Final = _group.add("delay after another failure of an order", 15_000, "ms", "default", "it doubles")
+ACME_LONGEST_RETRY_MS: Final = _group.add(
+    "longest delay between orders", 21_600_000, "ms", "limit", "CAs block names that fail all day for months"
+)
+ACME_NEW_ORDERS: Final = _group.add(
+    "new orders per stack prefix in 3 hours", 100, "count", "limit", "the default CA allows the whole cluster 300"
+)

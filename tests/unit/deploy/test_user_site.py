@@ -54,5 +54,5 @@ def test_python_is_started_in_known_places() -> None:
         "cli/orch_cli/commands/ui.py",
         "cli/orch_playground/tools.py",
         "gateway/orch_gateway/web/stack_files.py",
-        "manager/orch_manager/notifications/delivery.py",
+        "manager/orch_manager/children.py",
     }

@@ -20,7 +20,7 @@ from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import to_json
 from orch_docker.info import info_document, manager_fields
 from orch_proto.control_pb2 import ClusterInfoResponse, RaftMemberStatus
-from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, ClusterSpec, NetworkDefaults
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, ClusterSpec, IngressConfig, NetworkDefaults
 
 _DAEMON_START_S: Final = 8.0
 
@@ -163,7 +163,21 @@ def _info_lines(info: ClusterInfoResponse) -> list[tuple[str, str]]:
         ("Stacks", str(info.stacks)),
         ("Services", str(info.services)),
         ("Tasks", _counts(info.tasks_by_state)),
+        *_ingress_lines(info.cluster.spec.ingress),
     ]
+
+
+def _ingress_lines(config: IngressConfig) -> list[tuple[str, str]]:
+    """Returns the settings for routes that differ from the defaults."""
+    lines = (
+        ("ACME server", config.acme_directory),
+        ("ACME CA", "set with --acme-ca" if config.acme_ca_pem else ""),
+        ("ACME email", config.acme_email),
+        ("Proxies", ", ".join(config.trusted_proxies) + " (trusted)" * bool(config.trusted_proxies)),
+        ("Ingress nodes", ", ".join(config.constraints)),
+        ("Access log", "on" if config.access_log else ""),
+    )
+    return [line for line in lines if line[1]]
 
 
 async def _cluster_info(arguments: argparse.Namespace) -> ClusterInfoResponse:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import argparse
-from typing import Final
+from pathlib import Path
+from typing import Any, Final
 
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, UsageError
+from orch_cli.errors import EXIT_OK, UsageError, path_errors
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_policy_flags, apply_policy_flags, has_policy_flags, warn_about_refused_services
-from orch_proto.specs_pb2 import ClusterSpec
+from orch_proto.specs_pb2 import ClusterSpec, IngressConfig
 from orch_support.units import parse_duration_ms
 
 
@@ -52,6 +53,47 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
         metavar="PORT",
         help="UDP port for traffic between tasks (default: 4789)",
     )
+    routes = parser.add_argument_group("routes", 'An empty value ("") restores the default.')
+    routes.add_argument(
+        "--acme-directory",
+        metavar="URL|off",
+        help="ACME server that issues certificates (default: Let's Encrypt); with off, the local CA signs them",
+    )
+    routes.add_argument(
+        "--acme-ca", metavar="FILE", help="roots that sign the ACME server's own certificate (default: the host's)"
+    )
+    routes.add_argument("--acme-email", metavar="ADDRESS", help="contact address for the CA (default: none)")
+    routes.add_argument(
+        "--trusted-proxies",
+        action="append",
+        metavar="CIDR[,CIDR]",
+        help="proxies in front of the cluster, whose X-Forwarded-For is kept; replaces the list (default: none)",
+    )
+    routes.add_argument(
+        "--ingress-constraint",
+        action="append",
+        metavar="CONSTRAINT",
+        help="nodes that serve routes, such as node.labels.edge==true; replaces the list (default: all nodes)",
+    )
+    routes.add_argument(
+        "--access-log", action=argparse.BooleanOptionalAction, help="log every request to a route (default: no)"
+    )
+
+
+def _ingress_settings(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Returns the fields of `IngressConfig` that the command sets."""
+    proxies, constraints = arguments.trusted_proxies, arguments.ingress_constraint
+    with path_errors("read the ACME server's CA"):
+        ca_pem = Path(arguments.acme_ca).read_bytes() if arguments.acme_ca else b""
+    settings = {
+        "acme_directory": arguments.acme_directory,
+        "acme_ca_pem": None if arguments.acme_ca is None else ca_pem,
+        "acme_email": arguments.acme_email,
+        "trusted_proxies": proxies and " ".join(proxies).replace(",", " ").split(),
+        "constraints": constraints and [text for text in constraints if text],
+        "access_log": arguments.access_log,
+    }
+    return {field: value for field, value in settings.items() if value is not None}
 
 
 async def _run_update(arguments: argparse.Namespace) -> int:
@@ -63,11 +105,15 @@ async def _run_update(arguments: argparse.Namespace) -> int:
         arguments.task_history_limit,
         arguments.data_path_port,
     )
-    if all(value is None for value in settings) and not has_policy_flags(arguments):
+    ingress = _ingress_settings(arguments)
+    if all(value is None for value in settings) and not ingress and not has_policy_flags(arguments):
         raise UsageError("cannot update the cluster", "no options were given", "see orch cluster update --help")
 
     def edit(spec: ClusterSpec) -> None:
         apply_policy_flags(arguments, spec.policy)
+        for field, value in ingress.items():
+            spec.ingress.ClearField(field)  # type: ignore[arg-type]
+            spec.ingress.MergeFrom(IngressConfig(**{field: value}))
         if arguments.name is not None:
             spec.annotations.name = arguments.name
         if arguments.strict_policy is not None:

@@ -34,6 +34,7 @@ def without_tunables(spec: ClusterSpec) -> ClusterSpec:
     stripped.orchestration.ClearField("task_history_limit")
     stripped.network.ClearField("data_path_port")
     stripped.ClearField("quotas")
+    stripped.ClearField("ingress")
     # An empty submessage is equivalent to an absent one.
     for part in ("dispatcher", "orchestration", "network"):
         if not getattr(stripped, part).ByteSize():

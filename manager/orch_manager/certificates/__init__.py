@@ -1,0 +1,1 @@
+"""Certificates for the hosts of routes: from the local CA, from an ACME server or from a secret."""

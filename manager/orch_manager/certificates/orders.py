@@ -1,0 +1,76 @@
+"""What the leader asks of the ordering process, and what it answers."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import json
+from dataclasses import asdict, dataclass, field
+
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
+
+from orch_manager.children import run_child
+from orch_proto.defaults import ACME_ORDER_TIMEOUT_MS
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    """A request for a host's certificate, or for the time to renew it."""
+
+    host: str
+    directory: str
+    account_key_pem: str = field(repr=False)
+    ca_pem: str = ""
+    email: str = ""
+    #: If set, nothing is ordered. The CA is asked when to renew this certificate.
+    check_pem: str = field(default="", repr=False)
+    #: The `HOST:PORT` of the nodes that should answer challenges first, and how long to wait for them.
+    nodes: tuple[str, ...] = ()
+    wait_ms: int = 0
+    #: Give up if none of them answers.
+    needs_node: bool = False
+
+
+@dataclass(slots=True)
+class Outcome:
+    """The result of an `Order`."""
+
+    #: The chain, followed by the key.
+    pem: str = field(default="", repr=False)
+    #: Why there is no certificate, and what to do about it.
+    error: str = ""
+    #: The CA has opened an order, and has been asked to validate the host without having confirmed it.
+    is_opened: bool = False
+    is_unvalidated: bool = False
+    #: How long the CA wants no further request.
+    retry_after_ms: int = 0
+    terms_url: str = ""
+    #: When the CA wants the certificate renewed, or 0.
+    suggested_unix_ms: int = 0
+
+
+def _base64(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).decode().rstrip("=")
+
+
+def thumbprint_of(account_key_pem: bytes) -> str:
+    """Returns what follows the token in the answer to a challenge (RFC 7638), for a P-256 key."""
+    key = load_pem_private_key(account_key_pem, None).public_key()
+    point = key.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
+    members = {"crv": "P-256", "kty": "EC", "x": _base64(point[1:33]), "y": _base64(point[33:])}
+    return _base64(hashlib.sha256(json.dumps(members, separators=(",", ":")).encode()).digest())
+
+
+async def run_order(order: Order) -> Outcome:
+    """Runs an order in a child process, because the ACME library blocks."""
+    try:
+        async with asyncio.timeout(ACME_ORDER_TIMEOUT_MS / 1000):
+            status, output = await run_child(f"{__package__}.acme_client", json.dumps(asdict(order)).encode())
+    except TimeoutError:
+        return Outcome(error="the CA did not finish the order in time", is_opened=True, is_unvalidated=True)
+    except OSError as error:
+        return Outcome(error=f"the ordering process failed: {error.strerror}")
+    if status:
+        return Outcome(error=f"the ordering process failed with status {status}", is_opened=True, is_unvalidated=True)
+    return Outcome(**json.loads(output))
