@@ -97,7 +97,9 @@ def with_defaults(original: ServiceSpec) -> ServiceSpec:
 def service_status_document(service: Service, tasks: Sequence[Task], down: Container[str]) -> Json:
     """Returns the task counts of a service, given all its tasks and the IDs of the nodes that are down."""
     completed = count_slots(service, tasks)[SlotState.COMPLETED] if is_job(service) else 0
-    desired = (desired_tasks(service) or 0) - completed if is_global(service) else concurrent_tasks(service.spec)
+    desired = (desired_tasks(service) or 0) - completed
+    if is_job(service) and not is_global(service):
+        desired = concurrent_tasks(service.spec)
     return {
         "RunningTasks": count_tasks(service, tasks, down).running,
         "DesiredTasks": max(desired, 0),

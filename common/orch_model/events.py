@@ -24,6 +24,8 @@ _PHRASES: Final = {
     "unreachable": "is unreachable as a manager",
     "complete": "completed",
     "shutdown": "stopped",
+    "idle": "is idle",
+    "woken": "was woken",
     "rejected": "was rejected",
     "out of memory": "ran out of memory",
     "terms accepted": "accepted the CA's terms of service for the cluster",

@@ -395,10 +395,10 @@ class RouteCounts(_message.Message):
     host: _builtins.str
     path: _builtins.str
     spec_version: _builtins.int
-    """0 for requests that reached no task."""
+    """0 for all requests of the route. Otherwise those of them that went to tasks of this version."""
     requests: _builtins.int
     errors: _builtins.int
-    """The requests that got a status of 500 or above."""
+    """The requests that got a status of 500 or above. For a version, also the responses that its tasks broke off."""
     in_flight: _builtins.int
     """The requests that are open now."""
     def __init__(

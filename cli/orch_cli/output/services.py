@@ -38,6 +38,7 @@ def replicas_text(service: Service, tasks: Sequence[Task], down: Container[str] 
     counted = count_tasks(service, tasks, down)
     running = counted.running
     notes = [f"{counted.up_to_date} up to date"] if counted.up_to_date + counted.stopping < running else []
+    notes += ["idle"] if service.idle_since_unix_ms else []
     notes += [f"{counted.stopping} stopping"] if counted.stopping else []
     notes += [f"{counted.unreachable} unreachable"] if counted.unreachable else []
     notes += [_PAUSES[service.update_status.state]] if service.update_status.state in _PAUSES else []

@@ -128,6 +128,7 @@ class DrainGoal(Goal):
     def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
         """Returns a service without what a drain does not wait for: updates, dependencies and the end of a job."""
         service = Service(id=stored.id, spec=stored.spec, spec_version=stored.spec_version, fault=stored.fault)
+        service.idle_since_unix_ms = stored.idle_since_unix_ms
         service.spec.ClearField("depends_on")
         service.spec.update.monitor_ms = min(monitor_ms(stored.spec.update), defaults.UPDATE_MONITOR_MS)
         if is_global(stored):

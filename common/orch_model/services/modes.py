@@ -29,7 +29,7 @@ def desired_tasks(service: Service) -> int | None:
     if service.spec.mode.HasField("replicated_job"):
         return service.spec.mode.replicated_job.total_completions
     if not is_global(service):
-        return service.spec.mode.replicated.replicas
+        return 0 if service.idle_since_unix_ms else service.spec.mode.replicated.replicas
     return service.global_nodes if service.HasField("global_nodes") else None
 
 

@@ -183,6 +183,8 @@ def _service_state(snapshot: Snapshot, service: Service) -> str:
     running = count_tasks(service, snapshot.tasks_by_service[service.id], snapshot.down).running
     if service.pending_delete:
         return "is being removed"
+    if service.idle_since_unix_ms:
+        return "is idle: the next request to one of its routes starts it"
     if is_job(service):
         done = count_slots(service, snapshot.tasks_by_service[service.id])[SlotState.COMPLETED]
         return f"has completed {done} of {counted(desired_tasks(service) or 0, 'task')}"

@@ -167,6 +167,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "image": container.image.partition("@")[0],
         "tag": image_tag(container.image),
         "desired": 1 if is_standalone(service) else desired_tasks(service) or 0,
+        "idleReplicas": spec.mode.replicated.replicas if service.idle_since_unix_ms else 0,
         "running": counts.running - counts.stopping,
         "upToDate": counts.up_to_date,
         "completed": count_slots(service, tasks)[SlotState.COMPLETED] if is_job(service) else None,

@@ -29,12 +29,12 @@ from orch_manager.control.volume_calls import VolumeCalls
 from orch_manager.control.volume_transfers.service import VolumeTransferApi
 from orch_manager.control.watching import watch
 from orch_manager.dispatcher.calls import NodeCallClient
-from orch_manager.dispatcher.traffic import TrafficTable
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.events.reader import EventReader
 from orch_manager.migration.migrator import Migrator
 from orch_manager.state.queries import kind_of, redacted
 from orch_manager.state.registry_credentials import add_credentials
+from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.store import Store
 from orch_model.nodes import READ_ONLY_CALLS, REPEATABLE_CALLS
 from orch_proto import control_pb2 as control

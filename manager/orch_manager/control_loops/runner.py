@@ -132,7 +132,7 @@ class LoopRunner:
             self._signal.close()
 
     def wake(self) -> None:
-        """Ends the current wait, so that a fault outside the loops is stored at once."""
+        """Ends the current wait, so that a fault or a request from outside the loops is handled at once."""
         self._event_loop.call_soon_threadsafe(self._signal.notify, [Service])  # a step may be the caller
 
     def _has_work(self) -> bool:

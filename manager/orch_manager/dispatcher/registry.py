@@ -18,11 +18,11 @@ from orch_manager.dispatcher.endpoints import EndpointCache, changes_endpoints, 
 from orch_manager.dispatcher.liveness import Liveness
 from orch_manager.dispatcher.returning_tasks import keep_tasks
 from orch_manager.dispatcher.session import AgentSession
-from orch_manager.dispatcher.traffic import TrafficTable
 from orch_manager.dispatcher.write_budget import WriteBudget
 from orch_manager.state import task_states
 from orch_manager.state.faults import Faults
 from orch_manager.state.node_names import check_node_name, rename_notice
+from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.changes import Event
 from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import StoreObject
@@ -96,6 +96,7 @@ class SessionRegistry:
         """Serves agents until cancelled. Runs only on the leader."""
         self.liveness.clear()
         self.drains.clear()
+        self.traffic.clear()
         self.endpoints.clear()
         self._cluster_changed()
         for node in self.store.all(Node):
@@ -163,6 +164,7 @@ class SessionRegistry:
                 self.drains.forget([task.id])
             return
         if event.kind is Service:
+            self.traffic.service_changed(event.object_id, old, new)
             self._service_changed(event.object_id)
             if isinstance(new, Service) and isinstance(old, Service) and new.pending_delete > old.pending_delete:
                 for draining in filter(_is_draining, self.store.find(Task, service_id=new.id)):
@@ -293,6 +295,7 @@ class SessionRegistry:
         if current is not None:
             current.end("the node has attached again", reconnect=False)
             self.drains.drop_node(node_id)
+            self.traffic.drop_node(node_id)
         self.record_heartbeat(node_id)
         if task_states.node_is_up(node):
             running = ()  # If any of them is due to stop, an outage is not the reason.
@@ -384,6 +387,7 @@ class SessionRegistry:
         if self.sessions.get(session.node_id) is session:
             del self.sessions[session.node_id]
             self.drains.drop_node(session.node_id)
+            self.traffic.drop_node(session.node_id)
             _log.info("node.detached", node=session.node_id, session=session.session_id)
 
     async def left(self, session: AgentSession, reason: NodeStopReason.ValueType) -> None:

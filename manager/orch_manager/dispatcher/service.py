@@ -128,6 +128,10 @@ class _Stream:
                 self._session.set_result(message.call_result)
             elif kind == "applied":
                 self._registry.confirmed(node_id, self._number_of(message.applied.assignments))
+            elif kind == "traffic":
+                self._registry.traffic.record(node_id, message.traffic)
+            elif kind == "requests_held":
+                self._registry.traffic.record_requests(node_id, message.requests_held.service_ids)
             elif kind == "leaving":
                 await self._registry.left(self._session, message.leaving.reason)
                 return

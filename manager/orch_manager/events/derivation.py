@@ -10,6 +10,7 @@ from orch_manager.state import task_states
 from orch_manager.state.queries import labels_of, name_of
 from orch_manager.store.changes import Committed, Event
 from orch_manager.store.schema import SCHEMA, InternalObject, StoreObject
+from orch_model.bounds.kinds import as_duration
 from orch_model.events import event_labels, failure_text
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services.modes import is_job, is_standalone
@@ -202,6 +203,10 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
         yield DETAIL if new.stack_id else FAILURE, "failed", _failure_of(new)
     elif new.outcome != old.outcome and new.outcome == objects.RELEASE_OUTCOME_SUCCEEDED:
         yield DETAIL if new.stack_id else SUCCESS, "complete" if is_job(new) else "converged", ""
+    if new.idle_since_unix_ms and not old.idle_since_unix_ms:
+        yield DETAIL, "idle", f"no requests for {as_duration(after.idle_after_ms)}"
+    elif old.idle_since_unix_ms and not new.idle_since_unix_ms:
+        yield DETAIL, "woken", "" if by_user or before != after else "a request arrived"
     if new.waits_for and new.waits_for != old.waits_for:
         yield DETAIL, "waiting", new.waits_for
     known = {status.host: status for status in old.certificates}

@@ -14,6 +14,7 @@ from orch_manager.control_loops.cleanup.orphans import OrphanMarker
 from orch_manager.control_loops.cleanup.reaper import TaskReaper
 from orch_manager.control_loops.cleanup.removal import RemovalLoop
 from orch_manager.control_loops.cleanup.timestamps import TimestampCorrector
+from orch_manager.control_loops.orchestrator.idleness import IdleScaler
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
 from orch_manager.control_loops.orchestrator.stack_outcomes import StackOutcomeRecorder
 from orch_manager.control_loops.runner import LoopRunner
@@ -102,6 +103,7 @@ class LeaderServices:
         started_s = self._clock.monotonic_s()
         loops = (
             TimestampCorrector(self._clock),
+            IdleScaler(self._registry.traffic, self._clock),
             Orchestrator(
                 self._metrics.task_failed,
                 lambda: round((self._clock.monotonic_s() - started_s) * 1000),
@@ -126,6 +128,7 @@ class LeaderServices:
             runner.wake()
 
         faults.on_failure = on_failure
+        self._registry.traffic.on_news = runner.wake
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._registry.run(), name="dispatcher")

@@ -116,7 +116,8 @@ function useAct({ title, onDone, onClose }) {
 
 function Question({ onClose, onDone, ...request }) {
   const { action, name } = request;
-  const [replicas, setReplicas] = useState(() => named(services, name)?.desired ?? 1);
+  const { idleReplicas, desired = 1 } = named(services, name) ?? {};
+  const [replicas, setReplicas] = useState(idleReplicas || desired);
   const [round, setRound] = useState(0);
   const [accepted, setAccepted] = useState("[]");
   const [typed, setTyped] = useState("");

@@ -24,6 +24,7 @@ export function replicaCount(service) {
 /** What a service is doing besides running, or an empty string. */
 export function serviceNote(service) {
   if (service.removing) return "being removed";
+  if (service.idleReplicas) return "idle until the next request";
   if (service.waitsFor) return service.waitsFor;
   if (isUpdating(service)) {
     const activity = service.update === "updating" ? "updating" : "rolling back";

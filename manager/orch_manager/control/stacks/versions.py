@@ -29,6 +29,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Ser
     """Returns a copy of a service with another spec, and whether a rolling update begins."""
     edited = jobs.with_new_run(service, now_ms) if is_job(service) else copy_of(service)
     edited.spec.CopyFrom(spec)
+    edited.idle_since_unix_ms = 0  # only tasks can show that the change works
     if is_standalone(service):
         edited.spec_version += spec.task.force_update != service.spec.task.force_update
         return edited, False
@@ -74,6 +75,7 @@ def with_replicas(service: Service, replicas: int, now_ms: int) -> Service:
     if is_job(service):
         edited.spec.mode.replicated_job.total_completions = replicas
         return with_new_spec(service, edited.spec, now_ms)[0]
+    edited.idle_since_unix_ms = 0
     if replicas != service.spec.mode.replicated.replicas:
         edited.spec.mode.replicated.replicas = replicas
         edited.scaled = True

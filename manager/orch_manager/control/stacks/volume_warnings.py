@@ -77,7 +77,7 @@ def two_writers(old: Service, created: Iterable[StoreObject]) -> Iterator[str]:
 
 
 def _written(service: Service) -> set[str]:
-    if is_job(service) or desired_tasks(service) == 0:
+    if is_job(service) or (desired_tasks(service) == 0 and not service.idle_since_unix_ms):
         return set()
     task = service.spec.task
     return {mount.source for mount in task.container.mounts if not mount.read_only}.intersection(volume_sources(task))

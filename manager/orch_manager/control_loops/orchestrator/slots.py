@@ -139,7 +139,7 @@ def effective_version(service: Service) -> tuple[ServiceSpec, int]:
 
 def desired_replicas(service: Service) -> int:
     """Returns the desired task count of a replicated service."""
-    if service.pending_delete:
+    if service.pending_delete or service.idle_since_unix_ms:
         return 0
     return concurrent_tasks(service.spec)
 
@@ -388,6 +388,7 @@ def _remove_slots(slots: Slots, decisions: Decisions, occupied: set[Slot], surpl
     ]
     service = slots.context.service
     reason = "its service is being removed" if service.pending_delete else "the service was scaled down"
+    reason = "the service is idle" if service.idle_since_unix_ms else reason
     for slot in sorted(removed):
         decisions.actions += [
             SetDesired(task, task_states.REMOVE, reason)

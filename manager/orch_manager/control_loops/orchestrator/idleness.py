@@ -1,0 +1,107 @@
+"""Scales a service to zero when its routes have had no requests for `idle_after`, and wakes it for the next one.
+
+Silence is not idleness: every ingress node that is up must have reported on the whole period. Changes by users wake a
+service in their own transaction (`control/stacks/versions.py`).
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from orch_manager.clock import Clock
+from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
+from orch_manager.state import task_states
+from orch_manager.state.faults import attempt
+from orch_manager.state.traffic import TrafficTable
+from orch_manager.store.schema import Kind, StoreObject, copy_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_model.services.modes import desired_tasks
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, RELEASE_OUTCOME_SUCCEEDED, Node, Service, Task
+
+#: How often a service that is due is checked while it waits for reports or tasks.
+_RECHECK_S: Final = 1.0
+
+
+class IdleScaler:
+    """The control loop that sets and clears `Service.idle_since_unix_ms`. The orchestrator does the rest."""
+
+    def __init__(self, traffic: TrafficTable, clock: Clock) -> None:
+        self._traffic = traffic
+        self._clock = clock
+        #: The services that may become idle, with the monotonic time of their last change.
+        self._changed_s: dict[str, float] = {}
+        self._check_at_s = math.inf
+
+    def reset(self, reader: StoreReader) -> None:
+        """Finds the services that may become idle. A new leader waits for their whole periods."""
+        now_s, services = self._clock.monotonic_s(), filter(_may_become_idle, reader.all(Service))
+        self._changed_s = {service.id: self._changed_s.get(service.id, now_s) for service in services}
+        self._check_at_s = now_s
+
+    def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
+        """Starts the period again when a service is changed, is woken or has finished an update."""
+        if isinstance(new, Service) and _may_become_idle(new):
+            if not isinstance(old, Service) or old.spec != new.spec or object_id not in self._changed_s:
+                self._changed_s[object_id] = self._check_at_s = self._clock.monotonic_s()
+        elif kind is Service:
+            self._changed_s.pop(object_id, None)
+
+    def has_work(self) -> bool:
+        """Returns whether a service may have to be woken or checked."""
+        return self._traffic.has_news or self._check_at_s <= self._clock.monotonic_s()
+
+    def step(self, transaction: Transaction) -> int | None:
+        """Wakes the idle services that have requests, and scales those to zero that have had none."""
+        self._traffic.has_news = False
+        for service_id in list(self._traffic.requested):
+            service = transaction.get(Service, service_id)
+            if service is None or not service.idle_since_unix_ms:
+                self._traffic.requested.discard(service_id)  # only now, because a step can be undone
+            elif transaction.has_room():
+                attempt(service, _set_idle_since, transaction, service, 0)
+            else:
+                self._traffic.has_news = True
+        now_s = self._clock.monotonic_s()
+        if self._check_at_s <= now_s:
+            self._check_at_s = max(self._scale_to_zero(transaction, now_s), now_s + _RECHECK_S)
+        wait_s = self._check_at_s - now_s
+        return None if wait_s == math.inf else transaction.now_unix_ms + math.ceil(wait_s * 1000)
+
+    def _scale_to_zero(self, transaction: Transaction, now_s: float) -> float:
+        """Marks the services that are idle, and returns the earliest time at which another can be."""
+        next_s, reported_s = math.inf, None
+        for service_id, changed_s in list(self._changed_s.items()):
+            if (service := transaction.get(Service, service_id)) is None:
+                continue
+            due_s = max(changed_s, self._traffic.last_request_s(service_id)) + service.spec.idle_after_ms / 1000
+            next_s = min(next_s, due_s)
+            if due_s > now_s:
+                continue
+            if reported_s is None:
+                nodes = (node for node in transaction.all(Node) if node.status.state != NODE_STATE_DOWN)
+                reported_s = self._traffic.reported_until_s(nodes)
+            if due_s <= reported_s and _has_settled(transaction, service) and transaction.has_room():
+                attempt(service, _set_idle_since, transaction, service, transaction.now_unix_ms)
+        return next_s
+
+
+def _may_become_idle(service: Service) -> bool:
+    """Returns whether a service has `idle_after`, is awake, and has a version that is known to work."""
+    if not service.spec.idle_after_ms or not desired_tasks(service) or service.pending_delete or service.waits_for:
+        return False
+    return service.outcome == RELEASE_OUTCOME_SUCCEEDED and service.update_status.state not in UNFINISHED
+
+
+def _has_settled(transaction: Transaction, service: Service) -> bool:
+    """Returns whether the tasks have had their chance: a slow start is not cut short, and a crash loop not hidden."""
+    tasks = [task for task in transaction.find(Task, service_id=service.id) if task_states.should_run(task)]
+    since_ms = min((task.running_since_unix_ms for task in tasks), default=0)
+    return all(map(task_states.is_serving, tasks)) and since_ms + service.spec.idle_after_ms <= transaction.now_unix_ms
+
+
+def _set_idle_since(transaction: Transaction, service: Service, unix_ms: int) -> None:
+    edited = copy_of(service)
+    edited.idle_since_unix_ms = unix_ms
+    transaction.stage(edited)

@@ -1,0 +1,133 @@
+"""Adds up the requests that ingress nodes report. The figures are only in the leader's memory."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from functools import cache
+from typing import Final
+
+from orch_manager.clock import Clock
+from orch_manager.store.tables import StoreReader
+from orch_model.ingress.nodes import is_ingress_node
+from orch_proto import defaults
+from orch_proto.control_pb2 import RouteTraffic, Traffic
+from orch_proto.dispatcher_pb2 import TrafficReport
+from orch_proto.objects_pb2 import Cluster, Node, Service
+from orch_support.units import MAX_INT64
+
+_WINDOW_S: Final = defaults.TRAFFIC_RATE_WINDOW_MS / 1000
+_VERSIONS_KEPT: Final = 4
+_REPORTS_KEPT: Final = 32
+#: A host and a path.
+_Route = tuple[str, str]
+
+
+class TrafficTable:
+    """The requests of each route. It keeps nothing about routes that do not exist, whatever a node reports.
+
+    The dispatcher writes it. `IdleScaler` reads single values from another thread.
+    """
+
+    def __init__(self, reader: StoreReader, clock: Clock) -> None:
+        self._reader = reader
+        self._clock = clock
+        #: By service ID. Only `requests` and `errors` are set.
+        self._totals: dict[str, dict[_Route, RouteTraffic]] = {}
+        #: Each node's recent reports, oldest first, with the monotonic time at which they arrived.
+        self._reports: dict[str, list[tuple[float, TrafficReport]]] = {}
+        self._last_request_s: dict[str, float] = {}
+        #: When reports may last have been lost.
+        self._gap_s = -math.inf
+        #: The services with `idle_after` that have had requests, until `IdleScaler` has seen them awake.
+        self.requested: set[str] = set()
+        #: Whether `requested` has grown, and what to call then.
+        self.has_news = False
+        self.on_news: Callable[[], None] = lambda: None
+
+    def clear(self) -> None:
+        """Forgets everything."""
+        for table in (self._totals, self._reports, self._last_request_s, self.requested):
+            table.clear()
+
+    def drop_node(self, node_id: str) -> None:
+        """Leaves a node whose session has ended out of the rates. Its last requests may not have been reported."""
+        if self._reports.pop(node_id, None):
+            self._gap_s = self._clock.monotonic_s()
+
+    def service_changed(self, service_id: str, old: object, new: object) -> None:
+        """Forgets the routes that a service no longer has, and the past of a version that is deployed again."""
+        totals = self._totals.pop(service_id, {})
+        if not isinstance(new, Service):
+            self._last_request_s.pop(service_id, None)
+        elif totals:
+            self._totals[service_id] = {route: totals[route] for route in totals.keys() & _routes_of(new)}
+            for total in totals.values() if isinstance(old, Service) and old.spec_version < new.spec_version else ():
+                total.versions.pop(new.spec_version, None)
+
+    def record(self, node_id: str, report: TrafficReport) -> None:
+        """Adds a report, if it is from an ingress node."""
+        if not self._ingress_ids([self._reader.get(Node, node_id)]):
+            return
+        routes_of = cache(lambda service_id: _routes_of(self._reader.get(Service, service_id)))
+        counts = [each for each in report.counts if (each.host, each.path) in routes_of(each.service_id)]
+        self.record_requests(node_id, {each.service_id for each in counts})
+        for each in counts:
+            route = self._totals.setdefault(each.service_id, {}).setdefault((each.host, each.path), RouteTraffic())
+            if each.spec_version and each.spec_version not in route.versions and len(route.versions) >= _VERSIONS_KEPT:
+                del route.versions[min(route.versions)]
+            traffic = route.versions[each.spec_version] if each.spec_version else route.total
+            traffic.requests = min(traffic.requests + each.requests, MAX_INT64)
+            traffic.errors = min(traffic.errors + each.errors, MAX_INT64)
+        now_s = self._clock.monotonic_s()
+        recent = [item for item in self._reports.get(node_id, ()) if item[0] > now_s - _WINDOW_S][-_REPORTS_KEPT:]
+        self._reports[node_id] = [*recent, (now_s, TrafficReport(period_ms=report.period_ms, counts=counts))]
+
+    def record_requests(self, node_id: str, service_ids: Iterable[str]) -> None:
+        """Notes that an ingress node has requests for these services, which wakes the idle ones."""
+        for service_id in service_ids if self._ingress_ids([self._reader.get(Node, node_id)]) else ():
+            if (service := self._reader.get(Service, service_id)) is not None and service.spec.idle_after_ms:
+                self._last_request_s[service_id] = self._clock.monotonic_s()
+                # Even if it is awake: the write that makes it idle may be on its way.
+                self.requested.add(service_id)
+                self.has_news = True
+        if self.has_news:
+            self.on_news()
+
+    def last_request_s(self, service_id: str) -> float:
+        """Returns the latest monotonic time at which a service with `idle_after` may have had a request."""
+        return max(self._gap_s, self._last_request_s.get(service_id, self._gap_s))
+
+    def reported_until_s(self, nodes: Iterable[Node]) -> float:
+        """Returns the monotonic time up to which all ingress nodes among `nodes` have reported."""
+        reports = (self._reports.get(node_id) for node_id in self._ingress_ids(nodes))
+        return min((each[-1][0] if each else -math.inf for each in reports), default=-math.inf)
+
+    def _ingress_ids(self, nodes: Iterable[Node | None]) -> list[str]:
+        config = next(iter(self._reader.all(Cluster)), Cluster()).spec.ingress
+        return [node.id for node in nodes if node is not None and is_ingress_node(node, config)]
+
+    def routes(self, services: Iterable[Service]) -> list[RouteTraffic]:
+        """Returns the figures of the services' routes, by host and path."""
+        found: dict[tuple[str, str, str], RouteTraffic] = {}
+        for service in services:
+            for host, path in _routes_of(service):
+                route = RouteTraffic(service_id=service.id, host=host, path=path, total=Traffic())
+                route.MergeFrom(self._totals.get(service.id, {}).get((host, path), RouteTraffic()))
+                found[host, path, service.id] = route
+        for reports in self._reports.values():
+            span_s = max(1.0, sum(report.period_ms for _, report in reports) / 1000)
+            for position, (_, report) in enumerate(reports, 1):
+                for each in report.counts:
+                    known = found.get((each.host, each.path, each.service_id))
+                    if known is not None and (not each.spec_version or each.spec_version in known.versions):
+                        traffic = known.versions[each.spec_version] if each.spec_version else known.total
+                        traffic.requests_per_second += each.requests / span_s
+                        traffic.errors_per_second += each.errors / span_s
+                        traffic.in_flight += each.in_flight if position == len(reports) else 0
+        return [found[key] for key in sorted(found)]
+
+
+def _routes_of(service: Service | None) -> set[_Route]:
+    routes = () if service is None else service.spec.endpoint.routes
+    return {(route.host, route.path) for route in routes if not route.redirect}

@@ -1,0 +1,341 @@
+"""Scale to zero and the leader's request figures: a complete manager in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+
+import orch
+from orch_docker.service_to_docker import service_status_document
+from orch_manager.store.transaction import Transaction
+from orch_model.events import describe_event
+from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, ListTrafficRequest, RouteTraffic
+from orch_proto.dispatcher_pb2 import RouteCounts, TrafficReport
+from orch_proto.objects_pb2 import Cluster as ClusterObject
+from orch_proto.objects_pb2 import Task
+from orch_proto.specs_pb2 import StackSpec
+from orch_rpc.authorization import calling_as
+from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
+from orch_rpc.errors import NotFound
+from simulation.cluster import service
+from simulation.test_deploy_changes import V2, Cluster, shop
+from simulation.test_events import read
+from simulation.test_status import keys_during
+from simulation.test_waits import _virtual_clocks, client, listed  # noqa: F401 -- an automatic fixture
+from simulation.virtual_time import run
+
+HOST = "shop.test"
+ROUTE = f"endpoint {{routes {{host: '{HOST}' port: 80}}}} "
+IDLE_S, PERIOD_S = 30, 5
+#: The longest time from the last request until a service is idle.
+ASLEEP_S = IDLE_S + 2 * PERIOD_S + 2
+
+
+def sleepy(fields: str = "") -> StackSpec:
+    return shop(f"{ROUTE} idle_after_ms: {IDLE_S * 1000} {fields}")
+
+
+class Routed(Cluster):
+    """Three nodes that report in every period."""
+
+    def __init__(self) -> None:
+        super().__init__(1)
+        #: What each node counts in each period. A node that is missing does not report.
+        self.counts: dict[str, list[RouteCounts]] = {agent.node_id: [] for agent in self.agents}
+
+    @property
+    def is_idle(self) -> bool:
+        return bool(self.web.idle_since_unix_ms)
+
+    def count(self, node_id: str = "node1", **figures: int) -> None:
+        self.counts[node_id].append(RouteCounts(service_id=self.web.id, host=HOST, **figures))
+
+    def hold(self, node_id: str = "node1") -> None:
+        self.manager.registry.traffic.record_requests(node_id, [self.web.id])
+
+    async def report(self) -> None:
+        while True:
+            await asyncio.sleep(PERIOD_S)
+            registry = self.manager.registry
+            for node_id in self.counts.keys() & registry.sessions.keys():
+                registry.traffic.record(node_id, TrafficReport(period_ms=PERIOD_S * 1000, counts=self.counts[node_id]))
+
+    async def fall_asleep(self) -> None:
+        await asyncio.sleep(ASLEEP_S)
+        assert self.is_idle
+        assert not self.store.find(Task, service_id=self.web.id)
+
+    async def stay_awake(self, seconds: float = 2 * ASLEEP_S) -> None:
+        for _ in range(int(seconds)):
+            assert not self.is_idle
+            await asyncio.sleep(1)
+
+    async def traffic(self, prefix: str = "", name: str = "") -> list[RouteTraffic]:
+        async def call() -> list[RouteTraffic]:
+            calling_as(Caller(CallerKind.USER, "bob", user_role=UserRole.READ, stack_prefix=prefix))
+            return list((await self.manager.control.ListTraffic(ListTrafficRequest(service=name), None)).routes)
+
+        return await asyncio.create_task(call())
+
+
+def simulate(scenario: Callable[[Routed], Awaitable[None]], state_dir: Path = Path("/nonexistent")) -> None:
+    async def whole() -> None:
+        cluster = Routed()
+        cluster.state_dir = state_dir
+        await cluster.start()
+        reports = asyncio.create_task(cluster.report())
+        try:
+            await asyncio.sleep(2)
+            await cluster.apply(sleepy())
+            await cluster.converge()
+            await scenario(cluster)
+            assert not cluster.invariants.broken
+        finally:
+            reports.cancel()
+            await cluster.manager.events.close()
+            await cluster.finish()
+
+    run(whole())
+
+
+def test_a_service_sleeps_and_wakes(tmp_path: Path) -> None:
+    """It keeps its replica count, is no problem, leaves no tasks behind, and starts without a delay."""
+
+    async def scenario(cluster: Routed) -> None:
+        for _ in range(2):
+            await cluster.stay_awake(IDLE_S - 2)
+            assert await keys_during(cluster, 15) == {frozenset()}
+            assert (cluster.web.spec.mode.replicated.replicas, cluster.store.all(Task)) == (3, [])
+            assert listed(cluster) == ("0/0 (idle)", 0)
+            assert service_status_document(cluster.web, [], ())["DesiredTasks"] == 0
+            cluster.hold()
+            await asyncio.sleep(0.1)
+            assert [bool(task.node_id) for task in cluster.store.all(Task)] == [True] * 3
+            await cluster.converge(within_s=1)
+        events = [event for event in await read(cluster) if event.action in ("idle", "woken")]
+        assert [describe_event(event) for event in events[:2]] == [
+            "is idle: no requests for 30s",
+            "was woken: a request arrived",
+        ]
+        assert all(event.level < EVENT_LEVEL_CHANGE for event in events)
+
+    simulate(scenario, tmp_path)
+
+
+@pytest.mark.parametrize("reason", ["requests", "in_flight", "silent node", "slow start", "crash loop", "update"])
+def test_what_keeps_a_service_awake(reason: str) -> None:
+    """Once the reason has gone, the service becomes idle."""
+
+    async def scenario(cluster: Routed) -> None:
+        if reason == "silent node":
+            del cluster.counts["node1"]
+        elif reason in ("slow start", "crash loop"):
+            await cluster.fall_asleep()
+            cluster.behaviour.step_s, cluster.behaviour.fail_starting = (30, 0) if reason == "slow start" else (0.05, 1)
+            cluster.hold()
+            await asyncio.sleep(1)
+        elif reason == "update":
+            await cluster.apply(sleepy(V2 + "update {delay_ms: 25000}"))
+        else:
+            cluster.count(**{reason: 1})
+        await cluster.stay_awake(60)
+        cluster.counts["node1"], cluster.behaviour.step_s, cluster.behaviour.fail_starting = [], 0.05, 0
+        await asyncio.sleep(30)
+        await cluster.fall_asleep()
+
+    simulate(scenario)
+
+
+def test_a_new_leader_waits_for_a_whole_period_and_can_wake() -> None:
+    """It knows nothing about earlier requests."""
+
+    async def scenario(cluster: Routed) -> None:
+        await asyncio.sleep(IDLE_S - 5)
+        for is_idle in (False, True):
+            await cluster.stop()
+            await cluster.start()
+            if is_idle:
+                await asyncio.sleep(5)
+                assert cluster.is_idle
+                cluster.hold()
+                await cluster.converge(within_s=1)
+            await cluster.stay_awake(IDLE_S - 2)
+            await cluster.fall_asleep()
+
+    simulate(scenario)
+
+
+def test_a_node_that_is_down_does_not_keep_services_awake_for_ever() -> None:
+    """Its last requests may not have been reported, so the period starts again."""
+
+    async def scenario(cluster: Routed) -> None:
+        await asyncio.sleep(IDLE_S - 5)
+        cluster.agents[2].connected = False
+        await cluster.stay_awake(IDLE_S - 2)
+        await asyncio.sleep(ASLEEP_S)
+        assert cluster.is_idle
+
+    simulate(scenario)
+
+
+def test_a_request_that_races_with_the_write_wakes_the_service() -> None:
+    """The request arrives after the decision and before the commit, and is not repeated."""
+
+    async def scenario(cluster: Routed) -> None:
+        assert cluster.engine is not None
+        propose, raced = cluster.engine.propose, []
+
+        async def racing(*arguments: object, **options: object) -> object:
+            if not raced:
+                cluster.hold()
+                raced.append(True)
+            return await propose(*arguments, **options)  # type: ignore[arg-type]  # passed on unchanged
+
+        await asyncio.sleep(10)
+        old = set(cluster.running())
+        cluster.engine.propose = racing  # type: ignore[assignment,method-assign]  # the only hook between the two
+        await asyncio.sleep(ASLEEP_S - 10)
+        assert len(cluster.running()) == 3
+        assert old.isdisjoint(cluster.running())
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("change", ["deploy", "scale", "restart", "no idle_after"])
+def test_a_change_wakes_the_service(change: str) -> None:
+    """The wait for the change ends with running tasks."""
+
+    async def scenario(cluster: Routed) -> None:
+        await cluster.fall_asleep()
+        api = client(cluster)
+        if change in ("scale", "restart"):
+            await (api.services.scale("shop_web", 3) if change == "scale" else api.services.restart("shop_web"))
+        else:
+            await cluster.apply(sleepy(V2) if change == "deploy" else shop(ROUTE))
+        await api.services.wait_converged("shop_web")
+        assert listed(cluster) == ("3/3", 3)
+        await (cluster.stay_awake() if change == "no idle_after" else cluster.fall_asleep())
+
+    simulate(scenario)
+
+
+def test_a_broken_version_of_an_idle_service_is_rolled_back() -> None:
+    """It has no old tasks to compare with, but is verified all the same."""
+
+    async def scenario(cluster: Routed) -> None:
+        await cluster.fall_asleep()
+        cluster.behaviour.broken_env = "BROKEN=1"
+        await cluster.apply(
+            sleepy("task {container {env: 'BROKEN=1'}} update {failure_action: FAILURE_ACTION_ROLLBACK}")
+        )
+        await asyncio.sleep(15)
+        assert not cluster.web.spec.task.container.env
+        assert listed(cluster) == ("3/3", 3)
+
+    simulate(scenario)
+
+
+def test_nothing_waits_for_an_idle_service() -> None:
+    """Neither a deploy that leaves it unchanged, nor a service that depends on it, nor a drain."""
+
+    async def scenario(cluster: Routed) -> None:
+        await cluster.fall_asleep()
+        api, spec = client(cluster), sleepy()
+        spec.services.append(service("api", 1))
+        spec.services[1].depends_on.add(service="shop_web", required=True)
+        async with asyncio.timeout(5):
+            loaded = orch.LoadedStack(spec, (), (), "", orch.NameSource.COMMAND_LINE)
+            await api.stacks.wait_converged(await api.stacks.deploy(loaded))
+        assert cluster.is_idle
+
+    simulate(scenario)
+
+
+def test_no_request_wakes_a_service_that_was_scaled_to_zero() -> None:
+    """It is not called idle either."""
+
+    async def scenario(cluster: Routed) -> None:
+        await cluster.fall_asleep()
+        await cluster.scale("shop_web", 0)
+        cluster.hold()
+        await cluster.stay_awake()
+        assert listed(cluster) == ("0/0", 0)
+
+    simulate(scenario)
+
+
+def test_only_ingress_nodes_count() -> None:
+    """Other nodes can neither keep a service awake, nor wake it, nor add to its figures."""
+
+    async def scenario(cluster: Routed) -> None:
+        def constrain(transaction: Transaction) -> None:
+            edited = transaction.edit(ClusterObject, "cluster")
+            edited.spec.ingress.constraints.append("node.id==node0")
+            transaction.update(edited)
+
+        await cluster.store.update(constrain, reason="test")
+        del cluster.counts["node2"]
+        cluster.count("node1", requests=5)
+        await cluster.fall_asleep()
+        cluster.hold("node1")
+        await asyncio.sleep(1)
+        assert cluster.is_idle
+        assert (await cluster.traffic())[0].total.requests == 0
+
+    simulate(scenario)
+
+
+def test_the_figures_of_all_nodes_add_up_by_version() -> None:
+    """They cause no write, are hidden from other tenants, and go with their route."""
+
+    async def scenario(cluster: Routed) -> None:
+        await asyncio.sleep(5)
+        cluster.count("node0", requests=45, in_flight=2)
+        cluster.count("node0", spec_version=1, requests=45, in_flight=2)
+        cluster.count("node1", requests=55, errors=5)
+        cluster.count("node1", spec_version=1, requests=45)
+        cluster.count("node1", spec_version=2, requests=10, errors=5)
+        cluster.count("node2", requests=5, errors=5, in_flight=1)
+        version = cluster.web.meta.version_index
+        await asyncio.sleep(10 * PERIOD_S)
+        (route,) = await cluster.traffic("shop")
+        total, canary = route.total, route.versions[2]
+        assert (total.requests, total.errors, total.in_flight, round(total.requests_per_second)) == (1050, 100, 3, 21)
+        assert (canary.requests, canary.errors, canary.errors_per_second) == (100, 50, pytest.approx(1))
+        assert (sorted(route.versions), cluster.web.meta.version_index) == ([1, 2], version)
+        assert await cluster.traffic("blog") == []
+        with pytest.raises(NotFound):
+            await cluster.traffic("blog", "shop_web")
+        cluster.counts = {node_id: [] for node_id in cluster.counts}
+        await asyncio.sleep(35)
+        (route,) = await cluster.traffic()
+        assert (route.total.requests, route.total.requests_per_second, route.total.in_flight) == (1050, 0, 0)
+        calling_as(LOCAL)
+        await cluster.deploy(shop())
+        await cluster.deploy(sleepy())
+        assert (await cluster.traffic())[0].total.requests == 0
+
+    simulate(scenario)
+
+
+def test_invented_routes_and_versions_take_no_memory() -> None:
+    """An ingress node can lie about figures, but cannot make the leader keep more."""
+
+    async def scenario(cluster: Routed) -> None:
+        table, web = cluster.manager.registry.traffic, cluster.web.id
+        for number in range(1, 500):
+            counts = [
+                RouteCounts(service_id=web, host=HOST, spec_version=number, requests=2**32 - 1),
+                RouteCounts(service_id=web, host=f"{number}.test", requests=1),
+                RouteCounts(service_id=str(number), host=HOST, requests=1),
+            ]
+            table.record("node1", TrafficReport(counts=counts))
+            table.record_requests("node1", [str(number)])
+        assert [len(route.versions) for routes in table._totals.values() for route in routes.values()] == [4]
+        assert (table.requested, table._last_request_s.keys()) == ({web}, {web})
+        assert sum(len(report.counts) for _, report in table._reports["node1"]) < 40
+
+    simulate(scenario)
