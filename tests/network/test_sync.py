@@ -11,13 +11,13 @@ import pytest
 from network.conftest import Lab
 from network.netlab import BACK, FRONT, addresses, call_echo, resolve, task, tool, until
 from orch_agent.assignments import AssignedObjects, AssignmentDelta
-from orch_agent.errors import LinkRefused
+from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_network import limits, protocol
 from orch_network.client import NetworkClient
-from orch_proto.dispatcher_pb2 import ServiceEndpoints
+from orch_proto.dispatcher_pb2 import AssignedIngress, ServiceEndpoints
 from orch_proto.objects_pb2 import Network
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_INGRESS
 
@@ -279,5 +279,46 @@ def test_no_request_overtakes_its_network(lab: Lab, net: NetworkClient, monkeypa
             agent.assign()
             await agent.expect_web(net)
         assert sent[:2] == [protocol.OP_NETWORK_SET, protocol.OP_SERVICE_PATCH]
+
+    asyncio.run(scenario())
+
+
+def test_an_assignment_is_confirmed_after_the_proxy_has_it(lab: Lab, net: NetworkClient) -> None:
+    """The hook can reach a new task. While it hangs or fails, the network goes on and nothing is confirmed."""
+
+    async def scenario() -> None:
+        agent, calls, replies = Agent(lab), asyncio.Queue[set[str]](), asyncio.Queue[str]()
+
+        async def hook(changed: set[str]) -> None:
+            calls.put_nowait(changed)
+            if changed and await replies.get() == "fail":
+                raise LinkLost("no answer")
+
+        async def next_change() -> set[str]:
+            return await calls.get() or await next_change()
+
+        agent.sync.on_flushed = hook
+        agent.web.routes.add(host="shop.example.com", port=80)
+        agent.web.networks[0].endpoints.add(task_id="asker", node_id="node", address="10.0.1.5", takes_requests=True)
+        held = AssignedObjects(
+            networks={FRONT.id: agent.network}, services={"web": agent.web}, ingress=AssignedIngress()
+        )
+        async with agent.running():
+            await agent.link.call("status")
+            applied = asyncio.create_task(agent.sync.applied())
+            agent.requests += agent.sync.apply(held, AssignmentDelta(complete=True), confirm="1")
+            assert await next_change() == {"web"}
+            assert [endpoint.task_id for endpoint in agent.sync.route_endpoints("web")] == ["asker"]
+            reached = await agent.sync.set_route_targets("web", [("asker", 80), ("unknown", 80)])
+            assert list(reached) == [("asker", 80)]
+            await agent.expect_web(net)
+            replies.put_nowait("fail")
+            agent.web.networks[0].ClearField("endpoints")
+            agent.sync.apply(held, AssignmentDelta(services={"web"}))
+            assert await next_change() == {"web"}
+            assert await agent.sync.set_route_targets("web", [("asker", 80)]) == reached
+            assert not applied.done()
+            replies.put_nowait("succeed")
+            assert await applied == "1"
 
     asyncio.run(scenario())

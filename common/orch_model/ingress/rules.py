@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard, route_name
+from orch_model.network.features import HOST, NONE
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import Route
@@ -49,6 +50,8 @@ def setting_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     is_routed = any(not route.redirect for route in spec.endpoint.routes)
     if spec.endpoint.routes and not kind.endswith("service"):
         yield "routes", f"{kind} cannot have routes: remove them, or make it a replicated service"
+    elif is_routed and (network_mode := spec.task.container.namespaces.network) in (HOST, NONE):
+        yield "routes", f"routes cannot reach tasks with network_mode {network_mode}: remove one of them"
     if spec.idle_after_ms and not is_replicated:
         yield "idle_after", f"{kind} cannot scale to zero: remove idle_after, or make it a replicated service"
     elif spec.idle_after_ms and not is_routed:

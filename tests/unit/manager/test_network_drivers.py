@@ -14,6 +14,7 @@ from orch_manager.control_loops.scheduler.nodes import NodeInfo
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState
 from orch_model.access.node_policy import Policy
+from orch_model.ingress.rules import setting_problems
 from orch_model.network.features import missing_feature_reason, required_features
 from orch_proto.objects_pb2 import Network, Node, NodeState, Task
 from orch_proto.specs_pb2 import NetworkSpec, NodeAvailability, ServiceSpec
@@ -154,3 +155,30 @@ def test_predefined_names_are_reserved() -> None:
     for name in ("host", "none", "bridge"):
         spec.annotations.name = name
         assert ["predefined network" in problem for problem in validation.network(spec)] == [True]
+
+
+@pytest.mark.parametrize("driver", ["macvlan", "bridge"])
+def test_routes_need_a_network_that_every_node_can_enter(cluster: Any, driver: str) -> None:
+    """A redirect needs none, and one overlay network is enough."""
+    spec = lan()
+    spec.driver = driver
+    cluster.set(Network, "lan", Network(id="lan", spec=spec))
+    cluster.set(Network, "front", Network(id="front"))
+    service = ServiceSpec()
+    service.task.networks.add(target="lan")
+    service.endpoint.routes.add(host="www.example.com", redirect="example.com")
+    check_attachments(cluster, service, {})
+    service.endpoint.routes.add(host="example.com", port=80)
+    with pytest.raises(AllocationError, match=f"routes cannot reach its tasks through {driver} network lan"):
+        check_attachments(cluster, service, {})
+    service.task.networks.add(target="front")
+    check_attachments(cluster, service, {})
+
+
+@pytest.mark.parametrize("mode", ["host", "none"])
+def test_routes_need_a_network(mode: str) -> None:
+    """Tasks without a network of their own cannot have routes."""
+    service = ServiceSpec()
+    service.task.container.namespaces.network = mode
+    service.endpoint.routes.add(host="example.com", port=80)
+    assert f"network_mode {mode}" in dict(setting_problems(service))["routes"]

@@ -209,7 +209,7 @@ def check_attachments(
     """Validates a service's network attachments. Takes the same arguments as `check_fixed_addresses`.
 
     Raises:
-        AllocationError: an address is unavailable, no node supports the networks, or the ports cannot be published.
+        AllocationError: an address is unavailable, no node supports the networks, or ports or routes cannot work.
     """
     check_fixed_addresses(reader, spec, networks, service_id)
     specs = [_network(reader, network.target, networks) for network in spec.task.networks]
@@ -227,6 +227,13 @@ def check_attachments(
         )
     if routed := [spec for spec in specs if spec not in direct]:
         _check_published(spec.endpoint.ports, min(routed, key=lambda network: network.internal))
+    # A bridge network ends at its node.
+    is_reachable = any(each.driver != "bridge" or len(reader.all(Node)) == 1 for each in routed)
+    if specs and not is_reachable and any(not route.redirect for route in spec.endpoint.routes):
+        raise AllocationError(
+            f"routes cannot reach its tasks through {specs[0].driver} network {specs[0].annotations.name}",
+            "add an overlay network",
+        )
 
 
 def _network(reader: StoreReader, network_id: str, planned: Mapping[str, NetworkSpec]) -> NetworkSpec:
