@@ -171,6 +171,13 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "unshare": Subcommand("network:UNSHARE", "Stop sharing a network with a stack prefix"),
         },
     ),
+    "route": CommandGroup(
+        "Show the HTTPS routes of services",
+        {
+            "ls": Subcommand("route:LS", "List routes and their certificates", aliases=("list",)),
+            "ca": Subcommand("route:CA", "Print the root certificate of the local CA, for clients to trust"),
+        },
+    ),
     "secret": CommandGroup(
         "Manage secrets",
         {

@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Final
 
 from orch import Internal, OrchError
-from orch_playground import cleanup, cluster, daemon, disk, etcd, network, page, power, record, tools
+from orch_playground import cleanup, cluster, daemon, disk, etcd, host_process, network, power, record, tools
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import in_network_namespace, kill_until_gone
 from orch_playground.record import PlaygroundRecord
@@ -108,7 +108,7 @@ def down(name: str) -> bool:
         or bool(cleanup.cgroup_directories(layout.cgroup_root))
         or any(handle.exists() for handle in handles)
     )
-    page.stop(layout)
+    host_process.stop_all(layout)
     power.kill_processes(layout.hosts)
     kill_until_gone(lambda: in_network_namespace(layout.switch_path), _KILL_TIMEOUT_S)
     for node in layout.hosts:

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import os
 import socket
-import subprocess
 from contextlib import suppress
 from pathlib import Path
 
 from orch import NotFound
-from orch_playground import record
+from orch_playground import host_process, record
 from orch_playground.layout import Layout
-from orch_playground.processes import ProcessId, identify
 from orch_playground.tools import PYTHON_MODULE
 
 
@@ -38,28 +36,9 @@ def playground_of(manager_socket: str) -> Layout | None:
 def start(layout: Layout) -> str:
     """Starts the page in the background unless it is running, and returns its address."""
     with record.lock(layout):
-        if running := _running(layout):
-            return running[1]
-        command = page_command("--sockets", *(str(node.manager_socket) for node in layout.nodes))
-        with socket.create_server(("127.0.0.1", 0)) as listening, (layout.state_root / "page.log").open("ab") as log:
-            url = f"http://127.0.0.1:{listening.getsockname()[1]}"
-            process = subprocess.Popen(
-                command, stdin=listening.fileno(), stdout=log, stderr=log, cwd="/", start_new_session=True
-            )
-        if identity := identify(process.pid):
-            (layout.run_root / "page").write_text(f"{identity.pid} {identity.start_time} {url}", encoding="ascii")
-        return url
-
-
-def stop(layout: Layout) -> None:
-    """Kills the page's process, if there is one."""
-    if running := _running(layout):
-        running[0].kill()
-
-
-def _running(layout: Layout) -> tuple[ProcessId, str] | None:
-    with suppress(FileNotFoundError, ValueError):
-        pid, start_time, url = (layout.run_root / "page").read_text(encoding="ascii").split()
-        if (identity := ProcessId(int(pid), int(start_time))).is_alive():
-            return identity, url
-    return None
+        if not (port := host_process.port(layout, "page")):
+            command = page_command("--sockets", *(str(node.manager_socket) for node in layout.nodes))
+            with socket.create_server(("127.0.0.1", 0)) as listening:
+                port = listening.getsockname()[1]
+                host_process.start(layout, "page", command, [listening])
+    return f"http://127.0.0.1:{port}"

@@ -32,7 +32,7 @@ from orch._notifications import Notifications
 from orch._objects import Objects, WriteResult, repeat_if_out_of_date
 from orch._page import Page
 from orch._registries import Registries
-from orch._routes import Routes
+from orch._routes import RouteReport, Routes
 from orch._secrets_configs import Configs, DataObjects, Secrets
 from orch._services import Services
 from orch._stack_files import StackFileError, check_stack, load_stack
@@ -125,6 +125,7 @@ __all__ = [
     "Registries",
     "RemovalTimeoutError",
     "ResourceExhausted",
+    "RouteReport",
     "Routes",
     "Secrets",
     "ServiceConvergence",

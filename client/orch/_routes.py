@@ -2,15 +2,44 @@
 
 from __future__ import annotations
 
+import asyncio
 import builtins
-from collections.abc import Iterable
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
 
 from orch._cluster import ClusterHandle
 from orch._connection.connection import Connection
+from orch._connection.reconnect import repeating
+from orch._convergence.wait import WAIT_TIMEOUT_S
+from orch._node_calls import ask_nodes
+from orch._nodes import Nodes
 from orch._services import Services
+from orch_model.ingress.digest import routes_digest
 from orch_model.ingress.listing import ServiceRoute, service_routes
-from orch_proto.control_pb2 import Filter, ListTrafficRequest, RouteTraffic
+from orch_model.status.problem import ClusterProblem
+from orch_model.status.route_problems import NO_INGRESS, route_problems, serving_nodes
+from orch_model.status.snapshot import Snapshot
+from orch_proto.control_pb2 import ClusterInfoResponse, Filter, ListTrafficRequest, RouteTraffic
+from orch_proto.node_pb2 import NodeCall, RoutesServedCall
+from orch_proto.objects_pb2 import Node
 from orch_rpc.errors import NotFound, rpc_errors
+from orch_support.clock import now_unix_ms
+
+
+@dataclass(frozen=True, slots=True)
+class RouteReport:
+    """The result of `Routes.wait`. The routes answer if `waits_for` is empty and no problem is critical."""
+
+    #: The routes, ordered by host and path.
+    routes: Sequence[ServiceRoute] = ()
+    #: What is wrong with their certificates and with the ingress nodes, as in `ClusterHandle.status`.
+    problems: Sequence[ClusterProblem] = ()
+    #: The nodes that serve them.
+    nodes: Sequence[Node] = ()
+    #: What has not happened yet, such as "the certificate for shop.example.com".
+    waits_for: str = ""
 
 
 class Routes:
@@ -21,7 +50,53 @@ class Routes:
 
     async def list(self, *filters: Filter, **where: str | Iterable[str]) -> builtins.list[ServiceRoute]:
         """Returns the routes of the services that match, as in `Services.list`, ordered by host and path."""
-        return service_routes(await Services(self._connection).list(*filters, **where))
+        return service_routes(await Services(self._connection).list(*filters, brief=False, **where))
+
+    async def wait(
+        self,
+        *,
+        timeout_s: float = WAIT_TIMEOUT_S,
+        on_progress: Callable[[RouteReport, float], None] = lambda _report, _waited_s: None,
+        **where: str | Iterable[str],
+    ) -> RouteReport:
+        """Waits until each host has a certificate or a failed order, and every working ingress node serves the routes.
+
+        It does not wait for tasks, so call `Stacks.wait_converged` first.
+
+        Args:
+            timeout_s: the time limit in seconds. After it, the result has `RouteReport.waits_for`.
+            on_progress: is called with each unfinished report, and the seconds since the wait began.
+            **where: selects the services, as in `list`.
+        """
+        started_s = time.monotonic()
+        while True:
+            report = await repeating(self._connection, partial(self._check, **where))
+            waited_s = time.monotonic() - started_s
+            if not report.waits_for or waited_s >= timeout_s:
+                return report
+            on_progress(report, waited_s)
+            await asyncio.sleep(min(0.05 + waited_s / 10, 1))
+
+    async def _check(self, **where: str | Iterable[str]) -> RouteReport:
+        if not (routes := await self.list(**where)):
+            return RouteReport()
+        info = ClusterInfoResponse(cluster=await ClusterHandle(self._connection).get())
+        services = {each.service.id: each.service for each in routes}
+        snapshot = Snapshot(now_unix_ms(), info, await Nodes(self._connection).by_id(), services=services)
+        problems, nodes = route_problems(snapshot), serving_nodes(snapshot)
+        if not nodes:
+            is_hopeless = any(each.key == NO_INGRESS for each in problems)
+            return RouteReport(routes, problems, (), "" if is_hopeless else "an ingress node")
+        if hosts := {each.route.host for each in routes if not each.has_certificate and not each.certificate.error}:
+            return RouteReport(routes, problems, (), f"the certificate for {_some(hosts)}")
+        expiries = {each.route.host: each.certificate.not_after_unix_ms for each in routes}
+        digest = routes_digest((each.route for each in routes), expiries.__getitem__)
+        call = NodeCall(routes_served=RoutesServedCall(service_ids=services, digest=digest))
+        answers = await ask_nodes(self._connection, call, "check the routes")
+        served = {each.node_id for each in answers if each.result.routes_served}
+        # A node that does not answer catches up, or is declared down.
+        behind = [snapshot.node_name(node.id) for node in nodes if node.id not in served]
+        return RouteReport(routes, problems, nodes, f"the proxy on {_some(behind)}" if behind else "")
 
     async def local_ca(self) -> str:
         """Returns the root certificate of the local CA as PEM, for clients to trust.
@@ -47,3 +122,7 @@ class Routes:
         """
         with rpc_errors("read the requests of routes"):
             return list((await self._connection.control.ListTraffic(ListTrafficRequest(service=service))).routes)
+
+
+def _some(names: Collection[str]) -> str:
+    return min(names) + (f" and {len(names) - 1} more" if len(names) > 1 else "")

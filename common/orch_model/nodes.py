@@ -20,7 +20,16 @@ _DISK_CALLS: Final = ("disk_usage", "image_remove", "volume_prune", "volume_remo
 
 #: The calls that change nothing on a node.
 READ_ONLY_CALLS: Final = frozenset(
-    {"disk_usage", "image_list", "image_inspect", "image_transfers", "volume_list", "task_stats", "usage"}
+    {
+        "disk_usage",
+        "image_list",
+        "image_inspect",
+        "image_transfers",
+        "routes_served",
+        "volume_list",
+        "task_stats",
+        "usage",
+    }
 )
 #: The calls that do no harm if they are repeated after an interruption.
 REPEATABLE_CALLS: Final = READ_ONLY_CALLS | {

@@ -108,6 +108,7 @@ _NODE_CALLS: Final = {
     "image_list": Callers.READERS,
     "image_inspect": Callers.READERS,
     "image_transfers": Callers.READERS,
+    "routes_served": Callers.READERS,
     "volume_list": Callers.READERS,
     "task_stats": Callers.READERS,
     "usage": Callers.READERS,

@@ -1653,9 +1653,36 @@ class PortsTryResult(_message.Message):
 Global___PortsTryResult: _TypeAlias = PortsTryResult  # noqa: Y015
 
 @_typing.final
-class NodeCall(_message.Message):
-    """---- short calls: request and response on the session stream ---------------------------------------"""
+class RoutesServedCall(_message.Message):
+    """---- short calls: request and response on the session stream ---------------------------------------
 
+    Asks whether the node's proxy serves the routes of some services, with the certificates that the caller has read.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_IDS_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    digest: _builtins.str
+    """See orch_model.ingress.digest."""
+    @_builtins.property
+    def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        service_ids: _abc.Iterable[_builtins.str] | None = ...,
+        digest: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "service_ids", b"service_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RoutesServedCall: _TypeAlias = RoutesServedCall  # noqa: Y015
+
+@_typing.final
+class NodeCall(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CALL_ID_FIELD_NUMBER: _builtins.int
@@ -1676,6 +1703,7 @@ class NodeCall(_message.Message):
     PORTS_TRY_FIELD_NUMBER: _builtins.int
     IMAGE_TRANSFERS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
+    ROUTES_SERVED_FIELD_NUMBER: _builtins.int
     call_id: _builtins.str
     client: _builtins.str
     """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it."""
@@ -1711,6 +1739,8 @@ class NodeCall(_message.Message):
     def image_transfers(self) -> Global___ImageTransfersCall: ...
     @_builtins.property
     def usage(self) -> Global___UsageCall: ...
+    @_builtins.property
+    def routes_served(self) -> Global___RoutesServedCall: ...
     def __init__(
         self,
         *,
@@ -1732,12 +1762,13 @@ class NodeCall(_message.Message):
         ports_try: Global___PortsTryCall | None = ...,
         image_transfers: Global___ImageTransfersCall | None = ...,
         usage: Global___UsageCall | None = ...,
+        routes_served: Global___RoutesServedCall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "routes_served", b"routes_served", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "client", b"client", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "client", b"client", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "routes_served", b"routes_served", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "volume_supersede", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers", "usage"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "volume_supersede", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers", "usage", "routes_served"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
@@ -1764,7 +1795,10 @@ class NodeCallResult(_message.Message):
     PORTS_TRY_FIELD_NUMBER: _builtins.int
     IMAGE_TRANSFERS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
+    ROUTES_SERVED_FIELD_NUMBER: _builtins.int
     call_id: _builtins.str
+    routes_served: _builtins.bool
+    """Whether the proxy serves them now."""
     @_builtins.property
     def error(self) -> Global___CallError:
         """Present when the call failed."""
@@ -1819,12 +1853,13 @@ class NodeCallResult(_message.Message):
         ports_try: Global___PortsTryResult | None = ...,
         image_transfers: Global___ImageTransfersResult | None = ...,
         usage: Global___UsageResult | None = ...,
+        routes_served: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "routes_served", b"routes_served", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_id", b"call_id", "disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_id", b"call_id", "disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "routes_served", b"routes_served", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers", "usage"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers", "usage", "routes_served"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

@@ -1933,6 +1933,8 @@ class CertificateStatus(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     NEXT_ATTEMPT_UNIX_MS_FIELD_NUMBER: _builtins.int
     TERMS_URL_FIELD_NUMBER: _builtins.int
+    TERMS_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_ID_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     source: Global___CertificateSource.ValueType
     issuer: _builtins.str
@@ -1942,13 +1944,15 @@ class CertificateStatus(_message.Message):
     is_provisional: _builtins.bool
     """The local CA's certificate only stands in until an order succeeds."""
     error: _builtins.str
-    """Why the last attempt to obtain or renew it failed, and what to do about it. It names the host, and is empty after a
-    success.
-    """
+    """Why the last attempt to obtain or renew it failed, and what to do about it. Empty after a success."""
     next_attempt_unix_ms: _builtins.int
     """When it will be ordered or renewed next, or 0 if orch does not renew it."""
     terms_url: _builtins.str
     """The CA's terms of service, if the host's last order was the cluster's first one there, which accepted them."""
+    terms_unix_ms: _builtins.int
+    """When that was."""
+    certificate_id: _builtins.str
+    """Only in a service: the secret that its routes named for the host. If they name another, this status is out of date."""
     def __init__(
         self,
         *,
@@ -1961,10 +1965,12 @@ class CertificateStatus(_message.Message):
         error: _builtins.str = ...,
         next_attempt_unix_ms: _builtins.int = ...,
         terms_url: _builtins.str = ...,
+        terms_unix_ms: _builtins.int = ...,
+        certificate_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "host", b"host", "is_provisional", b"is_provisional", "issuer", b"issuer", "next_attempt_unix_ms", b"next_attempt_unix_ms", "not_after_unix_ms", b"not_after_unix_ms", "not_before_unix_ms", b"not_before_unix_ms", "source", b"source", "terms_url", b"terms_url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_id", b"certificate_id", "error", b"error", "host", b"host", "is_provisional", b"is_provisional", "issuer", b"issuer", "next_attempt_unix_ms", b"next_attempt_unix_ms", "not_after_unix_ms", b"not_after_unix_ms", "not_before_unix_ms", b"not_before_unix_ms", "source", b"source", "terms_unix_ms", b"terms_unix_ms", "terms_url", b"terms_url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2030,6 +2036,7 @@ class AcmeRecord(_message.Message):
     FAILED_UNIX_MS_FIELD_NUMBER: _builtins.int
     UNFINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
     TERMS_URL_FIELD_NUMBER: _builtins.int
+    TERMS_UNIX_MS_FIELD_NUMBER: _builtins.int
     pem: _builtins.bytes
     """The last chain and key that were issued, and the directory that issued them."""
     directory: _builtins.str
@@ -2045,6 +2052,7 @@ class AcmeRecord(_message.Message):
     """The end of the back-off, which a deploy cuts short, and the time before which nothing starts an order."""
     hold_unix_ms: _builtins.int
     terms_url: _builtins.str
+    terms_unix_ms: _builtins.int
     @_builtins.property
     def failed_unix_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The recent failed validations, and the recent orders without a result, which may have caused one each."""
@@ -2066,10 +2074,11 @@ class AcmeRecord(_message.Message):
         failed_unix_ms: _abc.Iterable[_builtins.int] | None = ...,
         unfinished_unix_ms: _abc.Iterable[_builtins.int] | None = ...,
         terms_url: _builtins.str = ...,
+        terms_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_unix_ms", b"check_unix_ms", "directory", b"directory", "error", b"error", "failed_unix_ms", b"failed_unix_ms", "failures", b"failures", "hold_unix_ms", b"hold_unix_ms", "pem", b"pem", "retry_unix_ms", b"retry_unix_ms", "settings", b"settings", "suggested_unix_ms", b"suggested_unix_ms", "terms_url", b"terms_url", "unfinished_unix_ms", b"unfinished_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_unix_ms", b"check_unix_ms", "directory", b"directory", "error", b"error", "failed_unix_ms", b"failed_unix_ms", "failures", b"failures", "hold_unix_ms", b"hold_unix_ms", "pem", b"pem", "retry_unix_ms", b"retry_unix_ms", "settings", b"settings", "suggested_unix_ms", b"suggested_unix_ms", "terms_unix_ms", b"terms_unix_ms", "terms_url", b"terms_url", "unfinished_unix_ms", b"unfinished_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

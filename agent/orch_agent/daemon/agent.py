@@ -30,6 +30,7 @@ from orch_agent.image_jobs.gc import ImageGarbageCollector, Watermarks
 from orch_agent.image_jobs.peers import ImagePeers
 from orch_agent.image_jobs.pool import ImageWorkers
 from orch_agent.image_jobs.pulls import ImagePulls
+from orch_agent.ingress.served import served_digest
 from orch_agent.local_control.events import ContainerEventRecorder
 from orch_agent.local_control.view import LocalView
 from orch_agent.network.data_path import DataPath
@@ -73,6 +74,7 @@ from orch_network.host.features import can_encrypt
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto.daemon_pb2 import HostSummary
+from orch_proto.node_pb2 import RoutesServedCall
 from orch_proto.types_pb2 import GenericResource, TaskStatus
 from orch_proto.version import VERSION
 from orch_rpc.metrics_server import serve_metrics
@@ -268,6 +270,7 @@ class Agent:
         )
         self._usage = UsageRecorder(self._runtime, self._worker.controllers, paths.state_dir / "usage")
         self._calls = NodeCallHandler(
+            serves_routes=self._serves_routes,
             usage=self._usage,
             transfers=lambda: pulls.transfers | peers.transfers,
             doctor=self._doctor,
@@ -439,6 +442,13 @@ class Agent:
         # A node that connected without its key would be cut off from encrypted networks until it reported the key.
         await self._data_path.refresh_key()
         await self._session.run()
+
+    def _serves_routes(self, call: RoutesServedCall) -> bool:
+        assigned = self._assigned_objects()
+        services = (assigned.services[key] for key in assigned.services.keys() & set(call.service_ids))
+        return (
+            served_digest((route for each in services for route in each.routes), assigned.certificates) == call.digest
+        )
 
     def _data_path_changed(self, local_node: LocalNode) -> None:
         self._network.set_local_node(local_node)

@@ -97,7 +97,9 @@ class NodeCallHandler:
         doctor: NetworkDoctor,
         network: PacketLink,
         transfers: Callable[[], Mapping[str, calls.ImageTransfer]],
+        serves_routes: Callable[[calls.RoutesServedCall], bool],
     ) -> None:
+        self._serves_routes = serves_routes
         self._network = network
         self._transfers = transfers
         self._doctor = doctor
@@ -113,25 +115,29 @@ class NodeCallHandler:
 
     async def handle(self, call: calls.NodeCall) -> calls.NodeCallResult:
         """Handles a call and returns its result or error."""
+        result = calls.NodeCallResult(call_id=call.call_id)
         try:
-            if call.WhichOneof("call") == "task_stats":
-                stats = await self._stats.for_tasks(set(call.task_stats.task_ids))
-                return calls.NodeCallResult(call_id=call.call_id, task_stats=calls.TaskStatsResult(stats=stats))
-            if call.WhichOneof("call") == "network_examine":
-                step_result = await self._doctor.run_step(call.network_examine)
-                return calls.NodeCallResult(call_id=call.call_id, network_examine=step_result)
-            if call.WhichOneof("call") == "image_transfers":
-                transfers = calls.ImageTransfersResult(transfers=self._transfers())
-                return calls.NodeCallResult(call_id=call.call_id, image_transfers=transfers)
-            if call.WhichOneof("call") == "ports_try":
-                trials = await try_ports(self._network, call.ports_try.ports)
-                return calls.NodeCallResult(call_id=call.call_id, ports_try=calls.PortsTryResult(trials=trials))
-            return await run_for_client(call.client, lambda: self._handle_call(call))
+            match call.WhichOneof("call"):
+                case "task_stats":
+                    stats = await self._stats.for_tasks(set(call.task_stats.task_ids))
+                    result.task_stats.CopyFrom(calls.TaskStatsResult(stats=stats))
+                case "network_examine":
+                    result.network_examine.CopyFrom(await self._doctor.run_step(call.network_examine))
+                case "image_transfers":
+                    result.image_transfers.CopyFrom(calls.ImageTransfersResult(transfers=self._transfers()))
+                case "routes_served":
+                    result.routes_served = self._serves_routes(call.routes_served)
+                case "ports_try":
+                    trials = await try_ports(self._network, call.ports_try.ports)
+                    result.ports_try.CopyFrom(calls.PortsTryResult(trials=trials))
+                case _:
+                    result = await run_for_client(call.client, lambda: self._handle_call(call))
         except Exception as error:
             failure = call_error(error)
             if failure.code == "INTERNAL":
                 log.exception("call.failed", error, call=str(call.WhichOneof("call")))  # noqa: PLE1205, TRY401 -- not a standard logger
             return calls.NodeCallResult(call_id=call.call_id, error=failure)
+        return result
 
     def _handle_call(self, call: calls.NodeCall) -> calls.NodeCallResult:
         result = calls.NodeCallResult(call_id=call.call_id)

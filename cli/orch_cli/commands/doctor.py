@@ -1,4 +1,4 @@
-"""``orch doctor``: examines etcd and the network between nodes, and reports problems."""
+"""``orch doctor``: examines etcd, the network between nodes and the routes, and reports problems."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ from orch_cli.output.datastore import endpoint_lines, members_summary
 from orch_cli.output.listing import natural_key
 from orch_cli.output.objects import to_json
 from orch_cli.output.units import format_time
+from orch_model.ingress.listing import service_routes
+from orch_model.status.route_problems import route_problems
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_support.text import counted
 
@@ -36,7 +38,7 @@ def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
 
 
-async def _run(arguments: argparse.Namespace, *, etcd: bool, network: bool) -> int:
+async def _run(arguments: argparse.Namespace, *, etcd: bool, network: bool, routes: bool = False) -> int:
     report = _Report()
     async with connect(arguments) as cluster:
         if etcd:
@@ -50,6 +52,8 @@ async def _run(arguments: argparse.Namespace, *, etcd: bool, network: bool) -> i
                 raise CliError("cannot examine etcd", "this cluster uses the embedded engine", "see orch cluster info")
         if network:
             await _add_network(report, cluster)
+        if network and routes:
+            _add_routes(report, await cluster.cluster.snapshot())
     problems = sum(not finding.note for finding in report.findings)
     if arguments.format == "json":
         document = {"ok": not problems, **report.document, "findings": [asdict(each) for each in report.findings]}
@@ -83,6 +87,13 @@ async def _add_network(report: _Report, cluster: orch.Client) -> None:
     report.document |= {"nodes": names, "ways": paths}
 
 
+def _add_routes(report: _Report, snapshot: orch.Snapshot) -> None:
+    problems = [each for each in route_problems(snapshot) if not each.caused_by]
+    report.findings += [Finding("routes", (each.name,), each.summary, each.cause, each.advice) for each in problems]
+    if routes := service_routes(snapshot.services.values()):
+        report.examined.append(f"{counted(len(routes), 'route')} checked")
+
+
 def _print_text(report: _Report, problems: int) -> None:
     for line in report.lines:
         print(line)
@@ -93,6 +104,6 @@ def _print_text(report: _Report, problems: int) -> None:
     print(f"{', '.join(report.examined)}: {verdict}")
 
 
-ALL: Final = CommandHandler(_configure, partial(_run, etcd=True, network=True))
+ALL: Final = CommandHandler(_configure, partial(_run, etcd=True, network=True, routes=True))
 ETCD: Final = CommandHandler(_configure, partial(_run, etcd=True, network=False))
 NETWORK: Final = CommandHandler(_configure, partial(_run, etcd=False, network=True))

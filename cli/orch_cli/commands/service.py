@@ -107,7 +107,8 @@ async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
             services.append(changed.value)
             verb = "is rolling back to its previous version" if rollback else "is restarting"
             print(f"{changed.value.spec.annotations.name} {verb}", flush=True)
-        return await waiter.wait_for_services(cluster, services, rolling_back=rollback)
+        status = await waiter.wait_for_services(cluster, services, rolling_back=rollback)
+        return await waiter.wait_for_routes(cluster, services) if rollback and not status else status
 
 
 # ---- pause, resume -----------------------------------------------------------------------------------

@@ -62,7 +62,8 @@ async def _run_create(arguments: argparse.Namespace) -> int:
         )
         _print_grants(created.value, ())
         _print_result(created.value.id, [*warnings, *created.warnings], arguments)
-        return await waiter.wait_for_services(cluster, [created.value])
+        status = await waiter.wait_for_services(cluster, [created.value])
+        return status or await waiter.wait_for_routes(cluster, [created.value])
 
 
 async def _run_update(arguments: argparse.Namespace) -> int:
@@ -77,7 +78,8 @@ async def _run_update(arguments: argparse.Namespace) -> int:
             updated = await _apply_flags(cluster, arguments, waiter.left_s)
         _print_grants(updated.value, before)
         _print_result(updated.value.spec.annotations.name, updated.warnings, arguments)
-        return await waiter.wait_for_services(cluster, [updated.value], rolling_back=arguments.rollback)
+        status = await waiter.wait_for_services(cluster, [updated.value], rolling_back=arguments.rollback)
+        return status or await waiter.wait_for_routes(cluster, [updated.value])
 
 
 async def _apply_flags(

@@ -7,9 +7,9 @@ import asyncio
 import signal
 import sys
 import time
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Coroutine, Sequence
 from contextlib import aclosing
-from typing import Final
+from typing import Any, Final, TypeVar
 
 import orch
 from orch_cli.connection import print_notice
@@ -26,12 +26,16 @@ from orch_cli.errors import (
     warn,
 )
 from orch_cli.output.convergence import DeployProgress, make_progress
+from orch_cli.output.routes import explain_routes, url_lines
 from orch_cli.terminal import handling_signals
+from orch_playground.page import playground_of
+from orch_playground.routes import forward
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service
 from orch_support.clock import now_unix_ms
 from orch_support.units import parse_duration_ms
 
+T = TypeVar("T")
 EXIT_STATUS: Final[dict[orch.Outcome | None, int]] = {
     orch.Outcome.CONVERGED: EXIT_OK,
     orch.Outcome.FAILED: EXIT_ERROR,
@@ -65,6 +69,7 @@ class Waiter:
         self._arguments = arguments
         self._started_s, self._started_unix_ms = time.monotonic(), now_unix_ms()
         self._display: DeployProgress | None = None
+        self._is_interrupted = False
         text = arguments.timeout
         try:
             self.timeout_s = (parse_duration_ms(text) if text else defaults.DEPLOY_TIMEOUT_MS) / 1000
@@ -113,15 +118,54 @@ class Waiter:
                     display.update(progress.services, self.elapsed_s, progress.transfers)
                 return progress
 
-        showing = asyncio.create_task(show())
         try:
-            with handling_signals(lambda _: showing.cancel(), signal.SIGINT):
-                await asyncio.wait([showing])
-            return None if showing.cancelled() else showing.result()
+            return await self._unless_interrupted(show())
         finally:
-            showing.cancel()
-            await asyncio.gather(showing, return_exceptions=True)
             self._display = None
+
+    async def _unless_interrupted(self, wait: Coroutine[None, None, T]) -> T | None:
+        waiting = asyncio.create_task(wait)
+        try:
+            with handling_signals(lambda _: waiting.cancel(), signal.SIGINT):
+                await asyncio.wait([waiting])
+            self._is_interrupted = waiting.cancelled()
+            return None if self._is_interrupted else waiting.result()
+        finally:
+            waiting.cancel()
+            await asyncio.gather(waiting, return_exceptions=True)
+
+    async def wait_for_routes(self, cluster: orch.Client, changed: str | Sequence[Service]) -> int:
+        """Waits until the routes of a converged stack or of services answer, prints them, and returns the exit status.
+
+        In a playground, it first forwards this machine's ports, even if detached.
+        """
+        stack = changed if isinstance(changed, str) else ""
+        where: Any = {"stack": changed} if isinstance(changed, str) else {"service": [each.id for each in changed]}
+        target = orch.find_target(self._arguments.host)
+        playground = playground_of(target) if isinstance(target, str) else None
+        is_forwarded = bool(playground and await cluster.routes.list(**where) and forward(playground))
+        if self._arguments.detach or self._is_interrupted:
+            return EXIT_OK
+        noted = {""}
+
+        def show(report: orch.RouteReport, waited_s: float) -> None:
+            text = f"Waiting for {report.waits_for}" if waited_s >= 1 and not self._arguments.quiet else ""
+            if text not in noted:
+                noted.add(text)
+                note(text)
+
+        report = await self._unless_interrupted(cluster.routes.wait(timeout_s=self.left_s, on_progress=show, **where))
+        if report is None:
+            note("\nno longer waiting; follow the routes with `orch route ls`")
+            return EXIT_OK
+        statuses = (each.certificate for each in report.routes)
+        for url in {each.terms_url for each in statuses if each.terms_unix_ms >= self._started_unix_ms} - {""}:
+            note(f"With its first order, the cluster has accepted the CA's terms of service: {url}")
+        if not self._arguments.quiet:
+            for line in url_lines(report, stack, is_playground=bool(playground), is_forwarded=is_forwarded):
+                # The output of a command for services is their name or ID, which scripts read.
+                print(line, file=sys.stdout if stack else sys.stderr, flush=True)
+        return explain_routes(report)
 
     async def wait_for_services(
         self, cluster: orch.Client, services: Sequence[Service], *, rolling_back: bool = False

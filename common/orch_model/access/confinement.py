@@ -311,7 +311,7 @@ _CALLS: Final[_Table] = {
     "VolumeTransfer": {**_allowed("kind name source target force"), **_forbidden("avoided")},
     "NodeCall": {
         **_allowed("call_id client"),  # the server overwrites these
-        **_allowed("image_list image_inspect image_resolve image_transfers"),
+        **_allowed("image_list image_inspect image_resolve image_transfers routes_served"),
         **_allowed("volume_list volume_create task_stats usage disk_usage"),
         **_forbidden("image_remove image_tag volume_remove volume_prune volume_supersede network_examine ports_try"),
     },
@@ -324,6 +324,7 @@ _CALLS: Final[_Table] = {
     "RelayInput": {**_allowed("data end_of_data resize signal cancel detach"), **_forbidden("proceed")},
     "TerminalSize": _allowed("rows columns"),
     "RegistryLogin": _allowed("registry username password identity_token"),
+    "RoutesServedCall": _allowed("service_ids digest"),  # the answer only confirms what the caller knows
     "RegistryCheckCall": _allowed("login"),
     "ImageInspectCall": _allowed("reference"),
     "ImageResolveCall": _allowed("reference login describe"),

@@ -316,6 +316,7 @@ _CALLS: Final[_Table] = {
     },
     "NetworkExamineCall": {"examination_id": WORD, "nodes": Many(1024), "data_path_port": PORT},
     "ExaminedNode": _fields(REFERENCE, "node_id hostname data_path_address manager_address"),
+    "RoutesServedCall": {"service_ids": Many(10_000, WORD), "digest": WORD},
     "PortsTryCall": {"ports": Many(defaults.SERVICE_PORTS)},
     "LogsCall": {"task_ids": Many(defaults.LIST_ENTRIES, WORD)},
     "LogsOptions": {

@@ -31,12 +31,35 @@ class ServiceRoute:
         """The address for clients."""
         return f"https://{self.name}"
 
+    @property
+    def target(self) -> str:
+        """Where requests go: ``port 8080``, or ``redirect to shop.example.com``."""
+        return f"redirect to {self.route.redirect}" if self.route.redirect else f"port {self.route.port}"
+
+    @property
+    def has_certificate(self) -> bool:
+        """Whether the host has the certificate that it is meant to have. It may have expired."""
+        return bool(self.certificate.not_after_unix_ms) and not self.certificate.is_provisional
+
+    @property
+    def issuer(self) -> str:
+        """Who signed the certificate, for display."""
+        issuer = self.certificate.issuer
+        return f"{issuer} (provisional)" if self.certificate.is_provisional else issuer or "none yet"
+
+
+def certificate_ids(service: Service) -> dict[str, str]:
+    """Returns, for each host of a service, the ID of the secret that its routes name, or an empty string."""
+    routes = sorted(service.spec.endpoint.routes, key=lambda route: route.certificate_id)
+    return {route.host: route.certificate_id for route in routes}
+
 
 def service_routes(services: Iterable[Service]) -> list[ServiceRoute]:
     """Returns the routes of services, ordered by host and path. A service that is being removed has none."""
     found = []
     for service in services:
         if (routes := service.spec.endpoint.routes) and not service.pending_delete:
-            by_host = {each.host: each for each in service.certificates}
+            named = certificate_ids(service)
+            by_host = {each.host: each for each in service.certificates if each.certificate_id == named.get(each.host)}
             found += [ServiceRoute(route, service, by_host.get(route.host, CertificateStatus())) for route in routes]
     return sorted(found, key=lambda each: (each.route.host, each.route.path))

@@ -1,4 +1,4 @@
-"""Finds what needs attention. The rules for services are in `service_problems`."""
+"""Finds what needs attention. The rules for services are in `service_problems`, and for routes in `route_problems`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from orch_model.nodes import node_problems
 from orch_model.services.releases import version_has_run
 from orch_model.status.findings import FAULT_ADVICE
 from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, duration
+from orch_model.status.route_problems import route_problems
 from orch_model.status.service_problems import service_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
@@ -39,6 +40,7 @@ def find_problems(snapshot: Snapshot) -> list[ClusterProblem]:
         *nodes.values(),
         *_certificates(snapshot, nodes),
         *services,
+        *route_problems(snapshot),
         *_deploys(snapshot, services),
         *_faults(snapshot),
         *_volumes(snapshot),

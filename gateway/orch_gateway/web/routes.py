@@ -9,7 +9,7 @@ from typing import Final
 from aiohttp import web
 
 from orch_docker.documents import Json
-from orch_gateway.web import actions, events, explain, logs, shell, usage, volumes
+from orch_gateway.web import actions, events, explain, logs, shell, traffic, usage, volumes
 from orch_gateway.web.calls import Call, CallServer, Route, Viewer
 from orch_gateway.web.feed import Feeds
 
@@ -32,6 +32,7 @@ ROUTES: Final = {
         *explain.ROUTES,
         *logs.ROUTES,
         *shell.ROUTES,
+        *traffic.ROUTES,
         *usage.ROUTES,
         *volumes.ROUTES,
     )

@@ -9,6 +9,7 @@ from typing import Any, Final
 from orch_docker.documents import Json
 from orch_model.enums import enum_word
 from orch_model.events import describe_event, failure_text
+from orch_model.ingress.listing import service_routes
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services.job_completions import SlotState, count_slots
@@ -182,6 +183,18 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "memoryReserved": resources.reservations.memory_bytes,
         "volumes": [mount.source for mount in container.mounts if mount.type == types.MOUNT_TYPE_VOLUME],
         "constraints": [] if is_standalone(service) else list(spec.task.placement.constraints),
+        "isIdle": bool(service.idle_since_unix_ms),
+        "routes": [
+            {
+                "name": each.name,
+                "host": each.route.host,
+                "target": each.target,
+                "issuer": each.issuer,
+                "expires": each.certificate.not_after_unix_ms,
+                "isReady": each.has_certificate,
+            }
+            for each in service_routes([service])
+        ],
         "ports": [
             {
                 "published": port.published_port,

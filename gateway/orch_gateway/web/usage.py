@@ -36,7 +36,7 @@ _GROWTH_MS: Final = 300_000
 _Reader = Callable[[Feed, str, int, int], Awaitable[Json]]
 
 
-async def _poll(feed: Feed, reader: _Reader, object_id: str = "", span_ms: int = 0) -> AsyncGenerator[Json | str]:
+async def poll(feed: Feed, reader: _Reader, object_id: str = "", span_ms: int = 0) -> AsyncGenerator[Json | str]:
     """Yields what a reader returns in each round."""
 
     async def read(wait_ms: int) -> tuple[str, bool]:
@@ -178,12 +178,12 @@ async def _visible_id(call: Call, kind: str) -> str:
 
 
 async def _overview(call: Call) -> AsyncGenerator[Json | str]:
-    async for answer in _poll(call.feed, _read_overview, span_ms=_HOUR_MS // 2):
+    async for answer in poll(call.feed, _read_overview, span_ms=_HOUR_MS // 2):
         yield answer
 
 
 async def _tasks(call: Call) -> AsyncGenerator[Json | str]:
-    async for answer in _poll(call.feed, _read_tasks, await _visible_id(call, "service")):
+    async for answer in poll(call.feed, _read_tasks, await _visible_id(call, "service")):
         yield answer
 
 
@@ -192,7 +192,7 @@ async def _history(call: Call) -> AsyncGenerator[Json | str]:
     reader = {"node": _read_node, "service": _read_service, "stack": _read_stack}.get(kind)
     if reader is None or hours not in (1, 6, 24):
         raise InvalidArgument("invalid request", "a chart shows a node, a service or a stack for 1, 6 or 24 hours")
-    async for answer in _poll(call.feed, reader, await _visible_id(call, kind), hours * _HOUR_MS):
+    async for answer in poll(call.feed, reader, await _visible_id(call, kind), hours * _HOUR_MS):
         yield answer
 
 

@@ -10,7 +10,6 @@ from cryptography.x509.oid import NameOID
 
 from orch_manager.certificates.orders import Outcome
 from orch_manager.state.own_certificates import read_own_certificate
-from orch_model.status.problem import duration
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_ACME as ACME
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL as LOCAL
@@ -84,7 +83,7 @@ def settle(item: HostCertificate, wanted: Wanted, local_ca: str, sign: Callable[
         try:
             item.pem, item.secret_id = read_own_certificate(wanted.secret.spec.data, item.id).pem, wanted.secret.id
         except ValueError as problem:
-            error = f"no certificate for {item.id}: secret {wanted.secret.spec.annotations.name} {problem}"
+            error = f"secret {wanted.secret.spec.annotations.name} {problem}"
     if wanted.secret is not None and not error:
         source = SECRET
     elif wanted.directory and record.pem:  # one from another directory is still better than the local CA's
@@ -123,11 +122,8 @@ def _plan_order(item: HostCertificate, status: CertificateStatus, wanted: Wanted
     elif len(wanted.owner_orders) >= defaults.ACME_NEW_ORDERS and not record.unfinished_unix_ms:
         earliest_ms.append(wanted.owner_orders[-defaults.ACME_NEW_ORDERS] + NEW_ORDERS_WINDOW_MS)
         reason = reason or f"stacks with this prefix have used up their {defaults.ACME_NEW_ORDERS} orders in 3 hours"
-    status.next_attempt_unix_ms, status.terms_url = max(earliest_ms), record.terms_url
-    if reason and record.pem:
-        status.error = f"cannot renew {item.id} (expires in {duration(status.not_after_unix_ms - now_ms)}): {reason}"
-    elif reason:
-        status.error = f"no certificate for {item.id}: {reason}"
+    status.next_attempt_unix_ms, status.error = max(earliest_ms), reason
+    status.terms_url, status.terms_unix_ms = record.terms_url, record.terms_unix_ms
 
 
 def due_ms(item: HostCertificate, wanted: Wanted, now_ms: int) -> int | None:

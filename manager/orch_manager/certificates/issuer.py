@@ -26,11 +26,13 @@ from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync, Watch
 from orch_model.access.stack_prefix import first_word
 from orch_model.cluster_settings import ACME_OFF
+from orch_model.ingress.listing import certificate_ids
 from orch_model.ingress.nodes import is_ingress_node
 from orch_model.ingress.syntax import is_local_host, is_wildcard
 from orch_proto import defaults
 from orch_proto.objects_pb2 import (
     NODE_STATE_DOWN,
+    CertificateStatus,
     Cluster,
     HostCertificate,
     IssuerKeys,
@@ -282,6 +284,7 @@ class Issuer:
                 keys.new_orders.remove(entry)
             if outcome.terms_url and keys.accepted_directory != wanted.directory:
                 keys.accepted_directory, new.acme.terms_url = wanted.directory, outcome.terms_url
+                new.acme.terms_unix_ms = self._clock.unix_ms()
 
         await self._write([host], begin)
         if nodes := _serving_nodes(self._store):
@@ -368,8 +371,11 @@ def _put(transaction: Transaction, item: StoreObject) -> None:
 def _report(transaction: Transaction, service_id: str) -> None:
     if (service := transaction.get(Service, service_id)) is None or service.pending_delete:
         return
-    hosts = sorted({route.host for route in service.spec.endpoint.routes})
-    statuses = [item.status for host in hosts if (item := transaction.get(HostCertificate, host)) is not None]
+    statuses = []
+    for host, secret_id in sorted(certificate_ids(service).items()):
+        if (item := transaction.get(HostCertificate, host)) is not None:
+            statuses.append(CertificateStatus(certificate_id=secret_id))
+            statuses[-1].MergeFrom(item.status)
     if statuses != list(service.certificates):
         service = copy_of(service)
         del service.certificates[:]

@@ -14,6 +14,7 @@ from orch_model.bounds.kinds import as_duration
 from orch_model.events import event_labels, failure_text
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services.modes import is_job, is_standalone
+from orch_model.status.route_problems import failure_summary
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
@@ -211,14 +212,14 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
         yield DETAIL, "waiting", new.waits_for
     known = {status.host: status for status in old.certificates}
     for status in new.certificates:
-        yield from _certificate_facts(known.get(status.host, CertificateStatus()), status)
+        yield from _certificate_facts(known.get(status.host, CertificateStatus()), status, new.meta.updated_at_unix_ms)
 
 
-def _certificate_facts(old: CertificateStatus, new: CertificateStatus) -> Iterator[_Fact]:
+def _certificate_facts(old: CertificateStatus, new: CertificateStatus, now_ms: int) -> Iterator[_Fact]:
     if new.terms_url and old.host and not old.terms_url:
         yield CHANGE, "terms accepted", new.terms_url
     if new.error and (new.error, new.next_attempt_unix_ms) != (old.error, old.next_attempt_unix_ms):
-        yield FAILURE, "certificate failed", new.error
+        yield FAILURE, "certificate failed", f"it {failure_summary(new, now_ms)}: {new.error}"
     if (new.issuer, new.not_after_unix_ms) != (old.issuer, old.not_after_unix_ms) and not new.is_provisional:
         action = "certificate renewed" if new.source == old.source else "certificate issued"
         level = SUCCESS if new.source == objects.CERTIFICATE_SOURCE_ACME else DETAIL

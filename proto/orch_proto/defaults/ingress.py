@@ -13,6 +13,9 @@ TRAFFIC_RATE_WINDOW_MS: Final = _group.add(
 TRAFFIC_REPORT_ITEMS: Final = _group.add(
     "counters in a node's report of requests", 4096, "count", "limit", "the rest follows in the next report"
 )
+OWN_CERTIFICATE_WARNING_MS: Final = _group.add(
+    "warning before your own certificate expires", 14 * 86_400_000, "ms", "default", "at most a third of its lifetime"
+)
 SERVICE_ROUTES: Final = _group.add("routes per service", 256, "count", "limit", "they are sent to nodes together")
 ROUTE_HOLD_MS: Final = _group.add(
     "time for which a request waits for a task", 30_000, "ms", "limit", "then it gets 503"

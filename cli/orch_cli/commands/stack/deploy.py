@@ -124,8 +124,8 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
             stack, timeout_s=waiter.left_s, on_build=on_build, confirm=confirm, **_options(arguments)
         )
         status = await _follow(cluster, deployment, waiter, arguments, prune=arguments.prune)
-        if status == EXIT_OK:
-            return status
+        if status == EXIT_OK:  # a rollback would bring no certificate, so --atomic does not apply
+            return await waiter.wait_for_routes(cluster, name)
         if not deployment.last_good_version:
             if arguments.atomic:
                 note(f"Stack {name} is not rolled back: it has no earlier version that ran")
@@ -146,7 +146,8 @@ async def run_rollback(arguments: argparse.Namespace) -> int:
     waiter = Waiter(arguments)
     async with connect(arguments, waiter.on_notice) as cluster:
         deployment = await cluster.stacks.rollback(arguments.stack, to=arguments.to, force=arguments.force)
-        return await _roll_back(cluster, deployment, waiter, arguments)
+        status = await _roll_back(cluster, deployment, waiter, arguments)
+        return status or await waiter.wait_for_routes(cluster, deployment.name)
 
 
 async def _roll_back(

@@ -5,6 +5,7 @@ import { Explanation } from "./explain.js";
 import { bytes, cores, duration, link, plural, sentence } from "./format.js";
 import { Age, At, Dot, Empty, Facts, Heading, Meter, Missing, NodeLink, ShowAll, Table } from "./parts.js";
 import { ProblemCards } from "./problems.js";
+import { Routes } from "./routes.js";
 import {
   currentTasks, hasEnded, isRunning, isUpdating, mostNotable, named, nodes, now, problemsOf, serviceLevel, services,
   shortName, sorted, taskName,
@@ -60,6 +61,7 @@ export function Service({ name }) {
     <${ProblemCards} problems=${problemsOf("service", service.name)} />
     ${service.mode !== "container" && html`<${Explanation} kind="service" id=${service.id} />`}
     <${Facts} facts=${factsOf(service)} />
+    <${Routes} services=${[service]} id=${service.id} />
     <${CurrentTasks} service=${service} />
     <${UsageChart} kind="service" id=${service.id} />
     <${EndedTasks} service=${service} />

@@ -5,6 +5,7 @@ import { RecentEvents } from "./events.js";
 import { link } from "./format.js";
 import { Age, Dot, Empty, Heading, Mark, Missing, Table } from "./parts.js";
 import { ProblemCards, RollBackStack } from "./problems.js";
+import { Routes } from "./routes.js";
 import { replicaCount, serviceNote } from "./service.js";
 import {
   currentTasks, hasRole, named, problemLevel, problems, problemsOf, serviceLevel, servicesOf, shortName, sorted, stacks,
@@ -87,6 +88,7 @@ export function Stack({ name, tab = "" }) {
 
 function Overview({ stack }) {
   return html`<${ServiceTable} services=${servicesOf(stack.name)} />
+    <${Routes} services=${servicesOf(stack.name)} id=${stack.id} />
     <div class="pair">
       <${StackChanges} name=${stack.name} version=${stack.versions[0].number} />
       <${RecentEvents} stack=${stack.name} />

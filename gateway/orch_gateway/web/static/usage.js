@@ -16,7 +16,7 @@ const isVisible = signal(!document.hidden);
 document.addEventListener("visibilitychange", () => (isVisible.value = !document.hidden));
 
 /** Follows a call while the page is visible. Returns `{data, error}`; there is no data unless it is current. */
-function useFigures(name, args) {
+export function useFigures(name, args) {
   const key = JSON.stringify(args);
   const [answer, setAnswer] = useState({});
   const failure = useStream(name, isVisible.value ? args : null, (data) => setAnswer({ key, data, at: Date.now() }));

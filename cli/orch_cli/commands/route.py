@@ -1,0 +1,91 @@
+"""``orch route``: the routes of all services, and the root of the local CA."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Container, Sequence
+from functools import partial
+from typing import Final
+
+import orch
+from orch_cli.connection import connect
+from orch_cli.errors import EXIT_OK
+from orch_cli.handler import CommandHandler
+from orch_cli.options.values import parse_filters
+from orch_cli.output.listing import Listing, add_list_options, print_listing, truncate
+from orch_cli.output.services import replicas_text
+from orch_cli.output.units import format_time
+from orch_model.status.problem import duration
+from orch_proto.objects_pb2 import Task
+from orch_support.clock import now_unix_ms
+
+_ROUTES: Final = Listing(
+    columns=(
+        ("Route", "ROUTE"),
+        ("Service", "SERVICE"),
+        ("Target", "TARGET"),
+        ("Tasks", "TASKS"),
+        ("Issuer", "ISSUER"),
+        ("Expires", "EXPIRES"),
+        ("Error", "LAST ERROR"),
+    ),
+    quiet="Route",
+    extra=(("URL", "URL"), ("ExpiresAt", "EXPIRES AT"), ("NextAttemptAt", "NEXT ATTEMPT AT")),
+)
+_ERROR_LENGTH: Final = 60
+
+
+async def _run_ls(arguments: argparse.Namespace) -> int:
+    filters = parse_filters(arguments.filter, ("host", "service", "stack", "label"))
+    hosts = {host.lower() for each in filters if each.key == "host" for host in each.values}
+    async with connect(arguments) as cluster:
+        routes = await cluster.routes.list(*(each for each in filters if each.key != "host"))
+        snapshot = orch.Snapshot(
+            now_unix_ms(),
+            nodes=await cluster.nodes.by_id(),
+            services={each.service.id: each.service for each in routes},
+            tasks={task.id: task for task in await cluster.tasks.list(brief=True)},
+        )
+    rows = [
+        _row(each, snapshot.tasks_by_service[each.service.id], snapshot.down, snapshot.now_unix_ms)
+        for each in routes
+        if not hosts or each.route.host in hosts
+    ]
+    if arguments.format == "table" and not arguments.no_trunc:
+        rows = [row | {"Error": truncate(row["Error"], _ERROR_LENGTH)} for row in rows]
+    print_listing(_ROUTES, rows, arguments)
+    return EXIT_OK
+
+
+def _row(route: orch.ServiceRoute, tasks: Sequence[Task], down: Container[str], now_ms: int) -> dict[str, str]:
+    certificate = route.certificate
+    return {
+        "Route": route.name,
+        "URL": route.url,
+        "Service": route.service.spec.annotations.name,
+        "Target": route.target,
+        "Tasks": "" if route.route.redirect else replicas_text(route.service, tasks, down),
+        "Issuer": route.issuer,
+        "Expires": _expiry(certificate.not_after_unix_ms - now_ms) if certificate.not_after_unix_ms else "",
+        "ExpiresAt": format_time(certificate.not_after_unix_ms),
+        "NextAttemptAt": format_time(certificate.next_attempt_unix_ms),
+        "Error": certificate.error,
+    }
+
+
+def _expiry(left_ms: int) -> str:
+    return f"in {duration(left_ms)}" if left_ms > 0 else "expired"
+
+
+async def _run_ca(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+        print((await cluster.routes.local_ca()).strip())
+    return EXIT_OK
+
+
+def _configure_ca(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = "Example: orch route ca > root.crt && curl --cacert root.crt https://shop.localhost"
+
+
+LS: Final = CommandHandler(partial(add_list_options, no_trunc=True, filters=True), _run_ls)
+CA: Final = CommandHandler(_configure_ca, _run_ca)

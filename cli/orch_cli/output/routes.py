@@ -1,0 +1,55 @@
+"""Describes the routes of services that a command has changed: their URLs, and what is wrong with them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import orch
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_TIMEOUT, format_error, note, warn
+from orch_proto.defaults import HTTP_PORT, HTTPS_PORT
+from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL
+
+
+def url_lines(report: orch.RouteReport, stack: str, *, is_playground: bool, is_forwarded: bool) -> Iterator[str]:
+    """Yields the URLs that answer, and a command that works if a plain ``curl`` would not.
+
+    Args:
+        report: the result of the wait.
+        stack: the prefix to omit from the names of services.
+        is_playground: whether the cluster is a playground, to which no DNS name points.
+        is_forwarded: whether this machine's loopback address leads to that playground.
+    """
+    routes = [each for each in report.routes if each.has_certificate and report.nodes and not report.waits_for]
+    for each in routes:
+        name = each.service.spec.annotations.name.removeprefix(f"{stack}_")
+        yield f"{name}: {each.url}" + (f" redirects to {each.route.redirect}" if each.route.redirect else "")
+    local = [each for each in routes if each.certificate.source == CERTIFICATE_SOURCE_LOCAL]
+    if not (examples := local or (routes if is_playground else [])):
+        return
+    example = min(examples, key=lambda each: bool(each.route.redirect))
+    host, options = example.route.host.replace("*", "www"), "--cacert root.crt " if local else ""
+    if is_playground and not is_forwarded:
+        yield f"This machine's ports {HTTP_PORT} and {HTTPS_PORT} are not available, so use a node's address."
+    if is_playground and not (is_forwarded and host.rpartition(".")[2] == "localhost"):
+        options += f"--resolve {host}:{HTTPS_PORT}:{report.nodes[0].status.address} "
+    start = "To trust the local CA: orch route ca > root.crt &&" if local else "To try it:"
+    yield f"{start} curl {options}https://{host}{example.route.path}"
+
+
+def explain_routes(report: orch.RouteReport) -> int:
+    """Prints what is wrong, and returns the exit status."""
+    status = EXIT_OK
+    for each in report.problems:
+        if each.caused_by:
+            continue
+        if each.severity is orch.Severity.WARNING:
+            warn(f"{each.name} {each.summary}: {each.cause}")
+        else:
+            note(format_error(f"{each.name} {each.summary}", each.cause, each.advice))
+            status = EXIT_ERROR
+    if report.waits_for:
+        note(format_error("the routes are not ready", f"the time ran out while waiting for {report.waits_for}"))
+        status = status or EXIT_TIMEOUT
+    if status:
+        note("The services are running. `orch route ls` shows the state of their routes.")
+    return status

@@ -1,0 +1,50 @@
+// The routes of services: their addresses, certificates and requests.
+import { duration, link, number } from "./format.js";
+import { Dot, Table } from "./parts.js";
+import { now, problemLevel, problemsOf, shortName } from "./state.js";
+import { useFigures } from "./usage.js";
+import { html } from "./vendor/preact.js";
+
+const COLUMNS = ["route", "to", ["requests", "num"], ["errors", "num"], "certificate"];
+
+/** The section for one service or for those of a stack, if they have routes. `id` is that of either. */
+export function Routes({ services, id }) {
+  const routed = services.filter((service) => service.routes.length);
+  return routed.length > 0 && html`<${RouteTable} services=${routed} id=${id} />`;
+}
+
+function RouteTable({ services, id }) {
+  const traffic = useFigures("traffic", { id }).data?.routes ?? {};
+  const rows = services.flatMap((service) => service.routes.map((route) => [route, service]));
+  const row = ([route, service]) => html`<${RouteRows} key=${route.name} route=${route} service=${service}
+    isOwnView=${service.id === id} traffic=${traffic[route.name]} />`;
+  rows.sort(([first], [second]) => first.name.localeCompare(second.name));
+  return html`<h2>Routes</h2><${Table} label="Routes" class="routes" columns=${COLUMNS}>${rows.map(row)}<//>`;
+}
+
+/** A route, and below it the versions of its tasks if more than one gets requests. */
+function RouteRows({ route, service, isOwnView, traffic }) {
+  const problem = problemsOf("service", service.name).find(({ key }) => key.endsWith(`/certificate/${route.host}`));
+  const level = problem ? problemLevel(problem) : route.isReady ? "fine" : "change";
+  const left = route.expires - now.value;
+  const expiry = route.expires ? (left > 0 ? `, expires in ${duration(left)}` : ", expired") : "";
+  const address = html`<a href="https://${route.name}" target="_blank" rel="noreferrer">${route.name}</a>`;
+  const owner = !isOwnView && html`<a href=${link("services", service.name)}>${shortName(service)}</a>, `;
+  const versions = traffic?.versions.length > 1 ? traffic.versions : [];
+  return html`<tr class=${level}>
+      <th scope="row"><${Dot} look=${level} />${route.name.startsWith("*") ? route.name : address}</th>
+      <td>${owner}${route.target}${service.isIdle && traffic && " (idle)"}</td>
+      <${Requests} counts=${traffic} />
+      <td class="note">${route.issuer}${expiry}</td>
+    </tr>
+    ${versions.map((version) => html`<tr key=${version.number} class="further">
+      <td></td><th scope="row">${version.name}</th><${Requests} counts=${version} /><td></td>
+    </tr>`)}`;
+}
+
+function Requests({ counts }) {
+  const cell = (name) => html`<td class="num ${name === "errors" && counts?.errorsRate ? "bad" : ""}" data-unit=${name}>
+    ${counts && html`${number(counts[name])} <span class="dim">${counts[`${name}Rate`].toFixed(1)}/s</span>`}
+  </td>`;
+  return ["requests", "errors"].map(cell);
+}

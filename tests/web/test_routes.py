@@ -1,0 +1,64 @@
+"""Users reach a playground's routes from their machine, and see them on the page."""
+
+from __future__ import annotations
+
+import re
+import socket
+import subprocess
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import expect
+
+from cluster.playground_driver import Playground, wait_for
+from web.browser import SignIn
+
+pytestmark = pytest.mark.long
+
+STACK = """\
+services:
+  web:
+    image: test:1
+    command: [sh, -c, 'echo version %d > /index.html; exec httpd -f -p 8080 -h /']
+    stop_signal: KILL
+    expose: [8080]
+    deploy: {update_config: {monitor: 1ms}}
+    x-orch:
+      routes: [shop.localhost, {host: www.localhost, redirect: shop.localhost}]
+      canary: {replicas: 1, traffic: 50%%}
+"""
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def test_routes_answer_on_this_machine_and_show_their_requests(
+    sign_in: SignIn, clean: Playground, tmp_path: Path
+) -> None:
+    """The URL answers as soon as the deploy returns, each version has its figures, and the ports are given back."""
+    root = tmp_path / "root.crt"
+    curl = ["curl", "-sSf", "--noproxy", "*", "--max-time", "10", "--cacert", str(root)]
+    assert "web: https://shop.localhost\n" in clean.deploy("shop", STACK % 1).stdout
+    root.write_text(clean.orch("route", "ca").stdout)
+    assert subprocess.check_output([*curl, "-L", "http://www.localhost"], text=True) == "version 1\n"
+
+    tab = sign_in(clean)
+    tab.go("stacks/shop")
+    routes = tab.role("region", "Routes")
+    expect(routes.get_by_role("link", name="shop.localhost")).to_have_attribute("href", "https://shop.localhost")
+    expect(routes).to_contain_text("redirect to shop.localhost")
+    expect(routes).to_contain_text("expires in")
+
+    clean.deploy("shop", STACK % 2)
+    answers = subprocess.check_output([*curl, *["https://shop.localhost"] * 40], text=True)
+    assert set(answers.splitlines()) == {"version 1", "version 2"}
+    tab.go("services/shop_web")
+    expect(routes.get_by_role("row").nth(1)).to_contain_text(re.compile(r"\b41 "), timeout=40_000)
+    for name in ("current version", "earlier version"):
+        expect(routes.get_by_role("row", name=name)).to_contain_text("/s")
+    assert not {variant: flaws for variant in tab.variants() if (flaws := tab.flaws())}
+
+    clean.orch("stack", "rm", "shop")
+    wait_for(lambda: not is_listening(80) and not is_listening(443), "the host's ports to be free")
