@@ -209,6 +209,14 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "rm": Subcommand("volume:RM", "Remove volumes and their data", aliases=("remove",)),
         },
     ),
+    "domain": CommandGroup(
+        "Manage the domains that users with a stack prefix may route",
+        {
+            "grant": Subcommand("domain:GRANT", "Grant a domain to a stack prefix"),
+            "ls": Subcommand("domain:LS", "List the granted domains", aliases=("list",)),
+            "revoke": Subcommand("domain:REVOKE", "Revoke a grant; running routes stay"),
+        },
+    ),
     "quota": CommandGroup(
         "Manage resource quotas for stacks",
         {

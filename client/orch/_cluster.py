@@ -20,7 +20,7 @@ from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, User
-from orch_proto.specs_pb2 import ClusterSpec, PortRange, Quota
+from orch_proto.specs_pb2 import ClusterSpec, DomainGrant, PortRange, Quota
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, ObjectKind
 from orch_rpc.backups import write_part
 from orch_rpc.callers import UserRole
@@ -136,6 +136,29 @@ class ClusterHandle:
             if prefix not in prefixes:
                 raise NotFound(f"cannot remove the quota for {prefix}", "it does not exist", "see orch quota ls")
             del spec.quotas[prefixes.index(prefix)]
+
+        return await self.edit(edit)
+
+    async def grant_domain(self, domain: str, prefix: str) -> WriteResult[Cluster]:
+        """Lets users with a stack prefix route a host, or all names below ``*.example.com``, in these stacks.
+
+        Raises:
+            FailedPrecondition: the domain overlaps with one of another prefix.
+        """
+
+        def edit(spec: ClusterSpec) -> None:
+            if (grant := DomainGrant(domain=domain, prefix=prefix)) not in spec.domain_grants:
+                spec.domain_grants.append(grant)
+
+        return await self.edit(edit)
+
+    async def revoke_domain(self, domain: str, prefix: str) -> WriteResult[Cluster]:
+        """Removes a grant. Stacks keep the hosts that they route. Raises `NotFound` if there is no such grant."""
+
+        def edit(spec: ClusterSpec) -> None:
+            if (grant := DomainGrant(domain=domain, prefix=prefix)) not in spec.domain_grants:
+                raise NotFound(f"cannot revoke {domain} from {prefix}", "there is no such grant", "see orch domain ls")
+            spec.domain_grants.remove(grant)
 
         return await self.edit(edit)
 

@@ -12,6 +12,9 @@ from orch_docker.merging import apply_changes
 from orch_docker.networks import INGRESS, LOCAL_NETWORKS
 from orch_docker.service_fields import SERVICE, TASK
 from orch_docker.service_to_docker import service_spec_document, with_defaults
+from orch_model.ingress.one_line import SETTINGS, label_of, set_from_text
+from orch_model.ingress.parsing import tcp_targets
+from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL
 from orch_model.services.container_settings import LOG_DRIVERS
 from orch_proto import defaults
@@ -43,7 +46,7 @@ def read_service_spec(
     warnings = [*_drop_log_settings(sent.task), *_ignored_fields(body.child("TaskTemplate"))]
     if stored is None:
         _mark_image_platforms(sent, ServiceSpec())
-        return sent, warnings
+        return sent, [*warnings, *_apply_labels(body, sent, ServiceSpec())]
     # A client that has read the spec with defaults sends them back. That is not a change.
     document = service_spec_document(stored, insert_defaults=sent == with_defaults(sent))
     seen = _parse(Document(document), network_ids)
@@ -54,7 +57,25 @@ def read_service_spec(
         spec.mode.CopyFrom(sent.mode)
     _update_pin(spec.task, seen.task, sent.task)
     _mark_image_platforms(spec, stored)
-    return spec, warnings
+    return spec, [*warnings, *_apply_labels(body, spec, stored)]
+
+
+def _apply_labels(body: Document, spec: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
+    """Replaces each ``x-orch`` setting whose label has been added, changed or removed. Yields warnings."""
+    for setting in SETTINGS:
+        old, new = (item.annotations.labels.get(label_of(setting)) for item in (stored, spec))
+        # A route without a port follows the published one.
+        follows = new and setting == "routes" and tcp_targets(spec.endpoint.ports) - tcp_targets(stored.endpoint.ports)
+        try:
+            if old != new or follows:
+                set_from_text(spec, setting, new or "")
+        except ValueError as error:
+            raise body.error("Labels", f"{label_of(setting)}={new}: {error}") from error
+        if label_of(setting) in spec.task.container.labels and new is None:
+            yield f"{label_of(setting)} has no effect on a container: make it a service label (deploy.labels)"
+    kept = {*map(route_name, spec.endpoint.routes)}
+    for name in (name for name in map(route_name, stored.endpoint.routes) if name not in kept):
+        yield f"{name} is no longer routed to this service: the label {label_of('routes')} does not list it"
 
 
 def _mark_image_platforms(spec: ServiceSpec, stored: ServiceSpec) -> None:

@@ -202,6 +202,8 @@ def _update(request: control.UpdateRequest, find: Finder) -> AuditAction:
             text = _policy_change(item.spec.policy, request.spec.cluster.policy) or text
         elif settings == "quotas":
             text = _quota_change(item.spec, request.spec.cluster) or text
+        elif _changed_fields(item.spec, request.spec.cluster) == ["domain_grants"]:
+            text = _domain_change(item.spec, request.spec.cluster) or text
     return AuditAction(text or plain.text, plain.subject, plain.object_id)
 
 
@@ -229,6 +231,12 @@ def _quota_change(old: specs.ClusterSpec, new: specs.ClusterSpec) -> str:
     before, after = ({quota.prefix: quota for quota in spec.quotas} for spec in (old, new))
     changed = (prefix for prefix in sorted({*before, *after}) if before.get(prefix) != after.get(prefix))
     return ", ".join(f"{'set' if prefix in after else 'remove'} the quota for {prefix}" for prefix in changed)
+
+
+def _domain_change(old: specs.ClusterSpec, new: specs.ClusterSpec) -> str:
+    before, after = ({(grant.domain, grant.prefix) for grant in spec.domain_grants} for spec in (old, new))
+    granted = (f"grant {domain} to {prefix}" for domain, prefix in sorted(after - before))
+    return ", ".join([*granted, *(f"revoke {domain} from {prefix}" for domain, prefix in sorted(before - after))])
 
 
 def _changed_fields(old: Any, new: Any) -> list[str]:

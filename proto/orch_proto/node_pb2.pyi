@@ -454,9 +454,12 @@ class ImageResolveCall(_message.Message):
     REFERENCE_FIELD_NUMBER: _builtins.int
     LOGIN_FIELD_NUMBER: _builtins.int
     DESCRIBE_FIELD_NUMBER: _builtins.int
+    WITH_PORTS_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     describe: _builtins.bool
     """Also return the manifest's descriptor and the platforms, which can take another request."""
+    with_ports: _builtins.bool
+    """Also return the ports that the image exposes. Not together with `describe`."""
     @_builtins.property
     def login(self) -> Global___RegistryLogin:
         """The cluster's credentials. If unset, the node uses its own."""
@@ -467,10 +470,11 @@ class ImageResolveCall(_message.Message):
         reference: _builtins.str = ...,
         login: Global___RegistryLogin | None = ...,
         describe: _builtins.bool = ...,
+        with_ports: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["login", b"login"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["describe", b"describe", "login", b"login", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["describe", b"describe", "login", b"login", "reference", b"reference", "with_ports", b"with_ports"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -510,22 +514,28 @@ class ImageResolveResult(_message.Message):
     PINNED_REFERENCE_FIELD_NUMBER: _builtins.int
     MANIFEST_FIELD_NUMBER: _builtins.int
     PLATFORMS_FIELD_NUMBER: _builtins.int
+    EXPOSED_PORTS_FIELD_NUMBER: _builtins.int
     pinned_reference: _builtins.str
     """"docker.io/library/web@sha256:…" """
     @_builtins.property
     def manifest(self) -> Global___ManifestDescriptor: ...
     @_builtins.property
     def platforms(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Platform]: ...
+    @_builtins.property
+    def exposed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """"80/tcp" """
+
     def __init__(
         self,
         *,
         pinned_reference: _builtins.str = ...,
         manifest: Global___ManifestDescriptor | None = ...,
         platforms: _abc.Iterable[_types_pb2.Platform] | None = ...,
+        exposed_ports: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["manifest", b"manifest"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["manifest", b"manifest", "pinned_reference", b"pinned_reference", "platforms", b"platforms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exposed_ports", b"exposed_ports", "manifest", b"manifest", "pinned_reference", b"pinned_reference", "platforms", b"platforms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

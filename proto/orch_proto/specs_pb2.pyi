@@ -335,6 +335,7 @@ class ClusterSpec(_message.Message):
     AUTOLOCK_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
     INGRESS_FIELD_NUMBER: _builtins.int
+    DOMAIN_GRANTS_FIELD_NUMBER: _builtins.int
     autolock: _builtins.bool
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
@@ -358,6 +359,8 @@ class ClusterSpec(_message.Message):
 
     @_builtins.property
     def ingress(self) -> Global___IngressConfig: ...
+    @_builtins.property
+    def domain_grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___DomainGrant]: ...
     def __init__(
         self,
         *,
@@ -372,14 +375,40 @@ class ClusterSpec(_message.Message):
         autolock: _builtins.bool = ...,
         policy: Global___PolicyRules | None = ...,
         ingress: Global___IngressConfig | None = ...,
+        domain_grants: _abc.Iterable[Global___DomainGrant] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "ca", b"ca", "dispatcher", b"dispatcher", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration", "policy", b"policy", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autolock", b"autolock", "ca", b"ca", "dispatcher", b"dispatcher", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration", "policy", b"policy", "quotas", b"quotas", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autolock", b"autolock", "ca", b"ca", "dispatcher", b"dispatcher", "domain_grants", b"domain_grants", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration", "policy", b"policy", "quotas", b"quotas", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterSpec: _TypeAlias = ClusterSpec  # noqa: Y015
+
+@_typing.final
+class DomainGrant(_message.Message):
+    """Lets users with a stack prefix route a domain in the stacks that have `prefix`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DOMAIN_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    domain: _builtins.str
+    """A host, or "*.example.com" for all names below example.com."""
+    prefix: _builtins.str
+    def __init__(
+        self,
+        *,
+        domain: _builtins.str = ...,
+        prefix: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["domain", b"domain", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DomainGrant: _TypeAlias = DomainGrant  # noqa: Y015
 
 @_typing.final
 class NodeSpec(_message.Message):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -43,6 +44,8 @@ class Behaviour:
     step_s: float = 0.05
     #: How long a running program takes to stop.
     stop_s: float = 0.0
+    #: What every image exposes, such as "80/tcp".
+    exposed_ports: tuple[str, ...] = ()
 
 
 @dataclass
@@ -69,6 +72,8 @@ class SimulatedAgent:
             resources=Resources(nano_cpus=4_000_000_000, memory_bytes=memory_bytes),
             engine=EngineDescription(version="simulation", protocol_version=AGENT_PROTOCOL_VERSION),
         )
+        #: The programs that listen on the node, by port.
+        self.port_holders: dict[int, str] = {}
         self._rng = rng
         self._local: dict[str, _Local] = {}
         self._pending: dict[str, TaskStatus] = {}
@@ -162,8 +167,13 @@ class SimulatedAgent:
                     elif message.call.HasField("volume_supersede"):
                         note = message.call.volume_supersede
                         next(v for v in self.volumes.volumes if v.name == note.name).superseded_below = note.below
+                    elif message.call.HasField("ports_try"):
+                        for port in message.call.ports_try.ports:
+                            response.ports_try.trials.add(holder=self.port_holders.get(port.published_port, ""))
                     else:
                         response.image_inspect.image.id = "sha256:1"
+                        config = {"ExposedPorts": {port: {} for port in self.behaviour.exposed_ports}}
+                        response.image_inspect.config_json = json.dumps({"config": config}).encode()
                     session.set_result(response)
             # Local replacements are reported before the new assignments are applied.
             await self._report(registry, session)

@@ -25,7 +25,7 @@ from orch_images.layers.snapshots import Snapshots
 from orch_images.model import ImageInfo, write_config
 from orch_images.registry.credentials import decode_login, encode_login
 from orch_images.registry.errors import NotInRegistry
-from orch_images.registry.pull import describe, resolve
+from orch_images.registry.pull import describe, exposed_ports, resolve
 from orch_images.store import ImageStore
 from orch_model.prune_filters import is_selected
 from orch_model.templates.placeholders import NodeFacts
@@ -258,7 +258,9 @@ def _is_prunable(volume: Volume, call: calls.VolumePruneCall) -> bool:
 def _resolve(call: calls.ImageResolveCall) -> calls.ImageResolveResult:
     login = decode_login(encode_login(call.login))
     if not call.describe:
-        return calls.ImageResolveResult(pinned_reference=resolve(call.reference, login=login))
+        pinned = resolve(call.reference, login=login)
+        ports = exposed_ports(pinned, login) if call.with_ports else ()
+        return calls.ImageResolveResult(pinned_reference=pinned, exposed_ports=[port[:32] for port in ports[:256]])
     found, platforms = describe(call.reference, login)
     return calls.ImageResolveResult(
         pinned_reference=f"{reference.parse(call.reference).name}@{found.digest}",

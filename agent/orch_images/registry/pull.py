@@ -68,6 +68,16 @@ def describe(name: str, login: Login | None = None) -> tuple[Descriptor, list[Im
     return Descriptor(found.digest, len(found.raw), found.media_type), platforms
 
 
+def exposed_ports(name: str, login: Login | None = None) -> tuple[str, ...]:
+    """Returns the ports that an image in a registry exposes, without pulling its layers. Raises like `describe`."""
+    requested = reference.parse(name)
+    with closing(RegistryClient(requested, read_settings(), credentials.preferring(login))) as client:
+        found = client.manifest(requested.digest or requested.tag or DEFAULT_TAG)
+        top = manifests.read(found.raw, found.media_type)
+        config_raw = client.document(top.config) if isinstance(top, Manifest) else _choose(client, found, "").config_raw
+    return read_config(config_raw).config.exposed_ports
+
+
 def check_login(login: Login, settings: Settings | None = None) -> None:
     """Verifies credentials with their registry.
 

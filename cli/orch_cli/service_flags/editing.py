@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError
+from orch_cli.service_flags.routes import ROUTE_FLAGS, apply_route_flag
 from orch_cli.service_flags.table import CONTAINER, FLAGS, ServiceFlag
 from orch_cli.service_flags.values import JsonObject, capability, is_id_of, locate
 from orch_docker.documents import Document, InvalidDocumentError
@@ -17,9 +18,9 @@ from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ServiceSpec
 
 
-def _flags_of(command: str) -> Iterator[ServiceFlag]:
+def _flags_of(command: str, table: Sequence[ServiceFlag] = FLAGS) -> Iterator[ServiceFlag]:
     """Yields a command's flags. Removals come first, so that one update can replace an item."""
-    for flag in FLAGS:
+    for flag in table:
         if command == "update" and flag.type.collection and not flag.commands:
             name, removal = flag.names.split()[-1], flag.type._replace(metavar=flag.type.removal_metavar)
             yield flag._replace(names=f"{name}-rm", type=removal, help=f"remove {flag.help}")
@@ -30,7 +31,7 @@ def _flags_of(command: str) -> Iterator[ServiceFlag]:
 
 def add_spec_flags(parser: argparse.ArgumentParser, command: str) -> None:
     """Adds the arguments of ``create`` or ``update`` that describe the service."""
-    for flag in _flags_of(command):
+    for flag in _flags_of(command, (*FLAGS, *ROUTE_FLAGS)):
         options: dict[str, Any] = {"action": "store_true"}
         if flag.type.metavar:
             options = {"action": "append" if flag.type.collection else "store", "metavar": flag.type.metavar}
@@ -77,6 +78,8 @@ def build_spec(
     except InvalidDocumentError as error:
         culprit = next((flag.names.split()[-1] for flag in reversed(flags) if flag.path in str(error)), "service")
         raise UsageError(f"invalid {culprit}", str(error), f"see `orch service {command} --help`") from error
+    for flag in (flag for flag in _flags_of(command, ROUTE_FLAGS) if flag.names in given):
+        warnings += apply_route_flag(spec, flag, given)
     if "--domainname" in given:  # Docker's format has no such field
         spec.task.container.domainname = given["--domainname"]
     if "@" not in given.get("--image", "@"):

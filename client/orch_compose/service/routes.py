@@ -8,10 +8,11 @@ from typing import TypeVar
 from orch_compose.project import Project
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
+from orch_model.ingress.one_line import SETTINGS, label_of, set_from_text
 from orch_model.ingress.parsing import parse_address, parse_host, parse_path, parse_share, tcp_ports, tcp_targets
 from orch_model.ingress.rules import route_problem, unknown_port
 from orch_model.ingress.syntax import route_name
-from orch_proto.specs_pb2 import CanaryConfig
+from orch_proto.specs_pb2 import CanaryConfig, ServiceSpec
 from orch_proto.types_pb2 import PortConfig, Route
 from orch_support.text import did_you_mean
 
@@ -66,6 +67,22 @@ def read_canary(extension: MappingView) -> CanaryConfig | None:
         return None
     view = extension.view("canary")
     return CanaryConfig(replicas=view.integer("replicas", 1) or 1, traffic=_parsed(view, "traffic", parse_share))
+
+
+def read_labels(service: MappingView, spec: ServiceSpec) -> None:
+    """Applies the labels that stand in for missing ``x-orch`` keys, so that one file serves both clients."""
+    for setting in SETTINGS:
+        label = label_of(setting)
+        if label in spec.task.container.labels and label not in spec.annotations.labels:
+            service.warn("labels", f"{label} has no effect on a container", "", "move it to deploy.labels")
+        if label in spec.annotations.labels and not service.view("x-orch").has(setting):
+            try:
+                set_from_text(spec, setting, spec.annotations.labels[label])
+            except ValueError as error:
+                service.view("deploy").error("labels", f"{label} is not valid", str(error))
+    if len(exposed := tcp_ports(service.strings("expose"))) == 1:
+        for route in (route for route in spec.endpoint.routes if not route.redirect):
+            route.port = route.port or min(exposed)
 
 
 def _parsed(view: MappingView, key: str, parse: Callable[[str], T]) -> T | None:

@@ -13,13 +13,13 @@ from orch_compose.service.networks import read_attachments
 from orch_compose.service.ports import read_endpoint
 from orch_compose.service.relations import Relations
 from orch_compose.service.resources import read_resources
-from orch_compose.service.routes import read_canary, read_routes
+from orch_compose.service.routes import read_canary, read_labels, read_routes
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
 from orch_model.bounds.check import Violation, violations
 from orch_model.builds.spec import Build
 from orch_model.images.references import image_reference_problem
-from orch_model.ingress.rules import setting_problems
+from orch_model.ingress.rules import mismatches
 from orch_model.labels import IMAGE_LABEL
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
@@ -83,8 +83,9 @@ def read_service(
         idle_after_ms=extension.duration_ms("idle_after") or 0,
     )
     spec.endpoint.routes.extend(read_routes(view, spec.endpoint.ports, project))
+    read_labels(view, spec)
     if len(view.report.problems) == earlier_problems:
-        for setting, problem in setting_problems(spec):
+        for setting, problem in mismatches(spec):
             extension.error(setting, problem)
         for violation in violations(spec):
             _report(view, violation)

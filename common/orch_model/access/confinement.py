@@ -327,7 +327,7 @@ _CALLS: Final[_Table] = {
     "RoutesServedCall": _allowed("service_ids digest"),  # the answer only confirms what the caller knows
     "RegistryCheckCall": _allowed("login"),
     "ImageInspectCall": _allowed("reference"),
-    "ImageResolveCall": _allowed("reference login describe"),
+    "ImageResolveCall": _allowed("reference login describe with_ports"),
     "ImagePullCall": _allowed("reference login platform"),
     "ImageFetchCall": _allowed("reference image_id tagged_at_unix_ms"),
     "ImageImportCall": _allowed("reference changes platform"),

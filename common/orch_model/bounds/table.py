@@ -209,7 +209,8 @@ _OTHER_SPECS: Final[_Table] = {
     "VolumeSpec": {"driver": NAME, "driver_options": OPTIONS, "node_id": WORD},
     "StackGrant": {"stack": NAME, "privileges": Many(256, PRIVILEGE)},
     "PolicyRules": {**_fields(Many(1000, PATH), "allow deny"), "stack_grants": Many(1000)},
-    "ClusterSpec": {"quotas": Many(1000)},
+    "ClusterSpec": {"quotas": Many(1000), "domain_grants": Many(1000)},
+    "DomainGrant": {"domain": NAME, "prefix": WORD},
     "Quota": {"prefix": WORD, "tasks": COUNT, "memory_bytes": SIZE, "ports": Many(64)},
     "IngressConfig": {
         "acme_directory": REFERENCE,
@@ -357,7 +358,7 @@ _RESULTS: Final[_Table] = {
     },
     "ImageRemoveResult": _fields(QUOTED_LIST, "untagged deleted"),
     "ImagePruneResult": {**_fields(QUOTED_LIST, "untagged deleted"), "freed_bytes": MEASURED},
-    "ImageResolveResult": {"pinned_reference": QUOTED, "platforms": FOUND},
+    "ImageResolveResult": {"pinned_reference": QUOTED, "platforms": FOUND, "exposed_ports": Many(256, WORD)},
     "ManifestDescriptor": {**_fields(QUOTED, "digest media_type"), "size_bytes": MEASURED},
     "ImageTransfersResult": {"transfers": FOUND._replace(key=QUOTED)},
     "ImageTransfer": {**_fields(QUOTED, "peer layer volume"), **_fields(MEASURED, "done_bytes total_bytes")},

@@ -41,7 +41,7 @@ def unknown_port(route: Route, candidates: Collection[int], source: str) -> str:
     return f"the route {name} needs a port, because {found}: {advice}"
 
 
-def setting_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+def mismatches(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     """Yields the key below ``x-orch`` and the problem of each setting that does not fit the rest of the service."""
     mode = (spec.mode.WhichOneof("mode") or "replicated").replace("_", "-")
     kind = "a standalone container" if spec.task.HasField("standalone") else f"a {mode} service"

@@ -42,6 +42,8 @@ def with_current_spelling(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpe
     for name in _SERVICE_PARTS:
         if getattr(new, name) == getattr(old, name):
             _copy_field(current, result, name)
+    if result.endpoint.routes != spec.endpoint.routes:
+        _copy_field(spec.endpoint, result.endpoint, "routes")
     return result
 
 
@@ -67,6 +69,7 @@ def _canonical(original: ServiceSpec) -> ServiceSpec:
             spec.task.log_driver.options["max-size"] = str(parse_size_bytes(size))
     for network in spec.task.networks:
         network.aliases[:] = sorted(set(network.aliases))
+    spec.endpoint.ClearField("routes")  # a change of them must not respell the ports, which would replace the tasks
     _drop_defaults(spec.endpoint, mode=types.ENDPOINT_MODE_VIP)
     for port in spec.endpoint.ports:
         _drop_defaults(port, protocol=types.PORT_PROTOCOL_TCP, mode=types.PUBLISH_MODE_INGRESS)

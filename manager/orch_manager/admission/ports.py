@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import cached_property
+from typing import Final
 
 from orch_manager.control_loops.allocator.ports import protocol_name
 from orch_manager.dispatcher.calls import NodeCallClient
@@ -18,6 +19,8 @@ from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PORT_PROTOCOL_UDP, PortConfig, PublishMode
 from orch_rpc.addresses import parse_address
 from orch_rpc.errors import FailedPrecondition
+
+ROUTE_PORTS: Final = (defaults.HTTP_PORT, defaults.HTTPS_PORT)
 
 
 class PortCheck:
@@ -74,6 +77,16 @@ def new_ports(spec: ServiceSpec, current: Service | None) -> list[PortConfig]:
     return [port for port in spec.endpoint.ports if port.published_port and _key(port) not in before]
 
 
+def is_route_port(port: PortConfig) -> bool:
+    """Returns whether the proxy needs a published port while routes exist."""
+    return port.published_port in ROUTE_PORTS and port.protocol in (0, PORT_PROTOCOL_TCP)
+
+
+def has_routes(reader: StoreReader) -> bool:
+    """Returns whether the proxy runs, or may not have stopped yet."""
+    return any(service.spec.endpoint.routes for service in reader.all(Service))
+
+
 def _key(port: PortConfig) -> tuple[HostPort, bool]:
     return host_port_of(port), port.mode == PublishMode.PUBLISH_MODE_HOST
 
@@ -85,13 +98,15 @@ def _describe(port: PortConfig) -> str:
 def ports_to_try(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[tuple[str, PortConfig]]:
     """Returns the service name and port of each port that `check_host_ports` should test.
 
-    As in Docker, a standalone container needs its ports only when it starts, and its node checks them then.
+    As in Docker, a standalone container needs its ports only when it starts, and its node checks them then. The proxy
+    gives up its ports with the last route.
     """
     return [
         (spec.annotations.name, port)
         for spec in specs
         if not spec.task.HasField("standalone")
         for port in new_ports(spec, next(iter(reader.find(Service, name=spec.annotations.name)), None))
+        if not (is_route_port(port) and has_routes(reader))
     ]
 
 
@@ -111,13 +126,11 @@ async def check_host_ports(calls: NodeCallClient, desired: Sequence[tuple[str, P
     """
     if not desired:
         return []
-    query = NodeCall(ports_try=PortsTryCall(ports=[port for _, port in desired]))
-    responses = await calls.call_all(calls.ready_nodes(), query)
-    responses = [answer for answer in responses if len(answer.result.ports_try.trials) == len(desired)]
+    responses = await try_ports(calls, calls.ready_nodes(), [port for _, port in desired])
     warnings = []
     for number, (service, port) in enumerate(desired):
         name = _describe(port)
-        if reason := _blocking_programs(responses, number, everywhere=port.mode == PublishMode.PUBLISH_MODE_HOST):
+        if reason := blocking_programs(responses, number, everywhere=port.mode == PublishMode.PUBLISH_MODE_HOST):
             advice = "publish another port, or stop that program"
             raise FailedPrecondition(what, f"service {service}: port {name} is taken by {reason}", advice)
         if responses and all(answer.result.ports_try.trials[number].lacks_address for answer in responses):
@@ -127,7 +140,13 @@ async def check_host_ports(calls: NodeCallClient, desired: Sequence[tuple[str, P
     return warnings
 
 
-def _blocking_programs(answers: Sequence[NodeResponse], number: int, *, everywhere: bool) -> str:
+async def try_ports(calls: NodeCallClient, nodes: Sequence[Node], ports: Sequence[PortConfig]) -> list[NodeResponse]:
+    """Returns the answers of the nodes that have tried all ports."""
+    responses = await calls.call_all(nodes, NodeCall(ports_try=PortsTryCall(ports=ports)))
+    return [answer for answer in responses if len(answer.result.ports_try.trials) == len(ports)]
+
+
+def blocking_programs(answers: Sequence[NodeResponse], number: int, *, everywhere: bool) -> str:
     """Describes the programs that block a port, if any. With `everywhere`, one free node is enough."""
     holders = [
         f"{trial.holder} on node {answer.node_hostname}"

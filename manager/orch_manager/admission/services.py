@@ -6,7 +6,8 @@ A request passes these steps in order (docs/manager.md):
 2. `validation` checks each spec on its own.
 3. `completed_spec` applies defaults and resolves references.
 4. `admit_services` checks policies and conflicts. It runs again in the transaction that stores the result.
-5. `ports.check_host_ports` asks the nodes about new ports, and `quotas.check_quotas` checks the new totals.
+5. `ports.check_host_ports` and `route_nodes.check_proxy_ports` ask the nodes about new ports.
+6. `quotas.check_quotas` checks the new totals.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from orch_manager.admission.hostnames import check_hostname
 from orch_manager.admission.policies import PolicyCheck
 from orch_manager.admission.ports import PortCheck
 from orch_manager.admission.reservations import check_reservations
+from orch_manager.admission.routes import RequestContext, admit_routes
 from orch_manager.admission.standalone import check_standalone
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import check_attachments
@@ -98,6 +100,9 @@ def completed_spec(
     for config in container.configs:
         config.config_id, name = find(Config, config.config_id, config.config_name)
         config.config_name = config.config_name or name
+    for route in (route for route in spec.endpoint.routes if route.certificate or route.certificate_id):
+        route.certificate_id, name = find(Secret, route.certificate_id, route.certificate)
+        route.certificate = route.certificate or name
     inherit_drivers(reader, container, defined=defined_volumes)
     restore_passwords(container, (current or Service()).spec.task.container)
     return spec
@@ -112,6 +117,7 @@ def admit_services(
     reader: StoreReader,
     writes: Sequence[ServiceWrite],
     what: str,
+    request: RequestContext,
     new_networks: Mapping[str, NetworkSpec] | None = None,
 ) -> list[str]:
     """Checks all services of a request against the cluster state and against each other. Returns warnings.
@@ -120,6 +126,7 @@ def admit_services(
         reader: the state before the request.
         writes: the services. Their specs receive their grants.
         what: the first part of error messages.
+        request: what else the request does.
         new_networks: the networks that the same request creates, by ID.
 
     Raises:
@@ -141,7 +148,7 @@ def admit_services(
         policies.set_grants(write.spec, write.current, from_file=write.from_file, restored=write.restored)
     # A service must be able to shrink after its privileges have been withdrawn.
     policies.check(((write.spec, write.current) for write in writes if not write.only_scales), what)
-    return [
+    return admit_routes(reader, [(write.spec, write.current) for write in writes], what, request) + [
         f"service {write.name}: the placement preference {descriptor!r} has no effect: spread over node.labels.NAME"
         for write in writes
         for descriptor in (preference.spread_descriptor for preference in write.spec.task.placement.preferences)

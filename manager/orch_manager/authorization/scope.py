@@ -347,6 +347,8 @@ class StackScope:
                 self._task(
                     prefix, spec.task, f"cannot deploy service {spec.annotations.name}", stack_label(spec), tasks
                 )
+                certificates = (route.certificate_id or route.certificate for route in spec.endpoint.routes)
+                self._references(prefix, Secret, dict.fromkeys(filter(None, certificates)))
             self._check_addresses(prefix, spec)
         if any(spec.endpoint.ports for spec in specs):
             self._check_port_count(prefix, specs)

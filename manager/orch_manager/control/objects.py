@@ -10,6 +10,8 @@ from orch_manager.admission.network_drivers import check_data_path_port
 from orch_manager.admission.policies import audit_grants, check_volume, describe_grants
 from orch_manager.admission.ports import check_host_ports, ports_to_try
 from orch_manager.admission.quotas import check_new_quotas, check_quotas
+from orch_manager.admission.route_nodes import check_proxy_ports
+from orch_manager.admission.routes import RequestContext, check_domain_grants
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.protection import Protection
@@ -25,6 +27,7 @@ from orch_manager.control.service_changes import restart_or_rollback_spec, write
 from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.images import apply_pins, check_restorable, pins_of, resolve_images
 from orch_manager.control.stacks.membership import StackMembership, current_author
+from orch_manager.control.stacks.route_ports import read_exposed_ports, set_route_ports
 from orch_manager.control.stacks.specs import without_labels, without_tunables
 from orch_manager.control.stacks.versions import (
     with_new_spec,
@@ -54,6 +57,7 @@ from orch_proto.control_pb2 import (
     Spec,
     UpdateRequest,
 )
+from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import (
     Cluster,
     Config,
@@ -153,7 +157,7 @@ class ObjectApi:
         if label == "service":
             check_name_is_free(transaction, spec, what)
             check_not_removed(transaction, spec, ServiceSpec(), what)
-            admit_services(transaction, [ServiceWrite(spec)], what)
+            admit_services(transaction, [ServiceWrite(spec)], what, RequestContext(self._clock.unix_ms()))
             item = Service(id=object_id, spec=spec, spec_version=1)
             start_waiting(item, self._clock.unix_ms())
         elif label == "config":
@@ -201,7 +205,11 @@ class ObjectApi:
             Protection(self._store, current_call().caller).check_pins(
                 spec.task.container, (current or Service()).spec.task.container
             )
-            return spec, admit_services(self._store, [ServiceWrite(copy_spec(respelled(spec, current)), current)], what)
+            write = ServiceWrite(copy_spec(respelled(spec, current)), current)
+            return spec, admit_services(self._store, [write], what, RequestContext(self._clock.unix_ms()))
+
+        def login(image: str) -> RegistryLogin | None:
+            return credentials_for(self._store, image, stack=credentials_owner(spec), pending_secrets=[credentials])
 
         # Fail early on errors that do not depend on images.
         spec, warnings = await in_thread(self._store, check)
@@ -216,11 +224,12 @@ class ObjectApi:
             what=what,
             existing=pins_of(spec.task),
             running=pulled,
-            credentials_for=lambda image: credentials_for(
-                self._store, image, stack=credentials_owner(spec), pending_secrets=[credentials]
-            ),
+            credentials_for=login,
         )
         apply_pins(facts.pins, spec.task)
+        await read_exposed_ports(self._calls, [spec], facts, what, login)
+        set_route_ports(spec, current, facts.pins, what)
+        await check_proxy_ports(self._store, self._calls, [spec], what)
         warnings += await check_host_ports(self._calls, ports_to_try(self._store, [spec]), what)
         return spec, facts.warnings + warnings
 
@@ -252,6 +261,7 @@ class ObjectApi:
             # Only a check. The spec is computed again in the transaction, in case the service is scaled first.
             restored = restart_or_rollback_spec(current, request, what)
             await check_restorable(self._calls, [restored.task], [current.spec.task], what)
+            await check_proxy_ports(self._store, self._calls, [restored], what)
         else:
             spec = self._new_spec(request.spec, kind, what)
             await in_thread(self._store, partial(check_spec, label_of(kind), spec, what, is_update=True))
@@ -265,10 +275,10 @@ class ObjectApi:
             warnings = apply_availability(transaction, item, spec, force=request.force) if kind is Node else []
             if kind is Volume:
                 check_volume(transaction, spec, item.spec, what)
-            new = self._write_update(transaction, request, item, spec=spec, what=what)
+            new, more = self._write_update(transaction, request, item, spec=spec, what=what)
             self._membership.record(transaction, old, new, author)
             self._write_credentials(transaction, request.credentials, what)
-            return new, warnings
+            return new, warnings + more
 
         with translate_errors(what):
             written, warnings = await self._store.update(
@@ -279,7 +289,7 @@ class ObjectApi:
         updated = self._stored_version(written)
         if isinstance(current, Node) and isinstance(updated, Node):
             return updated, warnings + self._nodes.warnings(self._store, current, updated)
-        return updated, image_warnings
+        return updated, image_warnings + warnings
 
     async def _pause_or_resume(self, request: UpdateRequest, current: StoreObject) -> StoreObject:
         verb, author = "pause" if request.pause else "resume", current_author()
@@ -311,7 +321,7 @@ class ObjectApi:
 
     def _write_update(
         self, transaction: Transaction, request: UpdateRequest, item: Any, *, spec: Any, what: str
-    ) -> StoreObject:
+    ) -> tuple[StoreObject, list[str]]:
         check_version(item, request.version_index, what)
         if isinstance(item, Service):
             if request.rollback or request.restart:
@@ -336,6 +346,7 @@ class ObjectApi:
             check_data_path_port(transaction, spec.network.data_path_port, what)
         if isinstance(item, Cluster):
             check_new_quotas(transaction, spec.quotas, what)
+            check_domain_grants(spec.domain_grants, item.spec.domain_grants, what)
         if isinstance(item, Node):
             self._nodes.check_update(transaction, item, spec, what)
         if isinstance(item, (Secret, Config)):
@@ -344,21 +355,21 @@ class ObjectApi:
             item.spec.CopyFrom(spec)
         self._membership.assign(transaction, item, what)
         transaction.update(item)
-        written: StoreObject = item
-        return written
+        return item, []
 
     def _update_service(
         self, transaction: Transaction, service: Service, spec: ServiceSpec, what: str, *, rollback: bool
-    ) -> Service:
+    ) -> tuple[Service, list[str]]:
         if not rollback:
             spec = respelled(spec, service)
-        elif missing := missing_references(transaction, spec.task):
+        elif missing := missing_references(transaction, spec):
             reason = f"its previous version uses what has since been removed: {', '.join(missing)}"
             stack = transaction.get(Stack, service.stack_id)
             advice = f"roll back its stack: orch stack rollback {name_of(stack)}" if stack else "update it instead"
             raise FailedPrecondition(what, reason, advice)
         check_not_removed(transaction, spec, service.spec, what)
-        admit_services(transaction, [ServiceWrite(spec, service)], what)
+        context = RequestContext(self._clock.unix_ms(), is_rollback=rollback)
+        warnings = admit_services(transaction, [ServiceWrite(spec, service)], what, context)
         edited, _ = with_new_spec(service, spec, self._clock.unix_ms())
         self._membership.assign(transaction, edited, what)
         check_quotas(transaction, [edited], what)
@@ -368,7 +379,7 @@ class ObjectApi:
             edited.update_status.message = "rollback requested"
             edited.waits_for = ""
         transaction.update(edited)
-        return edited
+        return edited, warnings if rollback else []  # those of an update are known already
 
     # ---- scale ---------------------------------------------------------------------------------------
 
@@ -412,6 +423,7 @@ class ObjectApi:
         if request.rollback or request.restart:
             restored = restart_or_rollback_spec(current, request, what)
             await check_restorable(self._calls, [restored.task], [current.spec.task], what)
+            await check_proxy_ports(self._store, self._calls, [restored], what)
         elif kind is Node:
             spec = self._new_spec(request.spec, kind, what)
             await in_thread(self._store, partial(check_spec, "node", spec, what))
@@ -426,9 +438,8 @@ class ObjectApi:
                 return warnings + self._nodes.warnings(transaction, current, item)
             if request.resume:
                 transaction.update(with_update_running(item, self._clock.unix_ms(), what))
-            else:
-                self._write_update(transaction, request, item, spec=None, what=what)
-            return []
+                return []
+            return self._write_update(transaction, request, item, spec=None, what=what)[1]
 
         with translate_errors(what):
             return await plan_write(self._store, rechecked(request, write), self._clock.unix_ms())

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from orch_manager.control.nodes import removal_problem
 from orch_manager.control.stacks import pruning
 from orch_manager.state import task_states
-from orch_manager.state.objects import missing_references, referenced_ids
+from orch_manager.state.objects import missing_references, used_ids
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
@@ -22,17 +22,17 @@ def check_not_removed(reader: StoreReader, spec: ServiceSpec, old: ServiceSpec, 
     Raises:
         NotFound: a network, secret or config has been deleted or is marked for deletion.
     """
-    for object_id in sorted(referenced_ids(spec.task) - referenced_ids(old.task)):
+    for object_id in sorted(used_ids(spec) - used_ids(old)):
         item = reader.get(Network, object_id) or reader.get(Secret, object_id) or reader.get(Config, object_id)
         if item is None:
-            raise NotFound(what, f"{', '.join(missing_references(reader, spec.task))} no longer exists")
+            raise NotFound(what, f"{', '.join(missing_references(reader, spec))} no longer exists")
         if pruning.is_marked(item):
             raise NotFound(what, f"{label_of(type(item))} {name_of(item)} has been removed", "create it again")
 
 
 def users_of(reader: StoreReader, item: Network | Secret | Config) -> set[str]:
     """Returns the names of the services that use an object, including those that are being removed."""
-    users = {name_of(service) for service in reader.all(Service) if item.id in referenced_ids(service.spec.task)}
+    users = {name_of(service) for service in reader.all(Service) if item.id in used_ids(service.spec)}
     if isinstance(item, Network):
         users |= {task.service_name for task in reader.all(Task) if item.id in task_states.networks_of(task)}
     return users

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from orch_manager.admission.quotas import check_quotas
+from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services
 from orch_manager.authorization.lookup import resolve
 from orch_manager.control.object_checks import check_spec, check_version
@@ -59,7 +60,7 @@ def write_scales(transaction: Transaction, request: ScaleServicesRequest, what: 
         edited = with_replicas(found, scale.replicas, now_ms)
         check_spec("service", edited.spec, what)
         if edited.spec.mode != found.spec.mode or found.pending_delete:
-            admit_services(transaction, [ServiceWrite(edited.spec, found)], what)
+            admit_services(transaction, [ServiceWrite(edited.spec, found)], what, RequestContext(now_ms))
         scaled[found.id] = edited
     check_quotas(transaction, scaled.values(), what)
     for edited in scaled.values():

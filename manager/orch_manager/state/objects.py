@@ -49,9 +49,20 @@ def referenced_ids(spec: TaskSpec) -> set[str]:
     }
 
 
-def missing_references(reader: StoreReader, spec: TaskSpec) -> list[str]:
-    """Returns a template's references to objects that no longer exist, such as "secret shop_key"."""
+def used_ids(spec: ServiceSpec) -> set[str]:
+    """Like `referenced_ids`, with the certificates of a service's routes."""
+    return referenced_ids(spec.task) | {route.certificate_id for route in spec.endpoint.routes if route.certificate_id}
+
+
+def missing_references(reader: StoreReader, service: ServiceSpec) -> list[str]:
+    """Returns a service's references to objects that no longer exist, such as "secret shop_key"."""
+    spec = service.task
     return [
+        *{
+            f"secret {route.certificate}"
+            for route in service.endpoint.routes
+            if route.certificate_id and not reader.get(Secret, route.certificate_id)
+        },
         *(
             f"secret {secret.secret_name}"
             for secret in spec.container.secrets

@@ -103,6 +103,8 @@ def redacted(item: StoreObject) -> Object:
         prefix = current_call().caller.stack_prefix
         copied.spec.ClearField("quotas")
         copied.spec.quotas.extend(quota for quota in item.spec.quotas if prefixes_overlap(prefix, quota.prefix))
+        copied.spec.ClearField("domain_grants")
+        copied.spec.domain_grants.extend(g for g in item.spec.domain_grants if prefixes_overlap(prefix, g.prefix))
         copied.spec.policy.ClearField("stack_grants")
         visible = (entry for entry in item.spec.policy.stack_grants if prefix_covers(prefix, entry.stack))
         copied.spec.policy.stack_grants.extend(visible)

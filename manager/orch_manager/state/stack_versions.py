@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import filterfalse
 
 from orch_manager.state import task_states
-from orch_manager.state.objects import referenced_ids
+from orch_manager.state.objects import used_ids
 from orch_model.services.releases import version_has_run
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Stack, StackVersion
@@ -64,5 +64,5 @@ def has_same_programs(one: StackVersion, other: StackVersion) -> bool:
 
 def needed_ids(version: StackVersion) -> set[str]:
     """Returns the IDs of the secrets and configs that a version declares or uses, and the names of its networks."""
-    used = (referenced_ids(service.task) for service in version.spec.services)
+    used = map(used_ids, version.spec.services)
     return {*version.secret_ids.values(), *version.config_ids.values()}.union(*used)

@@ -48,3 +48,13 @@ ACME_LONGEST_RETRY_MS: Final = _group.add(
 ACME_NEW_ORDERS: Final = _group.add(
     "new orders per stack prefix in 3 hours", 100, "count", "limit", "the default CA allows the whole cluster 300"
 )
+ROUTE_REDIRECTS: Final = _group.add("redirects in a row", 10, "count", "limit", "more count as a loop")
+CERTIFICATE_SKEW_MS: Final = _group.add(
+    "time before a route's own certificate becomes valid", 300_000, "ms", "limit", "the issuer's clock may be ahead"
+)
+LIMITED_USER_HOSTS: Final = _group.add(
+    "hosts that a user with a stack prefix may route", 50, "count", "limit", "all stacks share the CA's rate limits"
+)
+LIMITED_USER_ROUTES: Final = _group.add(
+    "routes of a user with a stack prefix", 256, "count", "limit", "all stacks share the proxy"
+)

@@ -14,7 +14,7 @@ from orch_manager.control_loops.scheduler.nodes import NodeInfo
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState
 from orch_model.access.node_policy import Policy
-from orch_model.ingress.rules import setting_problems
+from orch_model.ingress.rules import mismatches
 from orch_model.network.features import missing_feature_reason, required_features
 from orch_proto.objects_pb2 import Network, Node, NodeState, Task
 from orch_proto.specs_pb2 import NetworkSpec, NodeAvailability, ServiceSpec
@@ -181,4 +181,4 @@ def test_routes_need_a_network(mode: str) -> None:
     service = ServiceSpec()
     service.task.container.namespaces.network = mode
     service.endpoint.routes.add(host="example.com", port=80)
-    assert f"network_mode {mode}" in dict(setting_problems(service))["routes"]
+    assert f"network_mode {mode}" in dict(mismatches(service))["routes"]

@@ -13,6 +13,7 @@ from functools import cached_property, partial
 from typing import Any, Final
 
 from orch_manager.admission.policies import check_volume, describe_grants
+from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
 from orch_manager.authorization.protection import Protection
 from orch_manager.clock import IdSource
@@ -21,6 +22,7 @@ from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.dry_run import service_context
 from orch_manager.control.stacks.history import push_version
 from orch_manager.control.stacks.images import Pin, apply_pins, pins_of
+from orch_manager.control.stacks.route_ports import set_route_ports
 from orch_manager.control.stacks.snapshots import content_ids, snapshot
 from orch_manager.control.stacks.specs import (
     in_dependency_order,
@@ -161,7 +163,7 @@ class DeploymentPlanner:
         for volume in self._spec.volumes:
             self._volume(volume)
         writes = [self._service_write(spec) for spec in in_dependency_order(self._spec.services)]
-        self._result.warnings += admit_services(self._reader, writes, self._what, self._new_networks)
+        self._result.warnings += admit_services(self._reader, writes, self._what, self._context(), self._new_networks)
         for volume in self._spec.volumes:  # after the services, whose refusal covers the whole stack
             stored = next(iter(self._reader.find(Volume, name=volume.annotations.name)), Volume())
             check_volume(self._reader, volume, stored.spec, self._what)
@@ -179,6 +181,11 @@ class DeploymentPlanner:
             if isinstance(item, Service) and is_job(item):
                 item.deploy_request_id = self._request.request_id
         return self._result
+
+    def _context(self) -> RequestContext:
+        secrets = {item.id: item for item in self._result.creates if isinstance(item, Secret)}
+        pruned = {service.spec.annotations.name for service in self._undeclared() if self._request.prune}
+        return RequestContext(self._now_ms, self._restored is not None, self._spec.name, secrets, pruned)
 
     # ---- the stack itself ----------------------------------------------------------------------------
 
@@ -384,6 +391,7 @@ class DeploymentPlanner:
             return ServiceWrite(respelled(spec, current), current, restored=copy_spec(spec))
         retained = pins_of(current.spec.task) if current and self._request.resolve_image in ("changed", "never") else {}
         apply_pins({**self._pins, **retained}, spec.task)
+        set_route_ports(spec, current, self._pins, self._what)
         return ServiceWrite(respelled(spec, current), current, from_file=True)
 
     @cached_property
@@ -483,14 +491,20 @@ class DeploymentPlanner:
 
     # ---- objects missing from the file ---------------------------------------------------------------
 
+    def _undeclared(self) -> list[Service]:
+        desired = {spec.annotations.name for spec in self._spec.services}
+        return [
+            service
+            for service in self._reader.find(Service, stack_id=self._result.stack_id)
+            if service.spec.annotations.name not in desired
+            and not (service.pending_delete or (self._restored and is_standalone(service)))
+        ]
+
     def _handle_undeclared(self) -> None:
         if self._stack is None:
             return
-        desired = {spec.annotations.name for spec in self._spec.services}
-        for service in self._reader.find(Service, stack_id=self._stack.id):
+        for service in self._undeclared():
             name = service.spec.annotations.name
-            if name in desired or service.pending_delete or (self._restored and is_standalone(service)):
-                continue
             if not self._request.prune:
                 self._result.warnings.append(f"service {name} is not in the file and keeps running: --prune removes it")
                 self._result.warnings += two_writers(service, self._result.creates)

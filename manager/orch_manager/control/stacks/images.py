@@ -15,7 +15,14 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_model.images.image_mounts import image_mounts
 from orch_model.images.references import can_pin, unambiguous
 from orch_model.images.registries import DEFAULT_REGISTRY, registry_of
-from orch_proto.node_pb2 import ImageInspectCall, ImageResolveCall, ImageSummary, NodeCall, RegistryLogin
+from orch_proto.node_pb2 import (
+    ImageInspectCall,
+    ImageResolveCall,
+    ImageResolveResult,
+    ImageSummary,
+    NodeCall,
+    RegistryLogin,
+)
 from orch_proto.specs_pb2 import NodeRole, TaskSpec
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
 
@@ -38,6 +45,8 @@ class Pin:
     digest: str
     #: The required architecture. Empty if each node selects its own variant from the digest.
     architecture: str = ""
+    #: The TCP ports that the image exposes, if a route has asked for them.
+    ports: frozenset[int] | None = None
 
     @staticmethod
     def from_task(spec: TaskSpec) -> Pin:
@@ -129,13 +138,13 @@ async def resolve_images(
     remote, unresolved = ([], requested) if offline else (requested, [])
     facts.pins.update({item: (running or {}).get(item, Pin("(not resolved)")) for item in unresolved})
     responses = await _in_batches(
-        lambda reference: _resolve_in_registry(calls, reference, what, credentials_for(reference)),
+        lambda reference: resolve_in_registry(calls, reference, what, credentials_for(reference)),
         remote,
         return_exceptions=True,
     )
     for reference, response in zip(remote, responses, strict=True):
-        if isinstance(response, str):
-            facts.pins[reference] = Pin(response)
+        if isinstance(response, ImageResolveResult):
+            facts.pins[reference] = Pin(response.pinned_reference)
         elif isinstance(response, OrchError) and (current := (running or {}).get(reference)):
             facts.pins[reference] = current
             facts.warnings.append(
@@ -218,13 +227,15 @@ def _pin(reference: str, image: ImageSummary) -> str:
     return next(pins, image.id)
 
 
-async def _resolve_in_registry(calls: NodeCallClient, reference: str, what: str, login: RegistryLogin | None) -> str:
+async def resolve_in_registry(
+    calls: NodeCallClient, reference: str, what: str, login: RegistryLogin | None, *, with_ports: bool = False
+) -> ImageResolveResult:
     """Resolves a reference in its registry. Credentials go only to manager nodes, which have them anyway.
 
     Raises:
         FailedPrecondition: the image does not exist, or the registry is unreachable.
     """
-    call = NodeCall(image_resolve=ImageResolveCall(reference=reference, login=login))
+    call = NodeCall(image_resolve=ImageResolveCall(reference=reference, login=login, with_ports=with_ports))
     reason = "no node could reach its registry"
     nodes = [node for node in calls.ready_nodes() if login is None or node.role == NodeRole.NODE_ROLE_MANAGER]
     nodes.sort(key=lambda node: node.role != NodeRole.NODE_ROLE_MANAGER)  # a worker could answer with any digest
@@ -235,7 +246,7 @@ async def _resolve_in_registry(calls: NodeCallClient, reference: str, what: str,
             reason = error.why
             continue
         if result.HasField("image_resolve") and can_pin(reference, result.image_resolve.pinned_reference):
-            return result.image_resolve.pinned_reference
+            return result.image_resolve
         reason = " ".join(result.error.message.split()) or "no reason given"
         if result.error.code == "NOT_FOUND":
             break

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import TypeVar
 
-from orch_manager.state.objects import referenced_ids
+from orch_manager.state.objects import used_ids
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.labels import KEPT_FOR_ROLLBACK, PRUNED_LABEL, SUPERSEDED_LABEL
@@ -72,5 +72,5 @@ def outside_users(reader: StoreReader, stack_id: str) -> dict[str, str]:
         object_id: service.spec.annotations.name
         for service in reader.all(Service)
         if service.stack_id != stack_id and not service.pending_delete
-        for object_id in referenced_ids(service.spec.task)
+        for object_id in used_ids(service.spec)
     }

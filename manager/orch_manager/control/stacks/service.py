@@ -10,6 +10,7 @@ from orch_manager.admission import validation
 from orch_manager.admission.policies import audit_grants
 from orch_manager.admission.ports import check_host_ports, ports_to_try
 from orch_manager.admission.quotas import check_quotas
+from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.protection import Protection
 from orch_manager.authorization.scope import check_again, rechecked
@@ -19,6 +20,7 @@ from orch_manager.control.stacks.dry_run import DryRun
 from orch_manager.control.stacks.images import Pin, ResolvedImages, check_restorable, pins_of, resolve_images
 from orch_manager.control.stacks.masking import masked
 from orch_manager.control.stacks.rollback import version_to_restore
+from orch_manager.control.stacks.route_ports import read_exposed_ports
 from orch_manager.control.stacks.volume_warnings import external_without_data, volume_warnings
 from orch_manager.control.threads import in_thread
 from orch_manager.control.volume_inventory import VolumeInventory
@@ -232,6 +234,7 @@ class StackApi:
         images, running, retained = await in_thread(
             self._store, lambda: ({}, {}, {}) if restored else self._check(request, what, unbuilt, read_only=read_only)
         )
+        login = partial(credentials_for, self._store, stack=request.spec.name, pending_secrets=request.spec.secrets)
         facts = await resolve_images(
             self._calls,
             images,
@@ -239,10 +242,9 @@ class StackApi:
             existing=retained,
             running=running,
             offline=read_only,
-            credentials_for=lambda image: credentials_for(
-                self._store, image, stack=request.spec.name, pending_secrets=request.spec.secrets
-            ),
+            credentials_for=login,
         )
+        await read_exposed_ports(self._calls, request.spec.services, facts, what, None if read_only else login)
         if not read_only and (
             unknown := await in_thread(self._store, partial(external_without_data, self._store, request.spec))
         ):
@@ -261,6 +263,7 @@ class StackApi:
                 "with the read role, a plan does not compare secrets or passwords, query registries, or test ports"
             )
             return facts
+        await check_proxy_ports(self._store, self._calls, request.spec.services, what)
         facts.warnings += await check_host_ports(self._calls, ports, what)
         return facts
 

@@ -85,5 +85,8 @@ def _list_externals(spec: StackSpec) -> None:
         "secrets": {secret.secret_name for task in tasks for secret in task.container.secrets},
         "configs": {config.config_name for task in tasks for config in task.container.configs},
     }
+    used["secrets"].update(
+        filter(None, (route.certificate for item in spec.services for route in item.endpoint.routes))
+    )
     for kind, names in used.items():
         getattr(spec, f"external_{kind}")[:] = sorted(names - {entry.annotations.name for entry in getattr(spec, kind)})

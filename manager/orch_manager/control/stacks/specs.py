@@ -35,6 +35,7 @@ def without_tunables(spec: ClusterSpec) -> ClusterSpec:
     stripped.network.ClearField("data_path_port")
     stripped.ClearField("quotas")
     stripped.ClearField("ingress")
+    stripped.ClearField("domain_grants")
     # An empty submessage is equivalent to an absent one.
     for part in ("dispatcher", "orchestration", "network"):
         if not getattr(stripped, part).ByteSize():

@@ -9,8 +9,10 @@ from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, ROLLING, UNFINISHED
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
+from orch_manager.state.routes import drop_what_needs_routes
 from orch_manager.store.schema import copy_of
 from orch_model.enums import enum_word
+from orch_model.ingress.syntax import route_name
 from orch_model.services.modes import is_job, is_standalone
 from orch_model.services.releases import can_roll_back, spec_has_run
 from orch_proto.control_pb2 import FieldChange
@@ -112,7 +114,7 @@ def _set_rollback_target(edited: Service, service: Service) -> None:
 
 
 def _carry_over(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
-    """Repeats a change of labels, replicas or update settings in the rollback target, so that it is not undone."""
+    """Repeats a change of labels, replicas, routes or update settings in the rollback target, so that it stays."""
     before, after, labels = old.annotations.labels, new.annotations.labels, target.annotations.labels
     labels.update({key: value for key, value in after.items() if before.get(key) != value})
     for key in before.keys() - after.keys():
@@ -120,6 +122,28 @@ def _carry_over(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None
     for name in ("mode", "update", "rollback"):
         if getattr(old, name) != getattr(new, name):
             getattr(target, name).CopyFrom(getattr(new, name))
+    if old.idle_after_ms != new.idle_after_ms:
+        target.idle_after_ms = new.idle_after_ms
+    if old.canary != new.canary:
+        target.ClearField("canary")
+        target.MergeFrom(ServiceSpec(canary=new.canary if new.HasField("canary") else None))
+    if old.endpoint.routes != new.endpoint.routes:
+        _carry_over_routes(old, new, target)
+    drop_what_needs_routes(target)
+
+
+def _carry_over_routes(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
+    """Keeps the target's own port where the release changed it, because that belongs to the program."""
+    before, after, routes = (
+        {route_name(route): route for route in copy_spec(spec).endpoint.routes} for spec in (old, new, target)
+    )
+    ports = {route.port: routes[name].port for name, route in before.items() if name in routes and routes[name].port}
+    for name, route in after.items():
+        if route != before.get(name):
+            route.port = route.port and ports.get(route.port, route.port)
+            routes[name] = route
+    del target.endpoint.routes[:]
+    target.endpoint.routes.extend(route for name, route in routes.items() if name in after or name not in before)
 
 
 def with_update_paused(service: Service, author: str, what: str) -> Service:

@@ -8,7 +8,7 @@ from typing import Any
 from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, tolerate
-from orch_manager.state.objects import find_ingress, referenced_ids
+from orch_manager.state.objects import find_ingress, referenced_ids, used_ids
 from orch_manager.state.stack_versions import needed_ids
 from orch_manager.state.volume_copies import without_service
 from orch_manager.store.schema import Kind, StoreObject, copy_of
@@ -17,7 +17,6 @@ from orch_manager.store.transaction import Transaction
 from orch_model.labels import KEPT_FOR_ROLLBACK, PRUNED_LABEL, is_obsolete
 from orch_model.network.ingress import uses_ingress
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task, Volume, VolumeCopy
-from orch_proto.specs_pb2 import TaskSpec
 
 
 class RemovalLoop:
@@ -146,9 +145,7 @@ class RemovalLoop:
             if not old:
                 continue
             users = _ids_in_use(transaction)
-            previous = set().union(
-                *(referenced_ids(service.previous_spec.task) for service in transaction.all(Service))
-            )
+            previous = set().union(*(used_ids(service.previous_spec) for service in transaction.all(Service)))
             for item in old:
                 for_rollback = item.id in previous and not _was_removed(item)
                 if item.id in users or for_rollback:
@@ -208,10 +205,10 @@ def _ids_in_use(transaction: Transaction) -> set[str]:
     """Returns the IDs of the networks, secrets and configs that tasks, services or possible rollbacks need."""
     services = transaction.all(Service)
     tasks = [task for task in transaction.all(Task) if not task_states.is_terminal(task)]
-    specs: list[tuple[StoreObject, TaskSpec]] = [(service, service.spec.task) for service in services]
-    specs += [(task, task.spec) for task in tasks]
-    specs += [(each, each.previous_spec.task) for each in services if each.update_status.state in UNFINISHED]
-    used = (tolerate(owner, referenced_ids, spec) or () for owner, spec in specs)
+    specs = [(service, service.spec) for service in services]
+    specs += [(each, each.previous_spec) for each in services if each.update_status.state in UNFINISHED]
+    used = [tolerate(service, used_ids, spec) or () for service, spec in specs]
+    used += [tolerate(task, referenced_ids, task.spec) or () for task in tasks]
     return set().union(*used, *map(task_states.networks_of, tasks))
 
 

@@ -27,6 +27,7 @@ from orch_manager.control_loops.orchestrator.stack_outcomes import is_open, set_
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt
 from orch_manager.state.quotas import has_memory_quota
+from orch_manager.state.routes import fit_restored_routes
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -392,6 +393,7 @@ def _write_update_state(transaction: Transaction, service: Service, change: roll
         edited.spec.CopyFrom(current.previous_spec)
         # Keep the current replica count: the user may have scaled the service during the update.
         edited.spec.mode.CopyFrom(replicas)
+        fit_restored_routes(transaction, current, edited.spec)
         edited.previous_spec.CopyFrom(failed_spec)
         # Reuse the version number, so that slots the update has not reached are left alone.
         edited.spec_version = current.previous_spec_version

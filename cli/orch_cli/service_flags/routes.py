@@ -1,0 +1,54 @@
+"""The flags for routes, canaries and scaling to zero, which Docker's format has no fields for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError
+from orch_cli.service_flags.table import FlagType, ServiceFlag
+from orch_model.ingress.one_line import label_of, parse_routes, set_from_text
+from orch_model.ingress.syntax import route_name
+from orch_proto.specs_pb2 import ServiceSpec
+
+_ROUTES: Final = FlagType("HOST[/PATH][,port=PORT,...]", collection=list, removal_metavar="HOST[/PATH]")
+#: The path of each is its key below ``x-orch``.
+ROUTE_FLAGS: Final = (
+    ServiceFlag("--route", "routes", _ROUTES, "a host to serve over HTTPS"),
+    ServiceFlag("--idle-after", "idle_after", FlagType("DURATION"), "scale to zero without requests (0: never)"),
+    ServiceFlag(
+        "--canary", "canary", FlagType("REPLICAS[,traffic=10%]"), "stop updates after this many tasks (0: never)"
+    ),
+)
+
+
+def apply_route_flag(spec: ServiceSpec, flag: ServiceFlag, given: Mapping[str, Any]) -> Iterator[str]:
+    """Applies one of `ROUTE_FLAGS`, and yields warnings."""
+    if spec.annotations.labels.pop(label := label_of(flag.path), None) is not None:
+        yield f"{flag.names} replaces the label {label}, which has been removed"
+    for text in given[flag.names] if flag.type.collection else [given[flag.names]]:
+        try:
+            if flag.type.collection:
+                yield from _edit_routes(spec, text, is_removal=flag.names.endswith("-rm"))
+            else:
+                set_from_text(spec, flag.path, text)
+        except ValueError as error:
+            advice = f"use {flag.names} {flag.type.metavar}"
+            raise UsageError(f"invalid {flag.names} {text!r}", str(error), advice, status=EXIT_UNKNOWN_FLAG) from error
+
+
+def _edit_routes(spec: ServiceSpec, text: str, *, is_removal: bool) -> Iterator[str]:
+    """Adds, replaces or removes routes. To remove a host that has no route of its own is to remove all its paths."""
+    routes = spec.endpoint.routes
+    for route in parse_routes(text):
+        found = [index for index, item in enumerate(routes) if route_name(item) == route_name(route)]
+        if is_removal:
+            found = found or [index for index, item in enumerate(routes) if item.host == route_name(route)]
+            if not found:
+                yield f"--route-rm {text} has no effect: the service has no such route"
+            for index in reversed(found):
+                del routes[index]
+        elif found:
+            routes[found[0]].CopyFrom(route)
+        else:
+            routes.append(route)

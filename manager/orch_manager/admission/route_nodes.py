@@ -1,0 +1,94 @@
+"""Checks that nodes can serve routes: they have HAProxy, and nothing else has ports 80 and 443."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+
+from orch_manager.admission.ports import ROUTE_PORTS, blocking_programs, has_routes, is_route_port, new_ports, try_ports
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.state import task_states
+from orch_manager.state.routes import owner_of
+from orch_manager.store.tables import StoreReader
+from orch_model.access.stack_prefix import prefix_covers
+from orch_model.ingress.nodes import is_ingress_node
+from orch_model.ingress.syntax import route_name
+from orch_model.services.constraints import first_violated
+from orch_model.services.task_counts import down_nodes
+from orch_proto.objects_pb2 import Cluster, Node, Service
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, PortConfig
+from orch_rpc.authorization import current_call
+from orch_rpc.errors import FailedPrecondition
+
+
+def check_route_nodes(
+    reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], pruned: Collection[str], what: str
+) -> list[str]:
+    """Checks a request that adds a route or publishes one of the proxy's ports. Returns warnings.
+
+    Raises:
+        FailedPrecondition: routes and a service would need the same port, or no node can serve routes.
+    """
+    had = {route_name(route) for _, item in writes if item for route in item.spec.endpoint.routes}
+    adds_route = any(route_name(route) not in had for spec, _ in writes for route in spec.endpoint.routes)
+    if not adds_route and not any(is_route_port(port) for write in writes for port in new_ports(*write)):
+        return []
+    specs = {spec.annotations.name: spec for spec, _ in writes}
+    stored = {item.spec.annotations.name: item for item in reader.all(Service) if not item.pending_delete}
+    after = [*specs.values(), *(item.spec for name, item in stored.items() if name not in specs and name not in pruned)]
+    if not any(spec.endpoint.routes for spec in after):
+        return []
+    nodes = _ingress_nodes(reader)
+    for spec in after if adds_route else specs.values():
+        name = spec.annotations.name
+        for port in (port.published_port for port in spec.endpoint.ports if _blocks_proxy(spec, port, nodes)):
+            if name in specs and not adds_route:
+                reason = f"service {name}: port {port}/tcp serves the cluster's routes"
+                raise FailedPrecondition(what, reason, "give the service a route instead, or publish another port")
+            is_named = name in specs or prefix_covers(
+                current_call().caller.stack_prefix, owner_of(reader, stored[name]).name
+            )
+            reason = (
+                f"routes need port {port}/tcp, which {f'service {name}' if is_named else 'another stack'} publishes"
+            )
+            raise FailedPrecondition(what, reason, "remove that port or service, in this deploy (--prune) or before it")
+    return _node_warnings(nodes, what) if adds_route else []
+
+
+def _ingress_nodes(reader: StoreReader) -> list[Node]:
+    config = next(iter(reader.all(Cluster)), Cluster()).spec.ingress
+    return [node for node in reader.all(Node) if is_ingress_node(node, config)]
+
+
+def _blocks_proxy(spec: ServiceSpec, port: PortConfig, nodes: Iterable[Node]) -> bool:
+    if not is_route_port(port) or spec.standalone_state == task_states.SHUTDOWN:
+        return False
+    constraints = tuple(spec.task.placement.constraints)
+    return port.mode != PUBLISH_MODE_HOST or not all(first_violated(constraints, node) for node in nodes)
+
+
+def _node_warnings(nodes: Sequence[Node], what: str) -> list[str]:
+    if not nodes:
+        advice = "label a node, or change it: orch cluster update --ingress-constraint"
+        raise FailedPrecondition(what, "no node can serve routes, because none meets the ingress constraint", advice)
+    down = down_nodes(nodes)
+    asked = [node.description for node in nodes if node.id not in down]
+    problems = [f"{node.hostname} cannot serve routes: {node.route_problem}" for node in asked if node.route_problem]
+    if problems and len(problems) == len(asked):
+        raise FailedPrecondition(what, problems[0] + ("; nor can any other node" if problems[1:] else ""))
+    return problems[:3] + [f"{len(problems) - 3} more nodes cannot serve routes: see orch status"] * (len(problems) > 3)
+
+
+async def check_proxy_ports(
+    reader: StoreReader, calls: NodeCallClient, specs: Iterable[ServiceSpec], what: str
+) -> None:
+    """Refuses the cluster's first routes if a program holds port 80 or 443 on an ingress node."""
+    if not any(spec.endpoint.routes for spec in specs) or has_routes(reader):
+        return
+    serving = {node.id for node in _ingress_nodes(reader)}
+    ports = [PortConfig(published_port=port, protocol=PORT_PROTOCOL_TCP) for port in ROUTE_PORTS]
+    answers = await try_ports(calls, [node for node in calls.ready_nodes() if node.id in serving], ports)
+    for number, port in enumerate(ROUTE_PORTS):
+        if holders := blocking_programs(answers, number, everywhere=False):
+            advice = "stop that program, or leave its node out: orch cluster update --ingress-constraint"
+            raise FailedPrecondition(what, f"routes need port {port}/tcp, which is taken by {holders}", advice)

@@ -1,0 +1,74 @@
+"""Finds the port of the routes that name none: the only published one, or else the only one that the image exposes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+
+from orch_manager.control.stacks.images import Pin, ResolvedImages, resolve_in_registry
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_model.ingress.parsing import tcp_ports, tcp_targets
+from orch_model.ingress.rules import unknown_port
+from orch_model.ingress.syntax import route_name
+from orch_proto.node_pb2 import ImageInspectCall, NodeCall, RegistryLogin
+from orch_proto.objects_pb2 import Service
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import Route
+from orch_rpc.errors import InvalidArgument
+
+
+def _without_port(spec: ServiceSpec) -> list[Route]:
+    return [route for route in spec.endpoint.routes if not route.port and not route.redirect]
+
+
+async def read_exposed_ports(
+    calls: NodeCallClient,
+    specs: Iterable[ServiceSpec],
+    facts: ResolvedImages,
+    what: str,
+    credentials_for: Callable[[str], RegistryLogin | None] | None,
+) -> None:
+    """Adds their ports to the pins that routes depend on. Without `credentials_for`, no registry is asked."""
+    needy = (spec for spec in specs if _without_port(spec) and not tcp_targets(spec.endpoint.ports))
+    for image in sorted({spec.task.container.image for spec in needy}):
+        if "sha256:" not in (digest := (pin := facts.pins[image]).digest):
+            continue  # a plan's placeholder
+        answers = await calls.call_all(calls.ready_nodes(), NodeCall(image_inspect=ImageInspectCall(reference=digest)))
+        found = [answer.result.image_inspect for answer in answers if answer.result.HasField("image_inspect")]
+        if found:
+            exposed = _exposed(min(found, key=lambda item: item.image.unconfirmed).config_json)
+        elif "@" not in digest:
+            exposed = []
+        elif credentials_for is not None:
+            login = credentials_for(image)
+            exposed = [*(await resolve_in_registry(calls, digest, what, login, with_ports=True)).exposed_ports]
+        else:
+            continue
+        facts.pins[image] = replace(pin, ports=frozenset(tcp_ports(exposed)))
+
+
+def _exposed(config_json: bytes) -> list[str]:
+    with suppress(ValueError, LookupError, TypeError, RecursionError):
+        return [str(entry) for entry in json.loads(config_json)["config"]["ExposedPorts"]]
+    return []
+
+
+def set_route_ports(spec: ServiceSpec, current: Service | None, pins: Mapping[str, Pin], what: str) -> None:
+    """Gives each route its port. While the image is unknown, as in a plan before a build, it keeps the present one.
+
+    Raises:
+        InvalidArgument: there is not exactly one candidate.
+    """
+    image, published = spec.task.container.image, tcp_targets(spec.endpoint.ports)
+    candidates = published or pins.get(image, Pin("")).ports
+    present = {route_name(route): route.port for route in (current or Service()).spec.endpoint.routes}
+    for route in _without_port(spec):
+        if candidates is None:
+            route.port = present.get(route_name(route), 0)
+        elif len(candidates) == 1:
+            (route.port,) = candidates
+        else:
+            problem = unknown_port(route, candidates, "`ports`" if published else f"the image {image}")
+            raise InvalidArgument(what, f"service {spec.annotations.name}: {problem}")

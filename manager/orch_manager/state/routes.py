@@ -1,0 +1,110 @@
+"""Who routes which host. A host belongs to one owner, with all its paths and with the wildcard above it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import NamedTuple
+
+from orch_manager.store.tables import StoreReader
+from orch_model.ingress.syntax import is_wildcard, wildcard_of
+from orch_proto.objects_pb2 import Service, Stack
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import Route
+
+
+class Owner(NamedTuple):
+    """A stack, or a service outside any stack."""
+
+    kind: str
+    name: str
+
+
+class Claim(NamedTuple):
+    """A route with its service."""
+
+    owner: Owner
+    service: str
+    route: Route
+
+
+def owner_of(reader: StoreReader, service: Service) -> Owner:
+    """Returns the owner of a stored service's routes."""
+    stack = reader.get(Stack, service.stack_id)
+    return Owner("stack", stack.annotations.name) if stack else Owner("service", service.spec.annotations.name)
+
+
+class Claims:
+    """The routes of all services, except those that are being removed or have one of the `skipped` names."""
+
+    def __init__(self, reader: StoreReader, skipped: Collection[str] = ()) -> None:
+        #: By host and path.
+        self.hosts: dict[str, dict[str, Claim]] = {}
+        #: One claim of each owner among the hosts that a wildcard stands for.
+        self._below: dict[str, dict[Owner, Claim]] = {}
+        #: One claim of each host that names a certificate.
+        self.certificates: dict[str, Claim] = {}
+        for service in reader.all(Service):
+            name = service.spec.annotations.name
+            for route in () if service.pending_delete or name in skipped else service.spec.endpoint.routes:
+                self.add(Claim(owner_of(reader, service), name, route))
+
+    def __iter__(self) -> Iterator[Claim]:
+        return (claim for paths in self.hosts.values() for claim in paths.values())
+
+    def add(self, claim: Claim) -> None:
+        """Records a claim."""
+        host = claim.route.host
+        self.hosts.setdefault(host, {})[claim.route.path] = claim
+        self._below.setdefault(wildcard_of(host), {})[claim.owner] = claim
+        if claim.route.certificate_id:
+            self.certificates[host] = claim
+
+    def holder(self, host: str) -> Claim | None:
+        """Returns one of the claims to exactly this host."""
+        return next(iter(self.hosts.get(host, {}).values()), None)
+
+    def rival(self, claim: Claim) -> Claim | None:
+        """Returns what rules out a claim: another owner's claim to an overlapping host, or the same route."""
+        host = claim.route.host
+        others = (
+            self._below.get(host, {}).values() if is_wildcard(host) else map(self.holder, (host, wildcard_of(host)))
+        )
+        foreign = (other for other in others if other and other.owner != claim.owner)
+        return next(foreign, self.hosts.get(host, {}).get(claim.route.path))
+
+    def match(self, host: str, path: str) -> Route | None:
+        """Returns the route that serves a request."""
+        for paths in (self.hosts.get(name, {}) for name in (host, wildcard_of(host))):
+            prefix = path
+            while prefix and prefix not in paths:
+                prefix = prefix.rpartition("/")[0]
+            if prefix in paths:
+                return paths[prefix].route
+        return None
+
+
+def fit_restored_routes(reader: StoreReader, service: Service, restored: ServiceSpec) -> None:
+    """Edits the spec of an automatic rollback, which nobody could refuse, so that its routes conflict with no others.
+
+    It loses the routes that have been taken since, and its hosts keep the certificates that they have now.
+    """
+    routes, name = restored.endpoint.routes, restored.annotations.name
+    if not routes or routes == service.spec.endpoint.routes:
+        return
+    others, owner = Claims(reader, {name}), owner_of(reader, service)
+    present = (*service.spec.endpoint.routes, *(claim.route for claim in others.certificates.values()))
+    certified = {route.host: route for route in present if route.certificate_id}
+    for index, route in reversed([*enumerate(routes)]):
+        if others.rival(Claim(owner, name, route)):
+            del routes[index]
+        elif route.certificate_id and (now := certified.get(route.host)):
+            route.certificate, route.certificate_id = now.certificate, now.certificate_id
+    drop_what_needs_routes(restored)
+
+
+def drop_what_needs_routes(spec: ServiceSpec) -> None:
+    """Removes the settings that need a route from an earlier spec that has none. Nothing could wake its tasks."""
+    if all(route.redirect for route in spec.endpoint.routes):
+        spec.idle_after_ms = 0
+        if spec.canary.HasField("traffic"):
+            spec.canary.ClearField("traffic")
