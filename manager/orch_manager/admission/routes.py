@@ -54,7 +54,7 @@ def admit_routes(
         for spec, current in writes
         for route in spec.endpoint.routes
     ]
-    warnings = []
+    warnings: list[str] = []
     if old != new or (new and request.pruned):
         before, after = (
             Claims(reader),

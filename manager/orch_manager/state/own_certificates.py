@@ -31,7 +31,7 @@ def read_own_certificate(data: bytes, host: str) -> OwnCertificate:
     """
     try:
         chain = x509.load_pem_x509_certificates(data)
-        public_keys = [item.public_key() for item in chain]
+        public_keys: list[object] = [item.public_key() for item in chain]
     except _UNREADABLE:
         raise ValueError("has no certificate in PEM format") from None
     try:

@@ -122,3 +122,19 @@ def test_the_domain_name_survives_other_updates() -> None:
     stored = built("--domainname example.test web")
     assert built("--hostname mail web", stored).task.container.domainname == "example.test"
     assert built("--domainname= web", stored) == built("web")
+
+
+def test_route_flags() -> None:
+    """Routes are added, replaced and removed by host and path. Other flags keep them, the canary and the idle time."""
+    stored = built("--route A.test --route a.test/x,port=81 --idle-after 1m --canary 2,traffic=10% web")
+    assert (stored.idle_after_ms, stored.canary.replicas, stored.canary.traffic) == (60_000, 2, 0.1)
+    assert built("web", stored) == stored
+    assert not built("web --idle-after 0 --canary 0", stored).HasField("canary")
+    updated = built("web --route-rm a.test --route-add a.test/x,port=82,strip_path=true", stored)
+    assert [(route.path, route.port, route.strip_path) for route in updated.endpoint.routes] == [("/x", 82, True)]
+    assert updated.task == stored.task
+    assert not built("web --route-rm a.test", updated).endpoint.routes
+    labelled = built("web --route-add b.test", built("--label orch.routes=a.test web"))
+    assert (len(labelled.endpoint.routes), dict(labelled.annotations.labels)) == (2, {})
+    with pytest.raises(UsageError, match="port is a number"):
+        built("--route a.test,port=http web")

@@ -105,4 +105,5 @@ services:
       canary: {traffic: 0%}
 """
     stack = load(text, files={"pem": "x"}).spec
-    assert load(export_stack(stack), files={"pem": "x"}).spec == stack
+    stack.secrets[0].ClearField("data")  # as the cluster returns it
+    assert load(export_stack(stack), files={"pem": ""}).spec == stack
