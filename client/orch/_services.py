@@ -131,7 +131,9 @@ class Services(Objects[Service]):
         with rpc_errors(f"plan to scale {reference}"):
             return await self._connection.control.PlanScale(_scales({reference: replicas}), timeout=APPLY_TIMEOUT_S)
 
-    async def plan(self, reference: str, action: Literal["restart", "rollback", "resume"]) -> PlanStackResponse:
+    async def plan(
+        self, reference: str, action: Literal["restart", "rollback", "resume", "promote"]
+    ) -> PlanStackResponse:
         """Returns what one of these methods would change and where new tasks would run. It has the same errors."""
         request = UpdateRequest(id=reference)
         setattr(request, action, True)
@@ -173,6 +175,14 @@ class Services(Objects[Service]):
     async def resume(self, service: str | Service) -> WriteResult[Service]:
         """Continues an update or rollback that `pause` or a failure has paused. The errors are those of `pause`."""
         return await self._act(service, UpdateRequest(resume=True))
+
+    async def promote(self, service: str | Service) -> WriteResult[Service]:
+        """Lets an update go on past its canaries, even if they have failed. `service` is as in `rollback`.
+
+        Raises:
+            FailedPrecondition: it has no canaries.
+        """
+        return await self._act(service, UpdateRequest(promote=True))
 
     async def restart(self, service: str | Service) -> WriteResult[Service]:
         """Replaces all tasks of a service in a rolling update. `service` is as in `rollback`."""

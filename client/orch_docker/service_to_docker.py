@@ -10,6 +10,7 @@ from orch_docker.fields import write_fields
 from orch_docker.networks import LOCAL_NETWORKS, swarm_network_document
 from orch_docker.service_fields import ENDPOINT, GENERIC_RESOURCE, PORT_STATUS, PORTS, SERVICE, TASK
 from orch_model.enums import enum_word
+from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import JOB_MODES, concurrent_tasks, desired_tasks, is_global, is_job, monitor_ms
 from orch_model.services.releases import can_roll_back
@@ -51,6 +52,8 @@ def service_document(service: Service, networks: Mapping[str, Network], *, inser
                 "Message": service.waits_for or status.message,
             }
         )
+    if awaits_promotion(service):
+        document["UpdateStatus"]["State"] = "paused"
     if service.fault:
         # Docker's client stops waiting for a paused update, and prints its message.
         document["UpdateStatus"] = {"State": "paused", "Message": service.fault}

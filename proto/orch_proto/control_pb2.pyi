@@ -1142,6 +1142,7 @@ class UpdateRequest(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     PAUSE_FIELD_NUMBER: _builtins.int
     RESUME_FIELD_NUMBER: _builtins.int
+    PROMOTE_FIELD_NUMBER: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
     id: _builtins.str
     version_index: _builtins.int
@@ -1155,6 +1156,8 @@ class UpdateRequest(_message.Message):
     pause: _builtins.bool
     """Services only: pause or resume the current update or rollback. Leave `spec` unset."""
     resume: _builtins.bool
+    promote: _builtins.bool
+    """Services only: let an update go on past its canaries. Leave `spec` unset."""
     @_builtins.property
     def spec(self) -> Global___Spec: ...
     @_builtins.property
@@ -1174,10 +1177,11 @@ class UpdateRequest(_message.Message):
         force: _builtins.bool = ...,
         pause: _builtins.bool = ...,
         resume: _builtins.bool = ...,
+        promote: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "force", b"force", "id", b"id", "kind", b"kind", "pause", b"pause", "restart", b"restart", "resume", b"resume", "rollback", b"rollback", "spec", b"spec", "version_index", b"version_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "force", b"force", "id", b"id", "kind", b"kind", "pause", b"pause", "promote", b"promote", "restart", b"restart", "resume", b"resume", "rollback", b"rollback", "spec", b"spec", "version_index", b"version_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

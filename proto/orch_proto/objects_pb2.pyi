@@ -116,6 +116,8 @@ class _ReleaseOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Releas
     """Stacks only: one of its services was rolled back automatically, or the stack while it was in progress."""
     RELEASE_OUTCOME_SUPERSEDED: _ReleaseOutcome.ValueType  # 6
     """Stacks only: the next version came while this one was in progress."""
+    RELEASE_OUTCOME_CANARY: _ReleaseOutcome.ValueType  # 450
+    """Canaries wait to be promoted."""
 
 class ReleaseOutcome(_ReleaseOutcome, metaclass=_ReleaseOutcomeEnumTypeWrapper):
     """---- stacks ----------------------------------------------------------------------------------------
@@ -134,6 +136,8 @@ RELEASE_OUTCOME_ROLLED_BACK: ReleaseOutcome.ValueType  # 5
 """Stacks only: one of its services was rolled back automatically, or the stack while it was in progress."""
 RELEASE_OUTCOME_SUPERSEDED: ReleaseOutcome.ValueType  # 6
 """Stacks only: the next version came while this one was in progress."""
+RELEASE_OUTCOME_CANARY: ReleaseOutcome.ValueType  # 450
+"""Canaries wait to be promoted."""
 Global___ReleaseOutcome: _TypeAlias = ReleaseOutcome  # noqa: Y015
 
 class _CertificateSource:

@@ -327,6 +327,29 @@ UPDATE_STATE_ROLLBACK_PAUSED: UpdateState.ValueType  # 5
 UPDATE_STATE_ROLLBACK_COMPLETED: UpdateState.ValueType  # 6
 Global___UpdateState: _TypeAlias = UpdateState  # noqa: Y015
 
+class _CanaryStage:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _CanaryStageEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CanaryStage.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CANARY_STAGE_NONE: _CanaryStage.ValueType  # 0
+    CANARY_STAGE_STARTING: _CanaryStage.ValueType  # 1
+    """The update goes no further than its canaries, which do not run yet."""
+    CANARY_STAGE_WAITING: _CanaryStage.ValueType  # 2
+    CANARY_STAGE_WITHDRAWN: _CanaryStage.ValueType  # 3
+    """The service is returning to the version before its canaries, which get no more requests."""
+
+class CanaryStage(_CanaryStage, metaclass=_CanaryStageEnumTypeWrapper): ...
+
+CANARY_STAGE_NONE: CanaryStage.ValueType  # 0
+CANARY_STAGE_STARTING: CanaryStage.ValueType  # 1
+"""The update goes no further than its canaries, which do not run yet."""
+CANARY_STAGE_WAITING: CanaryStage.ValueType  # 2
+CANARY_STAGE_WITHDRAWN: CanaryStage.ValueType  # 3
+"""The service is returning to the version before its canaries, which get no more requests."""
+Global___CanaryStage: _TypeAlias = CanaryStage  # noqa: Y015
+
 class _PlacementStrategy:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1042,12 +1065,14 @@ class UpdateStatus(_message.Message):
     COMPLETED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     IS_AUTOMATIC_ROLLBACK_FIELD_NUMBER: _builtins.int
+    CANARY_FIELD_NUMBER: _builtins.int
     state: Global___UpdateState.ValueType
     started_at_unix_ms: _builtins.int
     completed_at_unix_ms: _builtins.int
     message: _builtins.str
     is_automatic_rollback: _builtins.bool
     """The rollback was the failure action of an update, and no user asked for it."""
+    canary: Global___CanaryStage.ValueType
     def __init__(
         self,
         *,
@@ -1056,10 +1081,11 @@ class UpdateStatus(_message.Message):
         completed_at_unix_ms: _builtins.int = ...,
         message: _builtins.str = ...,
         is_automatic_rollback: _builtins.bool = ...,
+        canary: Global___CanaryStage.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at_unix_ms", b"completed_at_unix_ms", "is_automatic_rollback", b"is_automatic_rollback", "message", b"message", "started_at_unix_ms", b"started_at_unix_ms", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "completed_at_unix_ms", b"completed_at_unix_ms", "is_automatic_rollback", b"is_automatic_rollback", "message", b"message", "started_at_unix_ms", b"started_at_unix_ms", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import argparse
+import sys
+from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
+import orch
 from orch_cli.connection import connect, for_each
-from orch_cli.errors import EXIT_OK, UsageError
+from orch_cli.errors import EXIT_OK, CliError, UsageError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters
-from orch_cli.output.listing import add_list_options, print_listing
+from orch_cli.output.listing import add_list_options, print_listing, table_lines
 from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.waiting import Waiter, add_wait_options
+from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import desired_tasks
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
@@ -50,9 +54,27 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
             values = [*identifiers, *(service.spec.annotations.name for service in found)]
             listed = await cluster.tasks.list(*filters, brief=True, service=values)
             tasks = [task for task in listed if task.service_id in identifiers]
-        nodes = await cluster.nodes.by_id()
-    print_tasks(tasks, nodes, arguments, services=found)
+        print_tasks(tasks, await cluster.nodes.by_id(), arguments, services=found)
+        for service in () if arguments.quiet else filter(has_canary, found):
+            await _compare_versions(cluster, service)
     return status
+
+
+async def _compare_versions(cluster: orch.Client, service: Service) -> None:
+    """Shows the requests and errors of a service's canary beside those of its stable version."""
+    if not service.spec.endpoint.routes:
+        return
+    routes = await cluster.routes.traffic(service.id)
+    share = f", set to {service.spec.canary.traffic * 100:g}% of the requests" * service.spec.canary.HasField("traffic")
+    rows = []
+    for name, version in (("canary", service.spec_version), ("stable", service.previous_spec_version)):
+        counts = [route.versions[version] for route in routes if version in route.versions]
+        requests, errors = sum(each.requests for each in counts), sum(each.errors for each in counts)
+        rate = sum(each.requests_per_second for each in counts)
+        rows.append([name, str(requests), f"{rate:.1f}", f"{errors} ({errors / max(1, requests):.1%})"])
+    sys.stdout.flush()
+    table = table_lines(["VERSION", "REQUESTS", "PER SECOND", "ERRORS"], rows)
+    note("\n".join([f"\n{service.spec.annotations.name} has a canary{share}:", *table]))
 
 
 # ---- scale -------------------------------------------------------------------------------------------
@@ -139,6 +161,40 @@ async def _run_resume(arguments: argparse.Namespace) -> int:
         return await waiter.wait_for_services(cluster, services, rolling_back=rolling_back)
 
 
+# ---- promote -----------------------------------------------------------------------------------------
+
+
+def _configure_promote_stack(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("stack", metavar="STACK")
+    add_wait_options(parser)
+
+
+async def _promote(cluster: orch.Client, references: Iterable[str]) -> list[Service]:
+    services = []
+    for reference in references:
+        services.append((await cluster.services.promote(reference)).value)
+        print(f"{services[-1].spec.annotations.name}: canary promoted", flush=True)
+    return services
+
+
+async def _run_promote(arguments: argparse.Namespace) -> int:
+    waiter = Waiter(arguments)
+    async with connect(arguments, waiter.on_notice) as cluster:
+        return await waiter.wait_for_services(cluster, await _promote(cluster, arguments.references))
+
+
+async def _run_promote_stack(arguments: argparse.Namespace) -> int:
+    waiter, name = Waiter(arguments), arguments.stack
+    async with connect(arguments, waiter.on_notice) as cluster:
+        stack = await cluster.stacks.get(name)
+        services = await cluster.services.list(stack=stack.annotations.name)
+        if not await _promote(cluster, (service.id for service in services if awaits_promotion(service))):
+            why = "none of its services has a canary that awaits promotion"
+            raise CliError(f"cannot promote stack {name}", why, f"`orch stack services {name}` shows their state")
+        awaited = [service for service in services if awaits_promotion(service) or service.waits_for]
+        return await waiter.wait_for_services(cluster, awaited)
+
+
 # ---- rm ----------------------------------------------------------------------------------------------
 
 
@@ -171,4 +227,6 @@ ROLLBACK: Final = CommandHandler(_configure_change, partial(_change, rollback=Tr
 RESTART: Final = CommandHandler(_configure_change, partial(_change, rollback=False))
 PAUSE: Final = CommandHandler(_configure_pause, _run_pause)
 RESUME: Final = CommandHandler(_configure_change, _run_resume)
+PROMOTE: Final = CommandHandler(_configure_change, _run_promote)
+PROMOTE_STACK: Final = CommandHandler(_configure_promote_stack, _run_promote_stack)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

@@ -16,6 +16,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import escape_line, strip_sequences
 from orch_cli.output.units import format_time
 from orch_model.enums import enum_word
+from orch_model.services.canary import awaits_promotion, next_steps
 from orch_model.status.problem import duration
 from orch_proto.control_pb2 import EventLevel
 from orch_support.clock import now_unix_ms
@@ -41,6 +42,7 @@ async def _run_status(arguments: argparse.Namespace) -> int:
     try:
         async with connect(arguments) as cluster:
             problems = await cluster.cluster.status(arguments.stack)
+            services = await cluster.services.list(**({"stack": arguments.stack} if arguments.stack else {}))
     except orch.OrchError as error:
         if arguments.format == "json":
             print(json.dumps({"status": _STATUSES[_UNKNOWN], "error": str(error), "problems": []}))
@@ -49,15 +51,20 @@ async def _run_status(arguments: argparse.Namespace) -> int:
             note(error.advice)
         return _UNKNOWN
     status = max((int(each.severity) for each in problems), default=0)
+    canaries = sorted(service.spec.annotations.name for service in services if awaits_promotion(service))
     if arguments.format == "json":
-        print(json.dumps({"status": _STATUSES[status], "problems": [*map(_as_json, problems)]}, ensure_ascii=False))
-    elif problems:
+        document = {"status": _STATUSES[status], "problems": [*map(_as_json, problems)]}
+        print(json.dumps(document | ({"awaiting_promotion": canaries} if canaries else {}), ensure_ascii=False))
+        return status
+    if problems:
         roots = [each for each in problems if not each.caused_by]
         need = "needs" if len(roots) == 1 else "need"
         print(f"{counted(len(roots), 'problem')} {need} attention.")
         print_problems(problems)
     else:
         print(f"All is well{f' with {arguments.stack}' if arguments.stack else ''}.")
+    for name in canaries:
+        print(f"\nThe canary of {name} awaits promotion: {next_steps(name)}.")
     return status
 
 

@@ -19,7 +19,7 @@ from orch_cli.output.units import format_elapsed
 STYLES: Final = ("auto", "tty", "plain", "json", "quiet")
 _BAR: Final = 12
 _MARKS: Final = {
-    ServiceConvergence.CONVERGED: "✔",
+    **dict.fromkeys((ServiceConvergence.CONVERGED, ServiceConvergence.AWAITS_PROMOTION), "✔"),
     **dict.fromkeys((ServiceConvergence.FAILED, ServiceConvergence.PAUSED, ServiceConvergence.ROLLED_BACK), "✘"),
 }
 #: Plain output mentions a service that is still working after this many seconds.
@@ -77,6 +77,7 @@ def _counts(service: ServiceProgress) -> str:
     if service.completed is not None:
         return f"{service.completed}/{service.desired} completed"
     up_to_date = f" ({service.up_to_date} up to date)" if service.outdated else ""
+    up_to_date = f" ({service.canaries} canary)" if service.canaries else up_to_date
     return f"{service.running}/{service.desired} running{up_to_date}"
 
 
@@ -175,6 +176,8 @@ class JsonProgress(DeployProgress):
                 }
                 if service.completed is not None:
                     record["completed"] = service.completed
+                if service.canaries is not None:
+                    record["canaries"] = service.canaries
                 if service.crashes:
                     record["crashes"] = service.crashes
                 if service.unfinished:

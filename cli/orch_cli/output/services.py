@@ -7,6 +7,7 @@ from typing import Final
 
 from orch_cli.output.listing import Listing, natural_key, short_id
 from orch_cli.output.tasks import format_ports
+from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import desired_tasks, is_job
 from orch_model.services.task_counts import count_tasks, down_nodes
@@ -39,6 +40,7 @@ def replicas_text(service: Service, tasks: Sequence[Task], down: Container[str] 
     running = counted.running
     notes = [f"{counted.up_to_date} up to date"] if counted.up_to_date + counted.stopping < running else []
     notes += ["idle"] if service.idle_since_unix_ms else []
+    notes = [f"{counted.up_to_date} canary"] if has_canary(service) and not service.waits_for else notes
     notes += [f"{counted.stopping} stopping"] if counted.stopping else []
     notes += [f"{counted.unreachable} unreachable"] if counted.unreachable else []
     notes += [_PAUSES[service.update_status.state]] if service.update_status.state in _PAUSES else []

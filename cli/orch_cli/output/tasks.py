@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id, truncate
 from orch_cli.output.units import format_ago
 from orch_model.enums import enum_word
+from orch_model.services.canary import is_canary
 from orch_model.services.modes import Slot, slot_of
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.templates.placeholders import slot_name
@@ -111,11 +112,14 @@ def task_rows(
     resolve: bool = True,
     now_ms: int | None = None,
     earlier: Iterable[Task] = (),
+    services: Iterable[Service] = (),
 ) -> list[dict[str, str]]:
     """Returns rows sorted by service and slot, with the newest task of each slot first.
 
-    Failures among the hidden ``earlier`` tasks are shown in the rows of their replacements.
+    Failures among the hidden ``earlier`` tasks are shown in the rows of their replacements. The canaries of the
+    ``services`` are marked.
     """
+    by_id = {service.id: service for service in services}
     failures = _last_failures(earlier)
     now_ms = now_ms if now_ms is not None else now_unix_ms()
     ordered = sorted(
@@ -135,13 +139,14 @@ def task_rows(
         node_name = node.description.hostname if node is not None and resolve else ""
         error = task_reason(task, node, now_ms) or _restart_reason(task, failures)
         shown = error if no_trunc else truncate(error, ERROR_LENGTH)
+        mark = " (canary)" if task.service_id in by_id and is_canary(task, by_id[task.service_id]) else ""
         rows.append(
             {
                 "ID": short_id(task.id, full=no_trunc),
                 "Name": f" \\_ {name}" if name == previous else name,
                 "Image": task.spec.container.image,
                 "Node": node_name or short_id(task.node_id, full=no_trunc or resolve),
-                "DesiredState": state_name(task.desired_state).capitalize(),
+                "DesiredState": state_name(task.desired_state).capitalize() + mark,
                 "CurrentState": current_state(task, node, now_ms),
                 "Error": f'"{shown}"' if shown else "",
                 "Ports": ", ".join(
@@ -195,10 +200,12 @@ def print_tasks(
     nodes: Mapping[str, Node],
     arguments: argparse.Namespace,
     earlier: Iterable[Task] = (),
-    services: Iterable[Service] = (),
+    services: Sequence[Service] = (),
 ) -> None:
     """Prints the `task_rows`, after a row for each of the `services` that is faulted, since it may have no tasks."""
-    rows = task_rows(tasks, nodes, no_trunc=arguments.no_trunc, resolve=not arguments.no_resolve, earlier=earlier)
+    rows = task_rows(
+        tasks, nodes, no_trunc=arguments.no_trunc, resolve=not arguments.no_resolve, earlier=earlier, services=services
+    )
     faulted = [
         dict.fromkeys((key for key, _ in TASKS.columns), "")
         | {

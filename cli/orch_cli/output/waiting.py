@@ -28,6 +28,7 @@ from orch_cli.errors import (
 from orch_cli.output.convergence import DeployProgress, make_progress
 from orch_cli.output.routes import explain_routes, url_lines
 from orch_cli.terminal import handling_signals
+from orch_model.services.canary import next_steps
 from orch_playground.page import playground_of
 from orch_playground.routes import forward
 from orch_proto import defaults
@@ -233,6 +234,8 @@ async def print_details(cluster: orch.Client, progress: orch.Progress) -> None:
     for service in progress.unconverged:
         if service.failing_task:
             await _print_last_lines(cluster, service.failing_task, service.name)
+    for name in progress.awaiting_promotion:
+        note(f"The canary of {name} awaits promotion. Watch it with `orch service ps {name}`;\n{next_steps(name)}.")
 
 
 async def _print_last_lines(cluster: orch.Client, task_id: str, name: str) -> None:

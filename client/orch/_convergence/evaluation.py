@@ -13,6 +13,7 @@ from typing import Final
 
 from orch_model.enums import enum_word
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.services.canary import awaits_promotion, canary_count, has_canary
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, slot_of
 from orch_model.services.slots import is_current, is_unplaced, not_restarted
@@ -46,6 +47,8 @@ class ServiceConvergence(enum.Enum):
     WORKING = "working"
     #: It is waiting for a dependency.
     WAITING = "waiting"
+    #: Its canaries run, or it depends on a service whose canaries do. A user must promote them or roll back.
+    AWAITS_PROMOTION = "awaits promotion"
     #: A dependency cannot make progress.
     BLOCKED = "held up"
     #: No node can run the missing tasks.
@@ -96,6 +99,8 @@ class ServiceProgress:
     last_crash: str = ""
     #: The ID of the task that crashed last.
     crashed_task: str = ""
+    #: The number of running canaries, or None unless its update is held at them.
+    canaries: int | None = None
 
     @property
     def up_to_date(self) -> int:
@@ -231,18 +236,37 @@ def _evaluate_replicas(service: Service, tasks: Iterable[Task], down: Mapping[st
         reason = _NO_ELIGIBLE_NODE
     if exhausted and not reason:
         reason, failing = _permanent_failure(exhausted)
+    if counted is None:
+        verdict = ServiceConvergence.WORKING
+    elif awaits_promotion(service) and _is_canary_settled(service, live, running + len(done), desired):
+        verdict = ServiceConvergence.CONVERGED  # until `apply_dependencies`, so that the canaries are monitored
+    else:
+        verdict = _verdict(service, live, current, running, desired, done=len(done), exhausted=len(exhausted))
     return ServiceProgress(
         name=service.spec.annotations.name,
         desired=desired,
         running=running,
         restarts=sum(task.restart_count for task in current),
-        verdict=ServiceConvergence.WORKING
-        if counted is None
-        else _verdict(service, live, current, running, desired, done=len(done), exhausted=len(exhausted)),
+        verdict=verdict,
+        canaries=running if has_canary(service) and not service.waits_for else None,
         reason=reason,
         failing_task=failing,
         endpoint=service.endpoint,
     )
+
+
+def _is_canary_settled(service: Service, live: list[Task], canaries: int, desired: int) -> bool:
+    """Returns whether the canaries run. It does not wait for stable tasks that fail, which the update may fix."""
+    wanted, are_additional = canary_count(service, desired)
+    stable = [task for task in live if task.spec_version == service.previous_spec_version]
+    if any(task.status.state != TASK_STATE_RUNNING and not task.restart_count for task in stable):
+        return False
+    if is_global(service):  # paused nodes count as desired, but get no canary
+        return canaries >= len(live) - len(stable) and bool(canaries or not desired)
+    missing = (desired if are_additional else desired - wanted) - len(stable)
+    policy = service.spec.task.restart
+    may_stay_missing = policy.condition in MAY_COMPLETE or policy.max_attempts
+    return wanted == canaries >= len(live) - len(stable) and (missing == 0 or (missing > 0 and bool(may_stay_missing)))
 
 
 def _evaluate_job(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
@@ -304,10 +328,10 @@ def _verdict(
         return ServiceConvergence.WAITING
     missing = [task for task in live if task.status.state < TASK_STATE_RUNNING]
     is_monitored = state == UpdateState.UPDATE_STATE_UPDATING and not (live and all(map(_is_verified, live)))
-    settled = len(live) == len(current) == running and not is_monitored
+    settled = len(live) == len(current) == running and not is_monitored and not has_canary(service)
     if settled and running <= desired <= running + done:
         return ServiceConvergence.CONVERGED
-    if settled and exhausted and running <= desired <= running + done + exhausted:
+    if exhausted and (has_canary(service) or (settled and running <= desired <= running + done + exhausted)):
         return ServiceConvergence.FAILED
     if missing and all(is_unplaced(task) for task in missing) and len(live) >= desired:
         return ServiceConvergence.UNPLACED
@@ -403,14 +427,19 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
                     other, verdict=ServiceConvergence.WORKING, reason="other services are waiting for it to complete"
                 )
     waiting = {name for name, progress in found.items() if progress.verdict is ServiceConvergence.WAITING}
-    while blocked := {
-        name
-        for name in waiting
-        if any(
-            each.service in found and found[each.service].verdict in STALLED for each in by_name[name].spec.depends_on
-        )
-    }:
-        for name in blocked:
-            found[name] = replace(found[name], verdict=ServiceConvergence.BLOCKED)
-        waiting -= blocked  # the next pass finds the services that depend on these
+    for name, progress in found.items():
+        if progress.canaries is not None and progress.verdict is ServiceConvergence.CONVERGED:
+            found[name] = replace(progress, verdict=ServiceConvergence.AWAITS_PROMOTION)
+    promotion = ServiceConvergence.AWAITS_PROMOTION
+    for causes, verdict in ((STALLED, ServiceConvergence.BLOCKED), ({promotion}, promotion)):
+        while blocked := {
+            name
+            for name in waiting
+            for each in by_name[name].spec.depends_on
+            if each.service in found and found[each.service].verdict in causes
+            if each.required or verdict is not promotion
+        }:
+            for name in blocked:
+                found[name] = replace(found[name], verdict=verdict)
+            waiting -= blocked  # the next pass finds the services that depend on these
     return list(found.values())

@@ -14,7 +14,8 @@ from orch._convergence.evaluation import (
 )
 from orch._convergence.monitor import TaskMonitor
 from orch._convergence.watch import StackState
-from orch_model.services.modes import is_global, is_job, is_standalone, monitor_ms, slot_of
+from orch_model.services.canary import canary_count, has_canary
+from orch_model.services.modes import desired_tasks, is_global, is_job, is_standalone, monitor_ms, slot_of
 from orch_model.services.slots import is_current
 from orch_model.services.task_counts import is_on_node
 from orch_proto import defaults
@@ -131,6 +132,8 @@ class DrainGoal(Goal):
         service.idle_since_unix_ms = stored.idle_since_unix_ms
         service.spec.ClearField("depends_on")
         service.spec.update.monitor_ms = min(monitor_ms(stored.spec.update), defaults.UPDATE_MONITOR_MS)
+        if has_canary(stored) and not is_global(stored) and canary_count(stored, desired_tasks(stored) or 0)[1]:
+            service.spec.mode.replicated.replicas *= 2
         if is_global(stored):
             tasks = [task for task in tasks if task.node_id in self._node_ids]
         if not _refills_slots(stored):

@@ -25,8 +25,9 @@ WAIT_TIMEOUT_S: Final = defaults.DEPLOY_TIMEOUT_MS / 1000
 TICK_S: Final = 0.1  # monitor periods end without an event from the manager
 SETTLE_S: Final = 3.0  # gives a node time to return, or a stopping task time to free its resources
 _REPORTED_SERVICES: Final = 10
+_SUCCESSFUL: Final = {ServiceConvergence.CONVERGED, ServiceConvergence.AWAITS_PROMOTION}
 #: The states in which waiting longer changes nothing.
-_FINAL: Final = {ServiceConvergence.CONVERGED, *STALLED}
+_FINAL: Final = {*_SUCCESSFUL, *STALLED}
 #: The states that may end by themselves at any moment, which get `SETTLE_S` to do so.
 _STUCK: Final = {ServiceConvergence.UNPLACED, ServiceConvergence.UNREACHABLE}
 
@@ -34,7 +35,7 @@ _STUCK: Final = {ServiceConvergence.UNPLACED, ServiceConvergence.UNREACHABLE}
 class Outcome(enum.Enum):
     """How a wait ended."""
 
-    #: All services run as desired, and all jobs have completed.
+    #: All services run as desired, and all jobs have completed. An update may have stopped at its canaries.
     CONVERGED = "converged"
     #: Tasks keep crashing, or have failed and will not be restarted.
     FAILED = "failed"
@@ -66,7 +67,13 @@ class Progress:
     @property
     def unconverged(self) -> list[ServiceProgress]:
         """The first ten services that have not converged."""
-        return [each for each in self.services if each.verdict is not ServiceConvergence.CONVERGED][:_REPORTED_SERVICES]
+        return [each for each in self.services if each.verdict not in _SUCCESSFUL][:_REPORTED_SERVICES]
+
+    @property
+    def awaiting_promotion(self) -> list[str]:
+        """The names of the services whose canaries run, and wait for `Services.promote` or `Services.rollback`."""
+        waiting = (each for each in self.services if each.verdict is ServiceConvergence.AWAITS_PROMOTION)
+        return [each.name for each in waiting if each.canaries is not None]
 
     @property
     def reasons(self) -> str:
@@ -95,7 +102,7 @@ class NotConvergedError(OrchError):
 def outcome_of(services: Sequence[ServiceProgress]) -> Outcome | None:
     """Returns the outcome for a final state, or None to keep waiting. `is_stuck` covers the other cases."""
     verdicts = {service.verdict for service in services}
-    if verdicts <= {ServiceConvergence.CONVERGED}:
+    if verdicts <= _SUCCESSFUL:
         return Outcome.CONVERGED
     if verdicts & _STUCK or not verdicts <= _FINAL:
         return None

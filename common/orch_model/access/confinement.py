@@ -276,7 +276,7 @@ _REQUESTS: Final[_Table] = {
     "ListTrafficRequest": _allowed("service"),
     "RemoveStackRequest": _allowed("name"),
     "CreateRequest": _allowed("spec credentials"),
-    "UpdateRequest": _allowed("kind id version_index spec rollback restart pause resume credentials force"),
+    "UpdateRequest": _allowed("kind id version_index spec rollback restart pause resume promote credentials force"),
     "RemoveRequest": _allowed("kind reference force container_only"),
     "ScaleServicesRequest": _allowed("scales"),
     "ServiceScale": _allowed("service replicas version_index"),

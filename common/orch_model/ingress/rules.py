@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 
 from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard, route_name
 from orch_model.network.features import HOST, NONE
+from orch_model.services.canary import exclusive_volume
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import Route
@@ -64,3 +65,6 @@ def mismatches(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
         yield "canary", "a canary needs at least 1 replica: raise it, or remove canary"
     elif spec.canary.HasField("traffic") and not is_routed:
         yield "canary", "only requests to routes can be divided: add a route, or remove the canary's traffic"
+    elif spec.HasField("canary") and spec.mode.replicated.replicas == 1 and (volume := exclusive_volume(spec)):
+        advice = "remove canary, or set update_config.order to start-first if that is safe"
+        yield "canary", f"a canary would write to volume {volume} at the same time as the only replica: {advice}"

@@ -10,6 +10,7 @@ from typing import Final, Literal
 from orch_model.enums import enum_word
 from orch_model.events import describe_event, failure_text
 from orch_model.nodes import node_availability, node_status
+from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots, is_active
 from orch_model.services.modes import desired_tasks, is_job, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
@@ -196,6 +197,9 @@ def _service_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) 
         yield Step(0, WARNING, f"{service.spec.annotations.name} {service.waits_for}")
     status = service.update_status
     if status.state not in (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED):
+        return
+    if awaits_promotion(service):
+        yield Step(0, CHANGE, status.message)
         return
     is_update = status.state == types.UPDATE_STATE_UPDATING
     noun, config = ("update", service.spec.update) if is_update else ("rollback", service.spec.rollback)

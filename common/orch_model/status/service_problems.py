@@ -19,7 +19,7 @@ from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, dur
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_CANARY, Service, Task
 from orch_proto.types_pb2 import TASK_STATE_COMPLETE, TASK_STATE_FAILED, TASK_STATE_REJECTED, TASK_STATE_RUNNING
 from orch_support.text import counted
 
@@ -289,10 +289,17 @@ class _Check:
         failed = next((each for each in abandoned if each.status.state in _FAILURES), None)
         return findings.rolled_back(self._snapshot, service, failed)
 
+    def _follows_canary(self) -> bool:
+        """Returns whether its stack has a canary, which its dependants may wait for as long as the user likes."""
+        stack = self._snapshot.stacks.get(self.service.stack_id)
+        return stack is not None and stack.current.outcome == RELEASE_OUTCOME_CANARY
+
     def dependency_problem(self, found: Mapping[str, list[ClusterProblem]]) -> ClusterProblem | None:
         """Returns a problem if the service waits for one that has a problem, or has waited for too long."""
         service = self.service
         cause = next((problem for each in service.spec.depends_on for problem in found.get(each.service, ())), None)
+        if cause is None and self._follows_canary():
+            return None
         if cause is None and self._now_ms - service.waits_since_unix_ms < defaults.STATUS_STARTING_MS:
             return None
         finding = Finding(

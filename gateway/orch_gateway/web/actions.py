@@ -95,7 +95,9 @@ async def _scale(call: Call, target: _Target) -> _Proposal:
     return _Proposal(command, plan, partial(services.scale, target.item, replicas))
 
 
-async def _update(verb: Literal["restart", "rollback", "pause", "resume"], call: Call, target: _Target) -> _Proposal:
+async def _update(
+    verb: Literal["restart", "rollback", "pause", "resume", "promote"], call: Call, target: _Target
+) -> _Proposal:
     # A pause holds back exactly what resuming would go on with.
     plan = await call.client.services.plan(target.name, "resume" if verb == "pause" else verb)
     return _Proposal(["service", verb, target.name], plan, partial(getattr(call.client.services, verb), target.item))
@@ -178,6 +180,7 @@ _ACTIONS: Final[Mapping[str, tuple[Callable[[Call], Awaitable[_Target]], Callabl
     "rollback-service": (_service, partial(_update, "rollback")),
     "pause": (_service, partial(_update, "pause")),
     "resume": (_service, partial(_update, "resume")),
+    "promote-canary": (_service, partial(_update, "promote")),
     "rollback-stack": (_stack, _roll_back_stack),
     "remove-stack": (_stack, _remove_stack),
     "deploy": (_stack_or_new, _deploy),

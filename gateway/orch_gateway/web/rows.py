@@ -12,6 +12,7 @@ from orch_model.events import describe_event, failure_text
 from orch_model.ingress.listing import service_routes
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
+from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import desired_tasks, is_job, is_standalone
 from orch_model.services.releases import can_roll_back, version_has_run
@@ -157,6 +158,7 @@ def _stack_row(stack: Stack) -> Json:
 def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) -> Json:
     spec, update = service.spec, service.update_status
     container, resources = spec.task.container, spec.task.resources
+    state = enum_word(types.UpdateState, update.state).replace("_", " ") if update.state else ""
     counts = count_tasks(service, tasks, down)
     ports: Sequence[types.PortConfig | types.PortStatus] = service.endpoint.ports or spec.endpoint.ports
     if is_standalone(service):
@@ -172,7 +174,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "running": counts.running - counts.stopping,
         "upToDate": counts.up_to_date,
         "completed": count_slots(service, tasks)[SlotState.COMPLETED] if is_job(service) else None,
-        "update": enum_word(types.UpdateState, update.state).replace("_", " ") if update.state else "",
+        "update": "canary" if awaits_promotion(service) else state,
         "updateMessage": update.message,
         "waitsFor": service.waits_for,
         "canRollBack": can_roll_back(service),

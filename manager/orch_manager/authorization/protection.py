@@ -266,7 +266,7 @@ def _full_name(reference: str) -> str:
 def _protected_part(item: Any) -> object:
     """Returns the part of an object that a write must not change. Clients rewrite unchanged objects."""
     if isinstance(item, Service):
-        return item.spec, item.spec_version, item.previous_spec, item.pending_delete, item.update_status.state
+        return item.spec, item.spec_version, item.previous_spec, item.pending_delete, item.update_status
     if isinstance(item, Volume):
         # A volume without options is the same with or without a record.
         spec = item.spec

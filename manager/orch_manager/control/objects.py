@@ -30,6 +30,7 @@ from orch_manager.control.stacks.membership import StackMembership, current_auth
 from orch_manager.control.stacks.route_ports import read_exposed_ports, set_route_ports
 from orch_manager.control.stacks.specs import without_labels, without_tunables
 from orch_manager.control.stacks.versions import (
+    with_canary_promoted,
     with_new_spec,
     with_update_paused,
     with_update_running,
@@ -250,8 +251,8 @@ class ObjectApi:
         """
         kind = kind_of(request.kind)
         current = resolve(self._store, kind, request.id)
-        if request.pause or request.resume:
-            return await self._pause_or_resume(request, current), []
+        if request.pause or request.resume or request.promote:
+            return await self._steer_update(request, current), []
         what = _cannot_update(request, current)
         owner = request.spec.service if request.spec.HasField("service") else getattr(current, "spec", None)
         await in_thread(self._store, partial(check_credentials, request, owner, what))
@@ -291,16 +292,18 @@ class ObjectApi:
             return updated, warnings + self._nodes.warnings(self._store, current, updated)
         return updated, image_warnings + warnings
 
-    async def _pause_or_resume(self, request: UpdateRequest, current: StoreObject) -> StoreObject:
-        verb, author = "pause" if request.pause else "resume", current_author()
+    async def _steer_update(self, request: UpdateRequest, current: StoreObject) -> StoreObject:
+        verb, author = "promote" if request.promote else "pause" if request.pause else "resume", current_author()
         what = f"cannot {verb} {label_of(type(current))} {name_of(current)}"
         if not isinstance(current, Service):
-            raise InvalidArgument(what, "only the updates of services can be paused and resumed")
+            raise InvalidArgument(what, "only the updates of services can be paused, resumed and promoted")
 
         def write(transaction: Transaction) -> Service:
             service = transaction.edit(Service, current.id)
             check_version(service, request.version_index, what)
-            if request.pause:
+            if request.promote:
+                edited = with_canary_promoted(service, self._clock.unix_ms(), what)
+            elif request.pause:
                 edited = with_update_paused(service, author, what)
             else:
                 edited = with_update_running(service, self._clock.unix_ms(), what)
@@ -370,7 +373,7 @@ class ObjectApi:
         check_not_removed(transaction, spec, service.spec, what)
         context = RequestContext(self._clock.unix_ms(), is_rollback=rollback)
         warnings = admit_services(transaction, [ServiceWrite(spec, service)], what, context)
-        edited, _ = with_new_spec(service, spec, self._clock.unix_ms())
+        edited, _ = with_new_spec(service, spec, self._clock.unix_ms(), is_rollback=rollback)
         self._membership.assign(transaction, edited, what)
         check_quotas(transaction, [edited], what)
         if rollback and not is_job(service):
@@ -427,8 +430,8 @@ class ObjectApi:
         elif kind is Node:
             spec = self._new_spec(request.spec, kind, what)
             await in_thread(self._store, partial(check_spec, "node", spec, what))
-        elif kind is not Service or not request.resume:
-            raise InvalidArgument(what, "only restarting, rolling back, resuming and changing a node can be planned")
+        elif kind is not Service or not (request.resume or request.promote):
+            raise InvalidArgument(what, "only a restart, rollback, resume, promotion or node change has a plan")
 
         def write(transaction: Transaction) -> list[str]:
             item: Any = transaction.edit(kind, current.id)
@@ -436,8 +439,9 @@ class ObjectApi:
                 warnings = apply_availability(transaction, item, spec, force=request.force)
                 self._write_update(transaction, request, item, spec=spec, what=what)
                 return warnings + self._nodes.warnings(transaction, current, item)
-            if request.resume:
-                transaction.update(with_update_running(item, self._clock.unix_ms(), what))
+            if request.resume or request.promote:
+                go_on = with_canary_promoted if request.promote else with_update_running
+                transaction.update(go_on(item, self._clock.unix_ms(), what))
                 return []
             return self._write_update(transaction, request, item, spec=None, what=what)[1]
 

@@ -15,12 +15,20 @@ from orch_manager.state.objects import is_guest, joined_networks
 from orch_manager.store.tables import StoreReader
 from orch_model.network.addressing import by_family
 from orch_model.network.features import DIRECT_DRIVERS
+from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_standalone, slot_of
 from orch_model.templates.placeholders import NodeFacts, expand, hostname_problem, short_id
 from orch_proto import defaults
-from orch_proto.dispatcher_pb2 import ClusterSubnets, DataPathKey, ServiceEndpoints, ServiceOnNetwork, TaskEndpoint
+from orch_proto.dispatcher_pb2 import (
+    CanaryShare,
+    ClusterSubnets,
+    DataPathKey,
+    ServiceEndpoints,
+    ServiceOnNetwork,
+    TaskEndpoint,
+)
 from orch_proto.objects_pb2 import Network, Node, Service, Stack, Task
-from orch_proto.types_pb2 import EndpointMode, HealthState, PublishMode
+from orch_proto.types_pb2 import CANARY_STAGE_WITHDRAWN, EndpointMode, HealthState, PublishMode
 
 _TASKS_PER_TURN: Final = 1000
 #: Describing a service costs about as much as this many of its tasks.
@@ -75,6 +83,7 @@ def describe(reader: StoreReader, service: Service, entries: dict[str, _TaskEntr
         mode=spec.endpoint.mode or EndpointMode.ENDPOINT_MODE_VIP,
         ports=service.endpoint.ports,
         proxy_protocol=spec.endpoint.proxy_protocol,
+        canary=_canary_share(service),
     )
     if spec.endpoint.routes and not service.pending_delete:
         description.routes.extend(spec.endpoint.routes)
@@ -129,6 +138,15 @@ def _add_nodes(reader: StoreReader, description: ServiceEndpoints) -> None:
             for node in sorted(reader.all(Node), key=lambda node: node.id)
             if node.description.data_path_key
         )
+
+
+def _canary_share(service: Service) -> CanaryShare | None:
+    """Returns the share from the write that starts the update, so nodes have it before any canary exists."""
+    if service.update_status.canary == CANARY_STAGE_WITHDRAWN:
+        return CanaryShare(spec_version=service.previous_spec_version)
+    if has_canary(service) and service.spec.canary.HasField("traffic"):
+        return CanaryShare(spec_version=service.spec_version, traffic=service.spec.canary.traffic)
+    return None
 
 
 def _concerns_others(network: Network, description: ServiceEndpoints) -> bool:

@@ -16,6 +16,7 @@ from orch_manager.state import task_states
 from orch_manager.state.volume_copies import has_lost_its_copy
 from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
+from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_current_run, is_standalone, slot_of
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_support import loggers
@@ -66,6 +67,7 @@ def _is_wanted(transaction: Transaction, task: Task, node: Node) -> bool:
     else:
         # A paused update must not spread through the replacement.
         is_current = task.spec_version == effective_version(service)[1] or service.update_status.state in PAUSED
+        is_current |= has_canary(service) and task.spec_version == service.previous_spec_version
     context = ServiceContext(service, (), {node.id: node}, transaction.now_unix_ms)
     return is_current and not eviction_reason(task, context)[0]
 

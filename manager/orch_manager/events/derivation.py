@@ -13,6 +13,7 @@ from orch_manager.store.schema import SCHEMA, InternalObject, StoreObject
 from orch_model.bounds.kinds import as_duration
 from orch_model.events import event_labels, failure_text
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
+from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import is_job, is_standalone
 from orch_model.status.route_problems import failure_summary
 from orch_proto import control_pb2 as control
@@ -195,7 +196,11 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
     before, after, state = old.spec, new.spec, new.update_status.state
     has_new_state = state != old.update_status.state and state in _UPDATES
     is_rollback = has_new_state and state == types.UPDATE_STATE_ROLLBACK_STARTED
-    if has_new_state and (is_rollback or before == after):
+    if has_canary(old) and new.update_status.canary == types.CANARY_STAGE_NONE and before == after:
+        yield CHANGE, "canary promoted", ""
+    elif awaits_promotion(new) and not awaits_promotion(old):
+        yield CHANGE, "canary started", "it awaits promotion"
+    elif has_new_state and (is_rollback or before == after):
         level, action = _UPDATES[state]
         yield CHANGE if by_user else level, action, "" if by_user or level == SUCCESS else _failure_of(new)
     elif before != after:

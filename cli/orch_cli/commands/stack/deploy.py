@@ -215,6 +215,7 @@ def _print_summary(progress: orch.Progress, deployment: orch.Deployment, elapsed
     if text := address_note(service.endpoint for service in progress.services if service.name in created):
         print(text)
     done = "converged" if progress.outcome is orch.Outcome.CONVERGED else "not converged"
+    done = "reached its canary" if done == "converged" and progress.awaiting_promotion else done
     print(f"Stack {stack} {done} after {format_elapsed(elapsed_s)}")
     sys.stdout.flush()
 

@@ -76,9 +76,10 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
                 f"nothing found in stack: {arguments.stack}", "there is no such stack", "`orch stack ls` lists them"
             )
         tasks = await cluster.tasks.list(*filters, brief=True, stack=[stack.id, stack.annotations.name])
-        faulted = await cluster.services.list(*filters, faulted="true", stack=stack.id)
+        services = await cluster.services.list(*filters, faulted="true", stack=stack.id)
+        services += [each for each in await cluster.services.list(stack=stack.id) if not each.fault]
         nodes = await cluster.nodes.by_id()
-    print_tasks([task for task in tasks if task.stack_id in ("", stack.id)], nodes, arguments, services=faulted)
+    print_tasks([task for task in tasks if task.stack_id in ("", stack.id)], nodes, arguments, services=services)
     return EXIT_OK
 
 

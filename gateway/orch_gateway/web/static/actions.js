@@ -15,6 +15,7 @@ const ACTIONS = {
   "rollback-service": { ask: "Roll back", verb: "Roll back" },
   pause: { ask: "Pause the update of", verb: "Pause" },
   resume: { ask: "Resume the update of", verb: "Resume" },
+  "promote-canary": { ask: "Promote the canary of", verb: "Promote" },
   "rollback-stack": { ask: "Roll back", verb: "Roll back", ifEmpty: "Nothing changes." },
   "remove-stack": {
     ask: "Remove", verb: "Remove", note: "Its networks, secrets, configs and history go too. Its volumes are kept.",

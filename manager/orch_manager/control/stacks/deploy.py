@@ -453,7 +453,7 @@ class DeploymentPlanner:
             self._change_service(current, spec)
 
     def _change_service(self, current: Service, spec: ServiceSpec) -> None:
-        edited, _ = with_new_spec(current, spec, self._now_ms)
+        edited, _ = with_new_spec(current, spec, self._now_ms, is_rollback=self._restored is not None)
         if edited.update_status.state in PAUSED:
             edited, _ = with_update_resumed(edited, self._now_ms)
         self._result.updates.append(edited)

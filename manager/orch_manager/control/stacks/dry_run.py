@@ -201,7 +201,7 @@ class DryRun:
                     nodes.drop_task(task.id)
             else:
                 rollout = _JobRollout if is_job(service) else _Rollout
-                self._rollouts[service.id] = rollout(context, nodes, networks)
+                self._rollouts[service.id] = rollout(slots.without_stable_tasks(context), nodes, networks)
 
     def _run(self) -> None:
         active = list(self._rollouts)

@@ -9,6 +9,7 @@ from orch_manager.state.stack_versions import last_that_ran, rollback_target
 from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
 from orch_proto.objects_pb2 import (
+    RELEASE_OUTCOME_CANARY,
     RELEASE_OUTCOME_IN_PROGRESS,
     RELEASE_OUTCOME_MONITORED,
     RELEASE_OUTCOME_ROLLED_BACK,
@@ -22,6 +23,7 @@ from orch_proto.objects_pb2 import (
 
 _WHEN_REPLACED = {
     RELEASE_OUTCOME_IN_PROGRESS: RELEASE_OUTCOME_SUPERSEDED,
+    RELEASE_OUTCOME_CANARY: RELEASE_OUTCOME_SUPERSEDED,
     RELEASE_OUTCOME_MONITORED: RELEASE_OUTCOME_SUCCEEDED,
 }
 
@@ -29,7 +31,7 @@ _WHEN_REPLACED = {
 def push_version(reader: StoreReader, stack: Stack, version: StackVersion) -> None:
     """Makes a version the stack's current one, and drops the oldest versions that exceed the limits."""
     if stack.current.number:
-        if version.restored_version and stack.current.outcome == RELEASE_OUTCOME_IN_PROGRESS:
+        if version.restored_version and stack.current.outcome in (RELEASE_OUTCOME_IN_PROGRESS, RELEASE_OUTCOME_CANARY):
             stack.current.outcome = RELEASE_OUTCOME_ROLLED_BACK
         stack.current.outcome = _WHEN_REPLACED.get(stack.current.outcome, stack.current.outcome)
         retained = [StackVersion.FromString(item.SerializeToString()) for item in _kept(reader, stack, version)]

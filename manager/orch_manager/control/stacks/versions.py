@@ -13,12 +13,13 @@ from orch_manager.state.routes import drop_what_needs_routes
 from orch_manager.store.schema import copy_of
 from orch_model.enums import enum_word
 from orch_model.ingress.syntax import route_name
+from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_job, is_standalone
 from orch_model.services.releases import can_roll_back, spec_has_run
 from orch_proto.control_pb2 import FieldChange
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_PAUSED, Service
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import UpdateState, UpdateStatus
+from orch_proto.types_pb2 import CanaryStage, UpdateState, UpdateStatus
 from orch_rpc.errors import FailedPrecondition
 
 _RESUMED: Final = {
@@ -27,9 +28,12 @@ _RESUMED: Final = {
 }
 
 
-def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Service, bool]:
+def with_new_spec(
+    service: Service, spec: ServiceSpec, now_ms: int, *, is_rollback: bool = False
+) -> tuple[Service, bool]:
     """Returns a copy of a service with another spec, and whether a rolling update begins."""
     edited = jobs.with_new_run(service, now_ms) if is_job(service) else copy_of(service)
+    spec = _without_canary_restarts(spec, service)
     edited.spec.CopyFrom(spec)
     edited.idle_since_unix_ms = 0  # only tasks can show that the change works
     if is_standalone(service):
@@ -57,18 +61,63 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Ser
                 state=UpdateState.UPDATE_STATE_UPDATING, started_at_unix_ms=now_ms, message="update in progress"
             )
         )
+        edited.update_status.canary = _first_stage(edited, service, is_rollback=is_rollback)
     elif state in PAUSED:
         # Scaling and labels leave it paused. The same spec again, or other update settings, mean "try again".
         if spec == service.spec or (spec.update, spec.rollback) != (service.spec.update, service.spec.rollback):
             edited, _ = with_update_resumed(edited, now_ms)
     elif spec != service.spec and state not in UNFINISHED and not service.waits_for:
         edited.ClearField("update_status")
+    if has_canary(edited) and (is_rollback or not spec.HasField("canary")):
+        edited = with_canary_promoted(edited, now_ms, "")
     edited.ClearField("global_nodes")  # recounted, because the constraints may have changed
     if is_reverting and service.waits_for:
         edited.waits_for = ""  # the desired version is already running
     elif (new_tasks and not task_states.only_limits_differ(service.spec, spec)) or service.waits_for:
         start_waiting(edited, now_ms)
     return edited, rolls
+
+
+def _without_canary_restarts(spec: ServiceSpec, service: Service) -> ServiceSpec:
+    """Lets a return to the stable version keep its tasks, although the canaries have been restarted."""
+    if has_canary(service) and task_states.is_same_program(service.previous_spec, spec):
+        spec = copy_spec(spec)
+        spec.task.force_update = service.previous_spec.task.force_update
+    return spec
+
+
+def _first_stage(edited: Service, service: Service, *, is_rollback: bool) -> CanaryStage.ValueType:
+    """Stops the update from `service` to `edited` at canaries if it tries another program than the last that ran."""
+
+    def differs(other: ServiceSpec) -> bool:
+        restarted = copy_spec(other)
+        restarted.task.force_update = spec.task.force_update
+        return task_states.needs_new_tasks(restarted, spec) and not task_states.only_limits_differ(restarted, spec)
+
+    spec = edited.spec
+    if has_canary(service) and edited.spec_version == service.previous_spec_version:
+        return CanaryStage.CANARY_STAGE_WITHDRAWN
+    if is_rollback or not spec.HasField("canary") or not can_roll_back(edited) or edited.has_run:
+        return CanaryStage.CANARY_STAGE_NONE
+    is_stopped = spec.mode.HasField("replicated") and not spec.mode.replicated.replicas
+    stops = differs(edited.previous_spec) and (has_canary(service) or (differs(service.spec) and not is_stopped))
+    return CanaryStage.CANARY_STAGE_STARTING if stops else CanaryStage.CANARY_STAGE_NONE
+
+
+def with_canary_promoted(service: Service, now_ms: int, what: str) -> Service:
+    """Returns a copy of a service whose update goes on past its canaries. Their failures no longer count.
+
+    Raises:
+        FailedPrecondition: it has no canaries.
+    """
+    if not has_canary(service):
+        raise FailedPrecondition(what, "it has no canary that awaits promotion")
+    edited = copy_of(service)
+    edited.ClearField("outcome")
+    edited.update_status.CopyFrom(
+        UpdateStatus(state=UpdateState.UPDATE_STATE_UPDATING, started_at_unix_ms=now_ms, message="canary promoted")
+    )
+    return edited
 
 
 def with_replicas(service: Service, replicas: int, now_ms: int) -> Service:
@@ -181,6 +230,9 @@ def with_update_resumed(service: Service, now_ms: int) -> tuple[Service, FieldCh
     state = service.update_status.state
     edited.update_status.CopyFrom(
         UpdateStatus(state=_RESUMED[state], started_at_unix_ms=now_ms, message="update resumed")
+    )
+    edited.update_status.canary = (
+        CanaryStage.CANARY_STAGE_STARTING if has_canary(service) else service.update_status.canary
     )
     old = enum_word(UpdateState, state)
     return edited, FieldChange(path="update", old_value=old, new_value="resumed")

@@ -13,7 +13,7 @@ from orch_proto.types_pb2 import TaskState
 
 @dataclass(frozen=True, slots=True)
 class Create:
-    """An action that creates a task from the service's current spec."""
+    """An action that creates a task."""
 
     slot: Slot
     reason: str
@@ -21,6 +21,8 @@ class Create:
     not_before_ms: int = 0
     restart_count: int = 0
     stop_first_reason: str = ""
+    #: The task gets the service's previous spec instead of its current one.
+    is_stable: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -332,8 +332,9 @@ def _record_node_count(transaction: Transaction, service: Service, count: int) -
 
 
 def _create(transaction: Transaction, service: Service, action: Create, task_id: str) -> None:
-    spec, version = slots.effective_version(service)
-    if version != service.spec_version:
+    previous = service.previous_spec, service.previous_spec_version
+    spec, version = previous if action.is_stable else slots.effective_version(service)
+    if action.is_stable or version != service.spec_version:
         service = copy_of(service)
         service.spec.CopyFrom(spec)
         service.spec_version = version
@@ -406,6 +407,8 @@ def _write_update_state(transaction: Transaction, service: Service, change: roll
             set_outcome(transaction, stack, RELEASE_OUTCOME_ROLLED_BACK)
     status.state = change.state
     status.message = change.message
+    status.canary = status.canary if change.canary is None else change.canary
     if change.state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED):
         status.completed_at_unix_ms = transaction.now_unix_ms
+        status.ClearField("canary")
     transaction.stage(edited)

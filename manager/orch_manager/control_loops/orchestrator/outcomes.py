@@ -5,6 +5,7 @@ from __future__ import annotations
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, ROLLING, effective_config
 from orch_manager.state import task_states
+from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_job, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.slots import has_finished_its_work
@@ -17,9 +18,9 @@ def decide(context: ServiceContext, decisions: Decisions) -> ReleaseOutcome.Valu
     """Returns the outcome of a service so far, and adds the time to look again to `decisions`."""
     service = context.service
     state, desired = service.update_status.state, desired_tasks(service)
-    if state in PAUSED:
-        return objects.RELEASE_OUTCOME_PAUSED
-    if service.waits_for or desired is None:
+    if state in PAUSED or awaits_promotion(service):
+        return objects.RELEASE_OUTCOME_PAUSED if state in PAUSED else objects.RELEASE_OUTCOME_CANARY
+    if service.waits_for or desired is None or has_canary(service):
         return objects.RELEASE_OUTCOME_IN_PROGRESS
     good, has_failed = _job_results(context) if is_job(service) else _task_results(context, decisions)
     if state in ROLLING:

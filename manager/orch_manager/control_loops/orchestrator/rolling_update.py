@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from itertools import filterfalse
 
 from orch_manager.control_loops.orchestrator import handover
 from orch_manager.control_loops.orchestrator.decisions import (
@@ -20,14 +21,15 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetLimits,
     SetPlacement,
 )
-from orch_manager.control_loops.orchestrator.slots import Slots
+from orch_manager.control_loops.orchestrator.slots import Slots, with_versions, without_stable_tasks
 from orch_manager.state import task_states
 from orch_model.services import restart
+from orch_model.services.canary import awaits_promotion, has_canary, next_steps
 from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.releases import can_roll_back
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import FailureAction, HealthState, UpdateConfig, UpdateOrder, UpdateState
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import CanaryStage, FailureAction, HealthState, UpdateConfig, UpdateOrder, UpdateState
 
 ROLLING = (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED)
 PAUSED = (UpdateState.UPDATE_STATE_PAUSED, UpdateState.UPDATE_STATE_ROLLBACK_PAUSED)
@@ -41,6 +43,7 @@ class SetUpdateState:
     state: UpdateState.ValueType
     message: str
     roll_back: bool = False
+    canary: CanaryStage.ValueType | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,10 +71,13 @@ def effective_config(context: ServiceContext) -> UpdateConfig:
     return service.spec.rollback if rolling_back else service.spec.update
 
 
-def _failed_in_update(task: Task, config: UpdateConfig, started_ms: int) -> bool:
-    """Returns whether a new task failed during this update and within its monitoring period or the delay."""
+def _failed_in_update(task: Task, config: UpdateConfig, service: Service) -> bool:
+    """Returns whether a new task failed during this update: as a canary, or within the monitoring period or delay."""
+    started_ms = service.update_status.started_at_unix_ms
     if not task_states.has_failed(task) or restart.was_lost(task) or task.status.timestamp_unix_ms < started_ms:
         return False
+    if has_canary(service):
+        return True
     # Without a health check, a task can exit before its RUNNING status is ever reported.
     has_check = task.status.health.state != HealthState.HEALTH_STATE_NONE
     up_ms = task.running_since_unix_ms or (0 if has_check else task.status.container.started_at_unix_ms)
@@ -93,6 +99,16 @@ def _delay_end_ms(slots: Slots, config: UpdateConfig, failures: list[Task]) -> i
     return min(end_ms, slots.context.service.update_status.started_at_unix_ms + started * config.delay_ms)
 
 
+def _first_attempt_ms(context: ServiceContext, new: list[Task]) -> int:
+    """Returns the time from which a slot's progress deadline counts, given its tasks of the new version."""
+    started_ms = context.service.update_status.started_at_unix_ms
+    created_ms = [task.meta.created_at_unix_ms or context.now_ms for task in new]
+    if awaits_promotion(context.service):
+        return max(started_ms, *created_ms)  # a canary may be replaced days later, when its node fails
+    # After a rollback, the slot's history holds tasks of this version from before the update.
+    return min((at_ms for at_ms in created_ms if at_ms >= started_ms), default=started_ms)
+
+
 def _measure(  # noqa: PLR0912 - one branch for each state of a slot
     slots: Slots, config: UpdateConfig, decisions: Decisions
 ) -> _Progress:
@@ -104,6 +120,7 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
     for slot, tasks in sorted(slots.all.items()):
         live = slots.live.get(slot, [])
         new = [task for task in tasks if task.spec_version == slots.version and task.spec.placement == placement]
+        new = [] if slots.is_stable(slot) else new
         current = [task for task in live if not slots.is_outdated(task)]
         running = [
             task
@@ -112,14 +129,11 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
         ]
         overdue = False
         if not running and new and current:
-            # After a rollback, the slot's history holds tasks of this version from before the update.
-            created_ms = [task.meta.created_at_unix_ms or context.now_ms for task in new]
-            first_ms = min((at_ms for at_ms in created_ms if at_ms >= started_ms), default=started_ms)
-            due_ms = max(first_ms, context.leader_since_ms) + progress_deadline_ms(config)
+            due_ms = max(_first_attempt_ms(context, new), context.leader_since_ms) + progress_deadline_ms(config)
             overdue = context.now_ms >= due_ms
             if not overdue:
                 decisions.wake_at(due_ms)
-        failures = [task for task in new if _failed_in_update(task, config, started_ms)]
+        failures = [task for task in new if _failed_in_update(task, config, context.service)]
         if (overdue or failures) and slots.accepts_new_task(slot):
             progress.failed.append(slot)
             if failures and context.now_ms < (end_ms := _delay_end_ms(slots, config, failures)):
@@ -157,7 +171,7 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
 
 def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
     """Returns the next actions of an update. A status change must be written before any further action."""
-    slots, decisions = Slots(context), Decisions()
+    slots, decisions = Slots(without_stable_tasks(context)), Decisions()
     status = context.service.update_status
     if status.state not in ROLLING and _is_up_to_date(slots):
         return decisions, None  # the usual case, in which measuring the progress would change nothing
@@ -174,12 +188,16 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
         for live in slots.live.values()
         for task in live
         if task.spec.placement != slots.spec.task.placement and not slots.is_outdated(task)
+        if not slots.is_stable(slot_of(task))
     ]
     _stop_blocking_tasks(slots, config, decisions)
-    batch = batch_size(config, outdated=len(progress.outdated), in_flight=len(progress.in_flight))
-    for slot in in_update_order(slots, progress.outdated)[:batch]:
+    outdated, in_flight = progress.outdated, progress.in_flight
+    if canaries := [*filterfalse(slots.is_stable, outdated)]:  # they do not wait for a stable task that is down
+        outdated, in_flight = canaries, [*filterfalse(slots.is_stable, in_flight)]
+    batch = batch_size(config, outdated=len(outdated), in_flight=len(in_flight))
+    for slot in in_update_order(slots, outdated)[:batch]:
         _change_slot(slots, slot, config, decisions)
-    return decisions, None
+    return with_versions(slots, decisions), None
 
 
 def _is_up_to_date(slots: Slots) -> bool:
@@ -293,10 +311,12 @@ def _final_status(
     """Returns the new status if the update has completed or failed, or None while it is in progress."""
     context = slots.context
     rolling_back = context.service.update_status.state == UpdateState.UPDATE_STATE_ROLLBACK_STARTED
-    if progress.failed and len(progress.failed) / max(1, slots.desired_count) > config.max_failure_ratio:
+    if progress.failed and len(progress.failed) / max(1, _update_size(slots)) > config.max_failure_ratio:
         change = _on_failure(slots, config, progress, rolling_back=rolling_back)
         if change is not None:
             return change
+    if has_canary(context.service):
+        return _canary_status(slots, progress)
     if progress.outdated or progress.in_flight or progress.away or len(progress.settled) < slots.desired_count:
         return None
     since_ms = max(progress.last_up_ms, context.service.update_status.started_at_unix_ms)
@@ -314,6 +334,21 @@ def _final_status(
     return SetUpdateState(UpdateState.UPDATE_STATE_COMPLETED, f"update completed{failed}{_stop_first_note(slots)}")
 
 
+def _update_size(slots: Slots) -> int:
+    return slots.desired_count if slots.updated is None else len(slots.updated)
+
+
+def _canary_status(slots: Slots, progress: _Progress) -> SetUpdateState | None:
+    """Records at once that the canaries run. Docker's client would soon take them for a finished update."""
+    service = slots.context.service
+    new = (task for task in slots.context.tasks if task_states.is_serving(task) and not slots.is_outdated(task))
+    started = {*map(slot_of, new), *progress.failed, *filter(slots.is_exhausted, slots.all)}
+    if service.update_status.canary == CanaryStage.CANARY_STAGE_WAITING or not started >= (slots.updated or set()):
+        return None
+    message = f"the canary awaits promotion: {next_steps(service.spec.annotations.name)}"
+    return SetUpdateState(UpdateState.UPDATE_STATE_UPDATING, message, canary=CanaryStage.CANARY_STAGE_WAITING)
+
+
 def _stop_first_note(slots: Slots) -> str:
     """Returns the end of a status message, which is where users of the Docker API learn of a fallback."""
     started_ms = slots.context.service.update_status.started_at_unix_ms
@@ -326,7 +361,8 @@ def _on_failure(
 ) -> SetUpdateState | None:
     action = config.failure_action or FailureAction.FAILURE_ACTION_PAUSE
     where = f"{'in' if slots.nodes is None else 'on'} {slots.name(progress.failed[0])}"
-    what = f"{len(progress.failed)} of {slots.desired_count} tasks failed, the first {where}"
+    noun = "canaries" if has_canary(slots.context.service) else "tasks"
+    what = f"{len(progress.failed)} of {_update_size(slots)} {noun} failed, the first {where}"
     if action == FailureAction.FAILURE_ACTION_CONTINUE:
         return None
     if rolling_back:
@@ -334,5 +370,8 @@ def _on_failure(
     # A spec that has run, for example one that is only restarted, is itself the last version that ran.
     service = slots.context.service
     if action == FailureAction.FAILURE_ACTION_ROLLBACK and can_roll_back(service) and not service.has_run:
-        return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_STARTED, f"rolled back: {what}", roll_back=True)
+        stage = CanaryStage.CANARY_STAGE_WITHDRAWN if has_canary(service) else None
+        return SetUpdateState(
+            UpdateState.UPDATE_STATE_ROLLBACK_STARTED, f"rolled back: {what}", roll_back=True, canary=stage
+        )
     return SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, f"update paused: {what}")

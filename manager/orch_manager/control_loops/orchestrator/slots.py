@@ -8,6 +8,7 @@ The rules follow SwarmKit (manager/orchestrator/replicated, /global, /restart, /
 - A new task waits in READY until its delay has passed and the slot's old tasks have stopped (`restart.stop_wait_ms`).
 - Scaling down first removes tasks that are not running, then tasks on the most crowded nodes.
 - A service that is waiting for a dependency gets no additional tasks, but its existing tasks are maintained.
+- An update that is paused or held at its canaries does not spread: other slots get tasks of the previous version.
 - A global service has one slot per eligible node. Its tasks never move: they stop when the node becomes ineligible and
   are recreated when it qualifies again.
 """
@@ -19,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 
-from orch_manager.control_loops.orchestrator import handover
+from orch_manager.control_loops.orchestrator import handover, stable_version
 from orch_manager.control_loops.orchestrator.decisions import (
     Create,
     Decisions,
@@ -32,10 +33,12 @@ from orch_manager.control_loops.scheduler.filters import Requirements, meets_pla
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import stays_with_volumes
 from orch_model.services import restart
+from orch_model.services.canary import has_canary
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import Slot, concurrent_tasks, is_global, slot_of
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import UPDATE_STATE_PAUSED
 
 
 class Slots:
@@ -55,6 +58,24 @@ class Slots:
             self.all.setdefault(slot, []).append(task)
             if task_states.should_run(task):
                 self.live.setdefault(slot, []).append(task)
+        #: The slots that run the new version while its update is held. None if all of them should.
+        self.updated: set[Slot] | None = None
+        if stable_version.is_held(context.service):
+            usable = {*self.live, *range(1, self.desired_count + 1)} if self.nodes is None else self.nodes
+            tasks = {slot: self.all.get(slot, ()) for slot in usable}
+            self.updated = stable_version.updated_slots(context.service, tasks, self.desired_count)
+
+    def is_stable(self, slot: Slot) -> bool:
+        """Returns whether a held update leaves a slot to the previous version."""
+        if self.updated is None or slot in self.updated:
+            return False
+        node = self.context.nodes.get(slot) if isinstance(slot, str) else None
+        constraints = tuple(self.context.service.previous_spec.task.placement.constraints)
+        return node is None or not first_violated(constraints, node)
+
+    def version_of(self, slot: Slot) -> int:
+        """Returns the version that a slot should run."""
+        return self.context.service.previous_spec_version if self.is_stable(slot) else self.version
 
     def name(self, slot: Slot) -> str:
         """Returns a display name, such as "slot 3" or "node worker-1"."""
@@ -64,7 +85,9 @@ class Slots:
         return f"node {(node.description.hostname if node else '') or slot}"
 
     def is_outdated(self, task: Task) -> bool:
-        """Returns whether a task needs updating to the effective version."""
+        """Returns whether a task needs updating to the version of its slot."""
+        if self.updated is not None and self.is_stable(slot_of(task)):
+            return task.spec_version != self.context.service.previous_spec_version
         if task.spec_version != self.version or task_states.limits_error(task):
             return True
         return task.id in self.misplaced
@@ -119,7 +142,7 @@ class Slots:
             last is None
             or slot in self.live
             or last.desired_state != task_states.SHUTDOWN
-            or last.spec_version != self.version
+            or last.spec_version != self.version_of(slot)
             or last.status.state not in (task_states.COMPLETE, task_states.FAILED, task_states.REJECTED)
         ):
             return False
@@ -175,9 +198,30 @@ def _constraint_problem(task: Task, context: ServiceContext) -> str:
     return f"node {node.description.hostname or node.id} does not meet {broken}" if node is not None and broken else ""
 
 
+def without_stable_tasks(context: ServiceContext) -> ServiceContext:
+    """Returns the part of a service that its update acts on, which leaves out the tasks beside additional canaries."""
+    return _split(context)[1]
+
+
+def _split(context: ServiceContext) -> tuple[ServiceContext | None, ServiceContext]:
+    if not has_canary(context.service):
+        return None, context
+    return stable_version.split(context, Slots(context).desired_count)
+
+
 def decide(context: ServiceContext) -> Decisions:
     """Returns the next actions for a service, except for those that `rolling_update.decide` chooses."""
-    slots = Slots(context)
+    stable, rest = _split(context)
+    decisions = _decide(Slots(rest))
+    if stable is not None:
+        own = _decide(Slots(stable))
+        decisions.actions += [replace(a, is_stable=True) if isinstance(a, Create) else a for a in own.actions]
+        if own.wake_ms is not None:
+            decisions.wake_at(own.wake_ms)
+    return decisions
+
+
+def _decide(slots: Slots) -> Decisions:
     decisions = Decisions()
     replaced = _replace_exited(slots, decisions)
     _stop_duplicates(slots, decisions, replaced)
@@ -195,6 +239,14 @@ def decide(context: ServiceContext) -> Decisions:
         else action
         for action in decisions.actions
     ]
+    return with_versions(slots, decisions)
+
+
+def with_versions(slots: Slots, decisions: Decisions) -> Decisions:
+    """Gives the previous version to the new tasks of the slots that keep it."""
+    for position, action in enumerate(decisions.actions):
+        if isinstance(action, Create) and slots.is_stable(action.slot):
+            decisions.actions[position] = replace(action, is_stable=True)
     return decisions
 
 
@@ -235,7 +287,21 @@ def _replace_exited(slots: Slots, decisions: Decisions) -> set[str]:
             decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, problem or reason or "ended"))
         if create is not None:
             decisions.actions.append(create)
+        decisions.actions += [] if surplus else _stand_ins(slots, slot, leaving)
     return shut_down
+
+
+def _stand_ins(slots: Slots, slot: Slot, leaving: list[tuple[Task, str]]) -> list[Create]:
+    """Replaces the old task of a paused start-first update, which was serving for a new one that does not come up."""
+    new = [task for task in slots.live[slot] if not slots.is_outdated(task)]
+    if not _is_paused(slots) or not new or any(map(task_states.is_serving, new)):
+        return []
+    creates = (_replacement(slots, slot, task, why)[0] for task, why in leaving if slots.is_outdated(task))
+    return [replace(create, is_stable=True) for create in creates if create]
+
+
+def _is_paused(slots: Slots) -> bool:
+    return slots.updated is not None and slots.context.service.update_status.state == UPDATE_STATE_PAUSED
 
 
 def _is_early(task: Task, now_ms: int) -> bool:
@@ -251,7 +317,7 @@ def _replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create
     if why:
         # The task is being moved and has not failed, so no delay or backoff applies.
         return Create(slot, f"replaces a task: {why}"), why
-    if slots.is_outdated(task) and task.spec_version != slots.version:
+    if task.spec_version != slots.version_of(slot) and not _is_paused(slots):
         return Create(slot, "replaces a finished task of an older version"), decision.reason
     if not decision.delay_ms:
         return Create(slot, f"replaces: {decision.reason}", restart_count=decision.count), decision.reason
@@ -277,10 +343,19 @@ def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
         best, *others = sorted(left, key=rank, reverse=True)
         for other in others:
             is_older = other.id in slots.deferred or (slots.is_outdated(other) and not slots.is_outdated(best))
-            if is_older and best.status.state != task_states.RUNNING:
+            if is_older and (best.status.state != task_states.RUNNING or _is_last_stable(slots, other)):
                 continue
             decisions.actions.append(SetDesired(other, task_states.SHUTDOWN, "another task has taken its slot"))
             shut_down.add(other.id)
+
+
+def _is_last_stable(slots: Slots, task: Task) -> bool:
+    """Returns whether the canaries would get all requests without a task, as they would just after scaling up."""
+    service = slots.context.service
+    if not has_canary(service) or task.spec_version != service.previous_spec_version or task.id in slots.deferred:
+        return False
+    others = [other for slot, live in slots.live.items() if slots.is_stable(slot) for other in live]
+    return slots.desired_count > 1 and task_states.is_serving(task) and not any(map(task_states.is_serving, others))
 
 
 def _track_handovers(slots: Slots, decisions: Decisions, shut_down: set[str]) -> None:
@@ -358,7 +433,10 @@ def _match_count(slots: Slots, decisions: Decisions) -> None:
 
 
 def _remove_slots(slots: Slots, decisions: Decisions, occupied: set[Slot], surplus: int) -> None:
-    """Removes surplus slots: idle ones first, then those on the most crowded nodes, highest slot first."""
+    """Removes surplus slots: idle ones first, then those on the most crowded nodes, highest slot first.
+
+    Outdated tasks go before the others, and canaries stay.
+    """
     per_node: Counter[str] = Counter()
     best: dict[Slot, Task] = {}
     for slot in occupied:
@@ -372,11 +450,15 @@ def _remove_slots(slots: Slots, decisions: Decisions, occupied: set[Slot], surpl
         (slot for slot in occupied if slot not in best or best[slot].status.state != task_states.RUNNING), reverse=True
     )
     # Scaling up fills the lowest slots first, so keep those slots and their volumes in use.
+    canaries = (slots.updated or set()) if has_canary(slots.context.service) and not _is_paused(slots) else set()
+    idle = [slot for slot in idle if slot not in canaries]
     first_to_go = sorted(occupied, reverse=True) if stays_with_volumes(slots.spec.task) else idle
     removed.update(first_to_go[:surplus])
+    outdated = {slot for slot, live in slots.live.items() if all(map(slots.is_outdated, live))}
     while len(removed) < surplus:
         crowded = max(
-            (slot for slot in occupied if slot not in removed), key=lambda slot: (per_node[best[slot].node_id], slot)
+            (slot for slot in occupied if slot not in removed and slot not in canaries),
+            key=lambda slot: (slot in outdated, per_node[best[slot].node_id], slot),
         )
         per_node[best[crowded].node_id] -= 1
         removed.add(crowded)

@@ -16,6 +16,7 @@ from orch_proto.objects_pb2 import ReleaseOutcome, Service, Stack
 _WORST_FIRST: Final = (
     objects.RELEASE_OUTCOME_FAILED,
     objects.RELEASE_OUTCOME_PAUSED,
+    objects.RELEASE_OUTCOME_CANARY,  # the services that depend on it stay in progress
     objects.RELEASE_OUTCOME_IN_PROGRESS,
     objects.RELEASE_OUTCOME_MONITORED,
     objects.RELEASE_OUTCOME_SUCCEEDED,

@@ -1,0 +1,48 @@
+"""Rules of canary releases that managers and clients share. See docs/decisions/0068-canary-releases.md."""
+
+from __future__ import annotations
+
+from orch_model.services.modes import is_global
+from orch_model.volumes.drivers import stores_data_on_node
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.specs_pb2 import ServiceSpec
+
+
+def has_canary(service: Service) -> bool:
+    """Returns whether the update of a service is held at its canaries, which may have failed."""
+    return service.update_status.canary in (types.CANARY_STAGE_STARTING, types.CANARY_STAGE_WAITING)
+
+
+def awaits_promotion(service: Service) -> bool:
+    """Returns whether the canaries of a service have started, and nothing has paused their update."""
+    status = service.update_status
+    return status.canary == types.CANARY_STAGE_WAITING and status.state == types.UPDATE_STATE_UPDATING
+
+
+def is_canary(task: Task, service: Service) -> bool:
+    """Returns whether a task is one of the canaries of its service."""
+    is_live = task.desired_state <= types.TASK_STATE_RUNNING
+    return has_canary(service) and is_live and task.spec_version == service.spec_version
+
+
+def exclusive_volume(spec: ServiceSpec) -> str:
+    """Returns a volume that two tasks of one replica must not share. With start-first, the user allows that."""
+    if spec.update.order == types.UPDATE_ORDER_START_FIRST:
+        return ""
+    mounts = (mount for mount in spec.task.container.mounts if not mount.read_only)
+    return next((mount.source for mount in mounts if stores_data_on_node(mount)), "")
+
+
+def canary_count(service: Service, replicas: int) -> tuple[int, bool]:
+    """Returns the number of canaries, and whether they run in addition to the replicas instead of replacing some."""
+    spec, wanted = service.spec, max(1, service.spec.canary.replicas)
+    has_host_port = any(port.mode == types.PUBLISH_MODE_HOST and port.published_port for port in spec.endpoint.ports)
+    if wanted < replicas or exclusive_volume(spec) or (has_host_port and is_global(service)):
+        return min(wanted, max(1, replicas - 1), replicas), False
+    return replicas, True
+
+
+def next_steps(name: str) -> str:
+    """Returns what a user can do about the canaries of a service."""
+    return f"continue with `orch service promote {name}`, or return with `orch service rollback {name}`"
