@@ -4,6 +4,8 @@ AgentError
 ├── LinkLost      a local process (runtime, network) is unreachable; the operation may be retried
 ├── LinkRefused   a local process returned an error
 ├── TaskFailure   a task cannot continue; carries the message and reason to report
+├── CannotServe   the node cannot run HAProxy; carries the reason and what to do
+├── HaproxyError  HAProxy does not answer, or refuses a command (CommandRefused)
 └── RelayFailed   a relayed call cannot be served; carries the name of a gRPC status code
 """
 
@@ -45,3 +47,15 @@ class RelayFailed(AgentError):
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
         self.code = code
+
+
+class CannotServe(AgentError):
+    """Raised with the reason why this node cannot serve routes, and what to do about it."""
+
+
+class HaproxyError(AgentError):
+    """Raised when HAProxy does not answer, or refuses a command."""
+
+
+class CommandRefused(HaproxyError):
+    """Raised when HAProxy refuses a command. The connection remains usable."""

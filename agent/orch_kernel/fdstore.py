@@ -15,6 +15,7 @@ To the keeper:
     {"op": "drop", "name": N}           close the stored descriptors
     {"op": "enable", "name": N}         start another managed process and keep it running
     {"op": "disable", "name": N}        stop restarting a managed process
+    {"op": "close", "name": N}          the same, and shut down and drop its stored sockets
     {"op": "consumed", "offset": BYTES} the exit journal has been processed up to here (supervisor only)
     {"op": "shutdown"}                  stop the keeper (supervisor only)
 """
@@ -30,7 +31,7 @@ from collections.abc import Callable
 MAX_MESSAGE_BYTES = 4096
 #: The version of these messages, the exit journal and the command lines that the keeper runs. Incrementing it causes
 #: the keeper to be replaced on upgrade, which may lose the exit codes of running containers. Prefer compatible changes.
-PROTOCOL_VERSION = 1
+PROTOCOL_VERSION = 2
 #: The keeper reports its version in this environment variable.
 PROTOCOL_VARIABLE = "ORCH_KEEPER_PROTOCOL"
 CHANNEL_FD = 3
@@ -133,6 +134,10 @@ class FdStore:
     def disable_process(self, name: str) -> None:
         """Asks the keeper not to restart a managed process when it exits."""
         self._send("disable", name)
+
+    def close_process(self, name: str) -> None:
+        """Disables a managed process, and makes its stored sockets refuse connections although it still has them."""
+        self._send("close", name)
 
     def _send(self, operation: str, name: str, descriptors: list[int] | None = None) -> None:
         if self._channel is None:

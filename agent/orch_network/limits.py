@@ -100,6 +100,8 @@ PROXY_DIRECTORY: Final = "proxy"
 PROXY_DRAIN_S: Final = 3600.0
 #: The proxy's name among the keeper's managed processes.
 PROXY_PROCESS: Final = "proxy"
+#: HAProxy's name among them.
+HAPROXY_PROCESS: Final = "haproxy"
 #: The name under which the keeper runs the network process.
 NETWORK_PROCESS: Final = "network"
 

@@ -54,6 +54,17 @@ class ManagedProcess:
         self.started_at = 0.0
         self.delay_s = 0.0
         self.start_at = 0.0
+        self.is_closed = False
+
+    def close_sockets_if_closed(self) -> None:
+        """Drops the stored sockets of a closed process. Shutting them down frees their ports for all who hold them."""
+        while self.is_closed and self.stored:
+            for fd in self.stored.popitem()[1]:
+                try:
+                    with socket.socket(fileno=fd) as listener:
+                        listener.shutdown(socket.SHUT_RDWR)
+                except OSError as error:
+                    log(WARNING, "socket.not_shut_down", name=self.name, error=error)
 
 
 class Keeper:
@@ -179,16 +190,18 @@ class Keeper:
             for fd in managed.stored.pop(name, []):
                 os.close(fd)
             managed.stored[name] = descriptors
+            managed.close_sockets_if_closed()  # it was still starting
             return
         for fd in descriptors:
             os.close(fd)
         if operation == "drop":
             for fd in managed.stored.pop(name, []):
                 os.close(fd)
-        elif operation in ("enable", "disable"):
-            for other in self.managed_processes:
+        elif operation in ("enable", "disable", "close"):
+            for other in (each for each in self.managed_processes if each.name == name):
                 # A disabled process is not killed. It exits by itself when it has finished its work.
-                other.enabled = operation == "enable" if other.name == name else other.enabled
+                other.enabled, other.is_closed = operation == "enable", operation == "close"
+                other.close_sockets_if_closed()
         elif managed.name == SUPERVISOR and operation == "consumed":
             size = os.fstat(self.journal).st_size
             if size >= JOURNAL_EMPTY_BYTES and message.get("offset") == size:

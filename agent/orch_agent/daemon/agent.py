@@ -30,7 +30,9 @@ from orch_agent.image_jobs.gc import ImageGarbageCollector, Watermarks
 from orch_agent.image_jobs.peers import ImagePeers
 from orch_agent.image_jobs.pool import ImageWorkers
 from orch_agent.image_jobs.pulls import ImagePulls
+from orch_agent.ingress.process import find_haproxy, refuse_rootless
 from orch_agent.ingress.served import served_digest
+from orch_agent.ingress.service import HaproxyOptions, Ingress
 from orch_agent.local_control.events import ContainerEventRecorder
 from orch_agent.local_control.view import LocalView
 from orch_agent.network.data_path import DataPath
@@ -103,6 +105,11 @@ class NodePaths:
     image_marks: Watermarks | None = None
     #: The port of the web page, or 0 if it is off.
     page_port: int = 0
+
+    @property
+    def ingress_dir(self) -> Path:
+        """The directory of HAProxy's files."""
+        return self.run_dir / "ingress"
 
 
 class NodeEvents(Protocol):
@@ -181,6 +188,14 @@ class Agent:
             LocalNode(membership.node_id) if is_rootless else LocalNode.on_this_host(membership.node_id, data_path)
         )
         self._network = NetworkSync(self._network_link, local_node, self._network_users, forwarded=is_rootless)
+        self._ingress = Ingress(
+            paths.ingress_dir,
+            self._assigned_objects,
+            self._network,
+            lambda run: self._network_link.call(protocol.OP_HAPROXY, {"run": run}),
+            HaproxyOptions(find=refuse_rootless if is_rootless else find_haproxy),
+        )
+        self._network.on_flushed = self._ingress.apply
         fetch_key = self._data_path_key if local_node.data_path_address and can_encrypt() else None
         self._data_path = DataPath(local_node, self._network.peers, self._data_path_changed, fetch_key)
         self._doctor = NetworkDoctor(
@@ -308,6 +323,7 @@ class Agent:
                 paths.generic_resources,
                 page_port=paths.page_port,
                 problems=self._health.problems,
+                route_problem=self._ingress.problem,
             ),
             reporter=self._reporter,
             worker=self._worker,
@@ -344,6 +360,7 @@ class Agent:
                 group.create_task(self._network_link.run())
                 group.create_task(self._health.run(self._session.resend_description))
                 group.create_task(self._network.run())
+                group.create_task(self._ingress.run(self._session.resend_description))
                 group.create_task(self._network.follow_interfaces())
                 group.create_task(self._network.reconcile())
                 group.create_task(watch_routes(self._session.resend_description))
@@ -394,7 +411,9 @@ class Agent:
 
     async def stop_all_tasks(self, reason: objects.NodeStopReason.ValueType, limit_s: float = math.inf) -> list[str]:
         """Takes the node out of service; see `NodeShutdown.run`."""
-        return await NodeShutdown(self._worker, self._session, self._reporter, self._network).run(reason, limit_s)
+        return await NodeShutdown(self._worker, self._session, self._reporter, self._network, self._ingress).run(
+            reason, limit_s
+        )
 
     async def remove_kernel_state(self, *, force: bool) -> list[str]:
         """Stops the network process, the supervisor and the keeper, and removes their state. Returns any errors."""
@@ -441,6 +460,7 @@ class Agent:
     async def _run_session(self) -> None:
         # A node that connected without its key would be cut off from encrypted networks until it reported the key.
         await self._data_path.refresh_key()
+        await self._ingress.check()
         await self._session.run()
 
     def _serves_routes(self, call: RoutesServedCall) -> bool:

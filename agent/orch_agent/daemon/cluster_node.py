@@ -23,10 +23,10 @@ from orch_agent.daemon.upgrade import replace_outdated_network_processes
 from orch_agent.gateway.activation import GatewayActivator
 from orch_agent.gateway.page_socket import PageOptions, PageSocket
 from orch_agent.host.membership import NodeMembership, NodeStateFile
-from orch_agent.host.processes import network_command, proxy_command
+from orch_agent.host.processes import haproxy_command, network_command, proxy_command
 from orch_agent.host.systemd_scope import ContainerScope
 from orch_kernel import KernelError
-from orch_network.limits import NETWORK_PROCESS, PROXY_PROCESS
+from orch_network.limits import HAPROXY_PROCESS, NETWORK_PROCESS, PROXY_PROCESS
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 from orch_rpc.addresses import Address
@@ -341,7 +341,10 @@ class ClusterNode:
                     NETWORK_PROCESS: network_command(root=self._paths.network_root, node=self._options.hostname)
                 },
                 launch_prefix=scope.launch_prefix() if scope else (),
-                on_demand_processes={PROXY_PROCESS: proxy_command(root=self._paths.network_root)},
+                on_demand_processes={
+                    PROXY_PROCESS: proxy_command(root=self._paths.network_root),
+                    HAPROXY_PROCESS: haproxy_command(directory=self._paths.ingress_dir),
+                },
             )
 
     async def _watch_keeper(self) -> None:

@@ -1,8 +1,8 @@
 """Takes a node out of service before its host shuts down or it leaves the cluster.
 
-1. The node closes its published ports to new connections and announces that it is stopping. The leader removes the
-   node's tasks from load balancing and prepares their replacements. A task in a handover keeps serving until another
-   one can take over.
+1. The node closes its published ports, and those for routes, to new connections and announces that it is stopping.
+   The leader removes the node's tasks from load balancing and prepares their replacements. A task in a handover keeps
+   serving until another one can take over.
 2. All tasks stop in parallel, using their service's stop delay, ``pre_stop`` hooks, stop signal and grace period.
 3. The node reports their final statuses and closes its session. The leader immediately marks it as down.
 
@@ -18,6 +18,7 @@ from collections.abc import Callable
 
 from orch_agent.host.processes import STOP_WAIT_S
 from orch_agent.host.systemd_notify import notify
+from orch_agent.ingress.service import Ingress
 from orch_agent.network.sync import NetworkSync
 from orch_agent.session.client import CLOSE_TIMEOUT_S, SessionClient
 from orch_agent.task.stopping import KILL_WAIT_S, LAST_GRACE_S
@@ -52,11 +53,14 @@ def is_host_shutting_down() -> bool:
 class NodeShutdown:
     """Drains the node, stops its tasks and closes its session."""
 
-    def __init__(self, worker: Worker, session: SessionClient, reporter: StatusReporter, network: NetworkSync) -> None:
+    def __init__(
+        self, worker: Worker, session: SessionClient, reporter: StatusReporter, network: NetworkSync, ingress: Ingress
+    ) -> None:
         self._worker = worker
         self._session = session
         self._reporter = reporter
         self._network = network
+        self._ingress = ingress
 
     async def run(self, reason: objects.NodeStopReason.ValueType, limit_s: float) -> list[str]:
         """Stops all tasks and closes the session.
@@ -72,6 +76,7 @@ class NodeShutdown:
         # Requests that this node is forwarding to other nodes need its network for a moment longer.
         forward_until = time.monotonic() + (defaults.STOP_DELAY_MS / 1000 if self._network.is_forwarding else 0)
         self._network.close_ports()
+        self._ingress.close_ports()
         self._session.announce_stop(reason)
         await _wait_until(lambda: self._is_drain_ordered() or self._worker.is_offline, _LEADER_WAIT_S)
         if self._has_handover():
@@ -81,6 +86,7 @@ class NodeShutdown:
         _extend_timeout(limit_s)
         await _wait_until(self._stop_remaining, limit_s)
         await asyncio.sleep(max(0, forward_until - time.monotonic()))
+        await self._ingress.stop()
         await _wait_until(lambda: self._is_reported() or self._worker.is_offline, _LEADER_WAIT_S)
         is_reported = self._is_reported()
         await self._session.close()

@@ -56,6 +56,7 @@ def describe_node(
     *,
     problems: Iterable[str] = (),
     page_port: int = 0,
+    route_problem: str = "",
 ) -> objects.NodeDescription:
     """Returns the node's current description.
 
@@ -67,6 +68,7 @@ def describe_node(
         generic_resources: the resources that the node offers besides CPU and memory.
         problems: the reasons why the node currently cannot start tasks.
         page_port: where the node serves the web page if it is a manager.
+        route_problem: the reason why the node cannot serve routes.
     """
     features = _features(data_path_address)
     return objects.NodeDescription(
@@ -91,4 +93,5 @@ def describe_node(
         data_path_key=data_path_key,
         routes=host_routes(),
         page_port=page_port,
+        route_problem=route_problem,
     )

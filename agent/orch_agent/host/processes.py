@@ -20,6 +20,7 @@ STOP_WAIT_S = 10.0
 # options.
 NETWORK_MODULE = "orch_network.netd"
 PROXY_MODULE = "orch_network.proxy.main"
+HAPROXY_MODULE = "orch_agent.ingress.launcher"
 
 
 class ChildProcess:
@@ -100,3 +101,8 @@ def network_command(*, root: Path, node: str) -> list[str]:
 def proxy_command(*, root: Path) -> list[str]:
     """Returns the command line of the proxy, which the keeper runs when the network process needs it."""
     return python_module(PROXY_MODULE, str(root / PROXY_DIRECTORY))
+
+
+def haproxy_command(*, directory: Path) -> list[str]:
+    """Returns the command line that starts HAProxy, which the keeper runs while the node has routes."""
+    return python_module(HAPROXY_MODULE, str(directory))

@@ -21,8 +21,8 @@ from orch_network.addresses import IPV4, IPV6, Family, format_address
 PortKey = tuple[str, str, int]
 _KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _LISTENING = "0A"
-#: Identifies the proxy's command line. Its listeners do not count as conflicts.
-_PROXY_MODULE = b"orch_network.proxy.main"
+#: These identify the command lines of the proxy, of orch's HAProxy and of the keeper, whose listeners are no conflicts.
+_OWN_COMMANDS = (b"orch_network.proxy.main", b"orch_agent.ingress.launcher", b"orch-routes.cfg")
 
 
 class PortReservations:
@@ -129,6 +129,11 @@ def find_port_owner(protocol: str, number: int) -> str:
     return "an unknown program"
 
 
+def is_listened_on(number: int) -> bool:
+    """Returns whether any socket listens on a TCP port. One that merely reserves a published port does not."""
+    return any(_sockets_at("tcp", number))
+
+
 def _open_files(pid: str) -> Iterable[str]:
     for fd in os.listdir(f"/proc/{pid}/fd"):
         with contextlib.suppress(OSError):  # the descriptor may have been closed
@@ -152,7 +157,8 @@ def _describe_process(pid: str) -> str:
     if int(pid) == os.getpid():
         return ""
     with open(f"/proc/{pid}/cmdline", "rb") as file:
-        if _PROXY_MODULE in file.read():
-            return ""
+        command = file.read()
+    if any(own in command for own in _OWN_COMMANDS):
+        return ""
     with open(f"/proc/{pid}/comm", encoding="utf-8", errors="replace") as file:
         return f"{file.read().strip()} (pid {pid})"

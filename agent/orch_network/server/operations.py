@@ -198,6 +198,14 @@ def _node_operations(controller: NetworkController, shutdown: Callable[[bool], N
         fields.done()
         return OperationResult({"holders": [_try_port(controller, key) for key in keys]})
 
+    def haproxy(message: dict[str, Any]) -> OperationResult:
+        # The agent has no channel to the keeper.
+        fields = Fields(message, "haproxy")
+        run = fields.boolean("run")
+        fields.done()
+        (controller.keeper.enable_process if run else controller.keeper.close_process)(limits.HAPROXY_PROCESS)
+        return _DONE
+
     def ping(message: dict[str, Any]) -> OperationResult:
         Fields(message, "ping").done()
         return _DONE
@@ -235,6 +243,7 @@ def _node_operations(controller: NetworkController, shutdown: Callable[[bool], N
         protocol.OP_KEY: get_key,
         protocol.OP_KEYS_SET: keys_set,
         protocol.OP_STATUS: get_status,
+        protocol.OP_HAPROXY: haproxy,
         protocol.OP_PING: ping,
         protocol.OP_STATS: get_stats,
         protocol.OP_RECONCILE: run_reconcile,

@@ -106,7 +106,9 @@ def test_a_node_that_leaves_during_a_renewal_tells_the_leader(tmp_path: Path, tu
             for _ in range(turns):
                 await asyncio.sleep(0)
             worker, network = Mock(controllers={}, is_offline=False), Mock(published=list)
-            await NodeShutdown(worker, client, Mock(), network).run(NODE_STOP_REASON_LEAVE, 1)
+            await NodeShutdown(worker, client, Mock(), network, AsyncMock(is_serving=False, close_ports=Mock())).run(
+                NODE_STOP_REASON_LEAVE, 1
+            )
             assert leader.has_left
 
     asyncio.run(scenario())

@@ -1,0 +1,186 @@
+"""HAProxy's configuration. It is the same for all routes, which live in maps and in servers added at run time."""
+
+from __future__ import annotations
+
+import os
+import zlib
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from orch_agent.ingress.launcher import CONFIG_FILE
+from orch_proto import defaults
+
+#: ``HOST/PATH/`` to ``BACKEND:SERVICE:REDIRECT:PREFIX_TO_STRIP``. The longest key wins.
+ROUTES_MAP: Final = "routes.map"
+#: The routed hosts. A wildcard does not apply to them, whatever their paths.
+HOSTS_MAP: Final = "hosts.map"
+SETTINGS_MAP: Final = "settings.map"
+TRUSTED_MAP: Final = "trusted.map"
+MAPS: Final = (SETTINGS_MAP, TRUSTED_MAP, ROUTES_MAP, HOSTS_MAP)
+CERTIFICATE_LIST: Final = "certificates.list"
+#: A buffer in HAProxy that the agent follows. A datagram socket would drop lines after a burst of ten.
+LOG_RING: Final = "events"
+#: Servers that are added at run time get no defaults, and without these they reuse no connections.
+SERVER_OPTIONS: Final = "pool-max-conn -1 pool-purge-delay 5s"
+#: The words of a line of the access log. "-" stands for a missing value. Only the target, which is last, is free text.
+ACCESS_FIELDS: Final = {
+    "client": "%[var(txn.client)]",
+    "backend": "%b",
+    "server": "%s",
+    "status": "%ST",
+    "bytes": "%B",
+    "duration_ms": "%Ta",
+    "method": "%HM",
+    "host": "%[var(txn.host)]",
+    "target": "%[var(txn.path)]",
+}
+_MAX_THREADS: Final = 8
+#: The longest chain of trusted proxies.
+_HOPS: Final = 4
+_FORWARDED: Final = "".join(
+    f"  http-request set-var(txn.client) req.hdr_ip(x-forwarded-for,-{hop}) if trusted\n" for hop in range(1, _HOPS + 1)
+)
+
+# Only messages at the level "debug" stay off the standard error.
+_HOLD: Final = """\
+local woken = {}
+core.register_action("hold", {"http-req"}, function(txn)
+  local backend, service = txn:get_var("txn.route"):match("([^:]*):([^:]*)")
+  local deadline = txn.f:date(0, "ms") + HOLD_MS
+  while txn.c:nbsrv(backend) == 0 and txn.f:date(0, "ms") < deadline do
+    if woken[service] ~= core.now().sec then
+      woken[service] = core.now().sec
+      core.log(core.debug, "wake " .. service)
+    end
+    core.msleep(25)
+  end
+end)
+"""
+
+_MAIN: Final = rf"""
+global
+  fd-hard-limit 50000
+  hard-stop-after 1h
+  stats socket "$RUNTIME_SOCKET" level admin
+  stats timeout 1h
+  default-path origin "$DIRECTORY"
+  lua-load-per-thread "$DIRECTORY/hold.lua"
+  log ring@{LOG_RING} local0
+  ssl-default-bind-options ssl-min-ver TLSv1.2
+
+ring {LOG_RING}
+  format raw
+  maxlen 4096
+  size 1048576
+
+defaults clients
+  mode http
+  timeout client 2m
+  timeout client-fin 30s
+  timeout http-request 30s
+  option idle-close-on-response
+
+frontend web from clients
+  bind "$HTTP_SOCKETS"
+  bind "$HTTPS_SOCKETS" ssl crt-list {CERTIFICATE_LIST} strict-sni alpn h2,http/1.1
+  bind "$SUCCESSOR_SOCKET" accept-proxy
+  log ring@{LOG_RING} len 4096 local0 notice
+  log-format "access {" ".join(ACCESS_FIELDS.values())}"
+  acl trusted var(txn.client),map_ip({TRUSTED_MAP}) -m found
+  acl challenge path_reg ^/[.]well-known/acme-challenge/[-_A-Za-z0-9]{{22,128}}$
+
+  # After a reload, the old process cannot be updated. It passes the requests of its clients on to the new one.
+  http-request set-log-level silent
+  http-request allow if {{ stopping }}
+
+  http-request set-log-level notice if {{ str(access_log),map({SETTINGS_MAP}) -m found }}
+  http-request set-var(txn.client) src
+  http-request set-var(txn.proto) str(http)
+  http-request set-var(txn.proto) str(https) if {{ dst_port "$HTTPS_PORT" }}
+  http-request set-var(txn.proto) req.hdr(x-forwarded-proto,-1),lower \
+if trusted {{ req.hdr(x-forwarded-proto,-1) -i http https }}
+{_FORWARDED}
+  http-request return status 400 content-type text/plain string "invalid host\n" \
+unless {{ req.fhdr(host) -m reg ^[-.A-Za-z0-9]+(:[0-9]+)?$ }}
+  http-request set-var(txn.host) req.fhdr(host),field(1,:),lower,rtrim(.)
+  http-request set-var(txn.path) path
+  http-request set-var(txn.thumbprint) str(thumbprint),map({SETTINGS_MAP}) if challenge
+  http-request return status 200 content-type text/plain lf-string "%[path,field(4,/)].%[var(txn.thumbprint)]" \
+if {{ var(txn.thumbprint) -m found }}
+
+  http-request set-var(txn.key) var(txn.host)
+  http-request set-var(txn.key) var(txn.host),regsub(^[^.]+,*) unless {{ var(txn.host),map({HOSTS_MAP}) -m found }}
+  http-request set-var(txn.route) var(txn.key),concat(,txn.path,/),map_beg({ROUTES_MAP})
+  http-request return status 404 content-type text/plain string "no route for this host and path\n" \
+unless {{ var(txn.route) -m found }}
+  use_backend %[var(txn.route),field(1,:)] if {{ var(txn.route) -m found }}
+  default_backend successor
+
+defaults relay
+  mode http
+  timeout connect 5s
+  timeout server 1h
+
+backend successor from relay
+  server successor "unix@$DIRECTORY/successor.sock" send-proxy-v2 pool-max-conn 0
+
+# Redirects and holding happen in the route's backend, which therefore counts them.
+defaults route
+  mode http
+  balance roundrobin
+  http-reuse safe
+  retries 3
+  option redispatch 1
+  timeout connect 1s
+  timeout server 1h
+  timeout tunnel 1h
+  option srvtcpka
+  srvtcpka-idle 15s
+  srvtcpka-intvl 5s
+  srvtcpka-cnt 3
+  http-error status 503 content-type text/plain string "the service is not available; try again later\n" \
+hdr Retry-After 5 hdr Cache-Control no-store
+  acl redirects var(txn.route),field(3,:) -m len 1:
+  acl strips var(txn.route),field(4,:) -m len 1:
+  http-request redirect prefix https://%[var(txn.host)] code 308 if !redirects {{ var(txn.proto) -m str http }}
+  http-request set-path "%[var(txn.route),field(4,:),concat(:,txn.path),regsub('^([^:]*):\\1/?',/)]" if strips
+  http-request redirect prefix https://%[var(txn.route),field(3,:)] code 308 if redirects
+  http-request del-header Forwarded
+  http-request del-header X-Forwarded -m beg
+  # Many frameworks do not tell "_" from "-".
+  http-request del-header X_Forwarded -m beg
+  http-request del-header X_Real_IP
+  http-request del-header X-Real_IP
+  http-request del-header X_Real-IP
+  http-request set-header X-Real-IP %[var(txn.client)]
+  http-request add-header X-Forwarded-For %[var(txn.client)]
+  http-request add-header X-Forwarded-Proto https
+  http-request add-header X-Forwarded-Host %[req.fhdr(host)]
+  http-request add-header X-Forwarded-Prefix %[var(txn.route),field(4,:)] if strips
+  http-request lua.hold if {{ be_name,nbsrv eq 0 }}
+""".replace("\\\n", "")
+
+
+def fixed_files(hold_ms: int = defaults.ROUTE_HOLD_MS) -> dict[str, str]:
+    """Returns the files that do not depend on the routes, by name."""
+    hold = _HOLD.replace("HOLD_MS", str(hold_ms))
+    threads = min(len(os.sched_getaffinity(0)), _MAX_THREADS)
+    checksum = zlib.crc32((hold + _MAIN).encode())
+    return {"hold.lua": hold, CONFIG_FILE: f"global\n  description {checksum}\n  nbthread {threads}\n{_MAIN}"}
+
+
+def backends_text(servers: Mapping[str, Iterable[tuple[str, str, int]]]) -> str:
+    """Returns the backends' part of the configuration, given the name, address and weight of each one's servers."""
+    return (
+        "".join(
+            f"backend {backend} from route\n"
+            + "".join(f"  server {name} {address} weight {weight} {SERVER_OPTIONS}\n" for name, address, weight in each)
+            for backend, each in servers.items()
+        )
+        + "global\n  quiet\n"
+    )  # Last, so that errors in the files are still printed.
+
+
+def lines_text(entries: Mapping[str, str]) -> str:
+    """Returns the content of a map, or of the list of certificates."""
+    return "".join(f"{key} {value}\n" for key, value in entries.items())

@@ -1,0 +1,120 @@
+"""Turns assignments into what HAProxy should have. Performs no I/O.
+
+Everything here ends up in runtime commands, where a semicolon or a newline starts another command. Whatever does not
+have the expected form is therefore left out, although the managers have checked it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from orch_agent.network.route_endpoints import RouteEndpoint
+from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard
+from orch_proto import dispatcher_pb2 as dispatcher
+from orch_proto.types_pb2 import Route
+
+MAX_WEIGHT: Final = 256
+_WORD: Final = re.compile(r"[-_A-Za-z0-9]{1,128}")
+_PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z ]+)-----\n(?:[A-Za-z0-9+/=]+\n)+-----END \1-----")
+#: A command must fit in HAProxy's buffer of 16 kB.
+_MAX_PEM_LENGTH: Final = 15_000
+_MAX_PATH_LENGTH: Final = 2048
+
+
+class RouteKey(NamedTuple):
+    """What a backend serves."""
+
+    service_id: str
+    host: str
+    path: str
+
+
+class ServerKey(NamedTuple):
+    """What a server stands for. All of it is in the server's name, from which a restarted agent reads it."""
+
+    service_id: str
+    task_id: str
+    spec_version: int
+    port: int
+
+    @property
+    def name(self) -> str:
+        """The server's name in HAProxy."""
+        return ".".join(map(str, self))
+
+    @classmethod
+    def parse(cls, name: str) -> ServerKey:
+        """Reads a name. Raises ValueError if it is not that of a server."""
+        service_id, task_id, version, port = name.split(".")
+        return cls(service_id, task_id, int(version), int(port))
+
+
+def valid_routes(service: dispatcher.ServiceEndpoints) -> dict[RouteKey, Route]:
+    """Returns the routes of a service that are safe to send to HAProxy."""
+    return {
+        RouteKey(service.service_id, route.host, route.path): route
+        for route in service.routes
+        if _WORD.fullmatch(service.service_id)
+        and is_valid_host(route.host)
+        and is_valid_path(route.path)
+        and len(route.path) <= _MAX_PATH_LENGTH
+        and (is_valid_host(route.redirect) and not is_wildcard(route.redirect) if route.redirect else route.port)
+    }
+
+
+def valid_endpoints(endpoints: Sequence[RouteEndpoint]) -> list[RouteEndpoint]:
+    """Returns the tasks whose IDs are safe to send to HAProxy."""
+    return [endpoint for endpoint in endpoints if _WORD.fullmatch(endpoint.task_id)]
+
+
+def weights(endpoints: Sequence[RouteEndpoint], canary: dispatcher.CanaryShare | None) -> dict[str, int]:
+    """Returns the weights of the tasks that get requests, by ID. Those on silent nodes only do if there is no other."""
+    usable = [endpoint for endpoint in endpoints if not endpoint.is_silent] or endpoints
+    new = [each.task_id for each in usable if canary is not None and each.spec_version == canary.spec_version]
+    old = [each.task_id for each in usable if canary is None or each.spec_version != canary.spec_version]
+    if canary is None or not new or not old:
+        return dict.fromkeys(new + old, 1)
+    if not 0 < canary.traffic < 1:
+        return dict.fromkeys(new if canary.traffic >= 1 else old, 1)
+    # Weights are small integers, so the total of each group is rounded, rather than the weight of each task.
+    light, heavy, ratio = new, old, canary.traffic / (1 - canary.traffic)
+    if ratio * len(heavy) > len(light):
+        light, heavy, ratio = old, new, 1 / ratio
+    light_total = max(1, int(MAX_WEIGHT * len(heavy) * ratio))
+    heavy_total = round(min(MAX_WEIGHT * len(heavy), light_total / ratio))
+    return {
+        task_id: weight
+        for group, total in ((light, light_total), (heavy, heavy_total))
+        for index, task_id in enumerate(sorted(group))
+        if (weight := (total + index) // len(group))
+    }
+
+
+def settings(ingress: dispatcher.AssignedIngress) -> dict[str, str]:
+    """Returns the entries of the map of settings."""
+    entries = {"access_log": "on"} if ingress.access_log else {}
+    return entries | ({"thumbprint": ingress.acme_thumbprint} if _WORD.fullmatch(ingress.acme_thumbprint) else {})
+
+
+def trusted_ranges(ingress: dispatcher.AssignedIngress) -> dict[str, str]:
+    """Returns the entries of the map of trusted proxies."""
+    entries = {}
+    for text in ingress.trusted_proxies:
+        with suppress(ValueError):
+            if "%" not in text:  # any text may follow as an IPv6 zone
+                entries[str(ipaddress.ip_network(text, strict=False))] = "on"
+    return entries
+
+
+def certificate_file(host: str, pem: bytes) -> tuple[str, str] | None:
+    """Returns a file name that depends on the content, and the PEM blocks alone. None if they cannot be sent."""
+    text = "\n".join(filter(None, map(str.strip, pem.decode("ascii", "replace").splitlines())))
+    text = "".join(f"{block[0]}\n" for block in _PEM_BLOCK.finditer(text))
+    if not is_valid_host(host) or not 0 < len(text) <= _MAX_PEM_LENGTH:
+        return None
+    return f"{hashlib.sha256((host + text).encode()).hexdigest()[:32]}.pem", text

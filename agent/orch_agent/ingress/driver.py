@@ -1,0 +1,339 @@
+"""Changes one running HAProxy by differences, and keeps its files equal to what it has accepted.
+
+The driver starts by reading HAProxy's state, and lasts as long as its connection. After any failure, a new driver
+reads the state again. Since the files hold only what HAProxy has accepted, it can always restart from them.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+
+from orch_agent.errors import CommandRefused
+from orch_agent.ingress import config, desired
+from orch_agent.ingress.desired import RouteKey, ServerKey
+from orch_agent.ingress.launcher import BACKENDS_FILE
+from orch_agent.ingress.process import HaproxyFiles
+from orch_agent.ingress.reports import COUNTERS, Sample
+from orch_agent.ingress.runtime_api import RuntimeApi
+from orch_agent.network.route_endpoints import RouteEndpoint
+from orch_proto import defaults
+from orch_proto import dispatcher_pb2 as dispatcher
+from orch_proto.types_pb2 import Route
+from orch_support import loggers
+
+log = loggers.get("ingress")
+_ROUTE_ROW: Final = "BACKEND"
+
+
+class RouteTargets(Protocol):
+    """The way to the tasks; see `orch_agent.network.sync.NetworkSync`."""
+
+    def route_endpoints(self, service_id: str) -> Sequence[RouteEndpoint]:
+        """Returns the tasks of a service that may get new requests."""
+
+    async def set_route_targets(
+        self, service_id: str, targets: Collection[tuple[str, int]]
+    ) -> dict[tuple[str, int], str]:
+        """Replaces the (task ID, port) pairs of a service that HAProxy can connect to, and returns their addresses."""
+
+
+@dataclass(slots=True)
+class Server:
+    """A server that exists in HAProxy."""
+
+    address: str
+    #: 0 while it is disabled.
+    weight: int = 0
+    is_silent: bool = False
+
+
+@dataclass(slots=True)
+class Backend:
+    """A backend that has a route, or still has servers or requests."""
+
+    name: str
+    #: None if the route was removed before this driver started.
+    route: RouteKey | None = None
+    servers: dict[ServerKey, Server] = field(default_factory=dict)
+    #: The servers that are to be deleted.
+    retiring: set[ServerKey] = field(default_factory=set)
+    #: When the route was removed, or None.
+    removed_at_s: float | None = None
+
+
+class Driver:
+    """The state of one HAProxy process.
+
+    Args:
+        api: the connection to it.
+        files: its files.
+        network: provides the servers' addresses.
+        counted: the counters that have been reported for this process, by backend and row.
+        on_final: gets the last sample of each server and route.
+    """
+
+    def __init__(
+        self,
+        api: RuntimeApi,
+        files: HaproxyFiles,
+        network: RouteTargets,
+        counted: dict[tuple[str, str], Counter[str]],
+        on_final: Callable[[Sample], None],
+    ) -> None:
+        self.api = api
+        self._files = files
+        self._network = network
+        self._counted = counted
+        self._on_final = on_final
+        #: The backends that are in use, by name, and the names of the others.
+        self.backends: dict[str, Backend] = {}
+        self.free: list[str] = []
+        #: The backends of each service, including those of removed routes.
+        self.by_service: dict[str, dict[str, Backend]] = {}
+        #: The services that have something to retire.
+        self.retiring: set[str] = set()
+        self._maps: dict[str, dict[str, str]] = {}
+        self._routes_of_host: Counter[str] = Counter()
+        #: The file names of each host's certificates. There are two while one is replaced.
+        self.certificates: dict[str, list[str]] = {}
+        self._changed_files: set[str] = set()
+
+    async def read(self) -> None:
+        """Reads the state from HAProxy."""
+        for name in config.MAPS:
+            self._maps[name] = {key: value for _, key, value in await self.api.rows(f"show map {name}")}
+        for name, host in await self.api.rows(f"show ssl crt-list {config.CERTIFICATE_LIST}"):
+            self.certificates.setdefault(host, []).append(name)
+        for key, value in self._maps[config.ROUTES_MAP].items():
+            (name, service_id, *_), host = value.split(":"), key.partition("/")[0]
+            self._use(name, service_id).route = RouteKey(service_id, host, key[len(host) : -1])
+            self._routes_of_host[host] += 1
+        for words in (await self.api.rows("show servers state"))[1:]:
+            if words[1] != "successor":
+                key, host = ServerKey.parse(words[3]), f"[{words[4]}]" if ":" in words[4] else words[4]
+                weight = int(words[7]) if words[6] == "0" else 0
+                self._use(words[1], key.service_id).servers[key] = Server(f"{host}:{words[18]}", weight)
+        names = [name for (name,) in await self.api.rows("show backend") if name[1:].isdecimal()]
+        self.free = [name for name in names if name not in self.backends]
+        hosts = dict.fromkeys(self._routes_of_host, "on")
+        await self.set_map(config.HOSTS_MAP, hosts)
+        self._changed_files = {*config.MAPS, config.CERTIFICATE_LIST, BACKENDS_FILE}
+
+    def _use(self, name: str, service_id: str) -> Backend:
+        backend = self.backends.setdefault(name, Backend(name))
+        self.by_service.setdefault(service_id, {})[name] = backend
+        return backend
+
+    def save(self, extra_backends: int = 0) -> None:
+        """Writes the files that have changed. Extra backends take effect with the next reload."""
+        changed, self._changed_files = self._changed_files, set()
+        if extra_backends or BACKENDS_FILE in changed:
+            count = len(self.backends) + len(self.free) + extra_backends
+            servers: dict[str, list[tuple[str, str, int]]] = {f"b{number}": [] for number in range(count)}
+            for name, backend in self.backends.items():
+                servers[name] = [(key.name, it.address, it.weight) for key, it in backend.servers.items() if it.weight]
+            self._files.write(BACKENDS_FILE, config.backends_text(servers))
+        for name in changed & self._maps.keys():
+            self._files.write(name, config.lines_text(self._maps[name]))
+        if config.CERTIFICATE_LIST in changed:
+            hosts = {name: host for host, names in self.certificates.items() for name in names}
+            self._files.write(config.CERTIFICATE_LIST, config.lines_text(hosts))
+            self._files.keep_certificates(hosts)
+
+    # ---- maps and certificates ---------------------------------------------------------------------
+
+    async def set_map(self, name: str, entries: Mapping[str, str]) -> None:
+        """Makes a map hold exactly these entries."""
+        for key in [*entries, *(self._maps[name].keys() - entries.keys())]:
+            await self._set_entry(name, key, entries.get(key))
+
+    async def _set_entry(self, name: str, key: str, value: str | None) -> None:
+        entries = self._maps[name]
+        if entries.get(key) == value:
+            return
+        if value is None:
+            await self.api.do(f"del map {name} {key}")
+            del entries[key]
+        else:
+            await self.api.do(f"{'set' if key in entries else 'add'} map {name} {key} {value}")
+            entries[key] = value
+        self._changed_files.add(name)
+
+    async def set_certificate(self, host: str, pem: bytes | None) -> None:
+        """Adds, replaces or removes a host's certificate. If HAProxy refuses the new one, the old one stays."""
+        names, name = self.certificates.setdefault(host, []), ""
+        try:
+            if pem is not None:
+                if (file := desired.certificate_file(host, pem)) is None:
+                    raise CommandRefused("it is not PEM, or is too large")  # noqa: TRY301
+                name, text = file
+                if name not in names:
+                    await self._add_certificate(host, name, text)
+                    names.append(name)
+                elif not self._files.has(name):
+                    self._files.write(name, text)
+        except CommandRefused as error:
+            log.warning("ingress.certificate_refused", host=host, why=str(error))
+            return
+        for old in [each for each in names if each != name]:
+            await self.api.do(f"del ssl crt-list {config.CERTIFICATE_LIST} {old}", "deleted")
+            await self.api.do(f"del ssl cert {old}", "deleted")
+            names.remove(old)
+            self._changed_files.add(config.CERTIFICATE_LIST)
+        if not names:
+            del self.certificates[host]
+
+    async def _add_certificate(self, host: str, name: str, text: str) -> None:
+        self._files.write(name, text)
+        self._changed_files.add(config.CERTIFICATE_LIST)
+        await self.api.ask(f"new ssl cert {name}")  # it may be left over from an interrupted attempt
+        try:
+            await self.api.do(f"set ssl cert {name} <<\n{text}", "Transaction")
+            await self.api.do(f"commit ssl cert {name}", "Success")
+            # Naming the host keeps a certificate from being served for its other names, which may be another stack's.
+            await self.api.do(f"add ssl crt-list {config.CERTIFICATE_LIST} <<\n{name} {host}\n", "Success")
+        except CommandRefused:
+            await self.api.ask(f"abort ssl cert {name}")
+            await self.api.ask(f"del ssl cert {name}")
+            raise
+
+    # ---- routes and servers ------------------------------------------------------------------------
+
+    def missing_backends(self, routes: Collection[RouteKey], service_id: str) -> int:
+        """Returns how many more backends a service needs for its routes."""
+        return len(set(routes) - {backend.route for backend in self.by_service.get(service_id, {}).values()})
+
+    async def set_service(
+        self, service_id: str, routes: Mapping[RouteKey, Route], canary: dispatcher.CanaryShare | None
+    ) -> None:
+        """Applies a service's routes and tasks. There must be enough free backends."""
+        present = {backend.route for backend in self.by_service.get(service_id, {}).values()}
+        for key in routes.keys() - present:
+            backend = self._use(self.free.pop(0), service_id)
+            await self.samples(backend)  # HAProxy cannot reset the counters of the previous route
+            backend.route = key
+        endpoints = desired.valid_endpoints(self._network.route_endpoints(service_id))
+        ports = {route.port for route in routes.values() if not route.redirect}
+        wanted = [(endpoint.task_id, port) for endpoint in endpoints for port in ports]
+        addresses = await self._network.set_route_targets(service_id, [*self._targets(service_id), *wanted])
+        for backend in self.by_service.get(service_id, {}).values():
+            route = routes.get(backend.route) if backend.route else None
+            port = route.port if route is not None and not route.redirect else 0
+            reachable = [endpoint for endpoint in endpoints if (endpoint.task_id, port) in addresses]
+            weights = desired.weights(reachable, canary)
+            servers = {
+                ServerKey(service_id, each.task_id, each.spec_version, port): Server(
+                    addresses[each.task_id, port], weights.get(each.task_id, 0), each.is_silent
+                )
+                for each in reachable
+            }
+            # A request finds servers as soon as it finds the route, and for as long.
+            for server_key, server in sorted(servers.items(), key=lambda item: not item[1].weight):
+                await self._set_server(backend, server_key, server)
+            await self._set_route(backend, route)
+            backend.retiring = backend.servers.keys() - servers.keys()
+            for server_key in backend.retiring:
+                await self._set_server(backend, server_key, Server(backend.servers[server_key].address))
+            if backend.retiring or route is None:
+                self.retiring.add(service_id)
+
+    def _targets(self, service_id: str) -> set[tuple[str, int]]:
+        backends = self.by_service.get(service_id, {}).values()
+        return {(key.task_id, key.port) for backend in backends for key in backend.servers}
+
+    async def _set_route(self, backend: Backend, route: Route | None) -> None:
+        backend.removed_at_s = None if route is not None else backend.removed_at_s or time.monotonic()
+        if backend.route is None:
+            return
+        service_id, host, path = backend.route
+        key = f"{host}{path}/"
+        old = self._maps[config.ROUTES_MAP].get(key)
+        if route is not None:
+            value = f"{backend.name}:{service_id}:{route.redirect}:{path if route.strip_path else ''}"
+            await self._set_entry(config.ROUTES_MAP, key, value)
+            self._routes_of_host[host] += old is None
+        elif old is not None and old.startswith(f"{backend.name}:"):  # otherwise another service has taken it over
+            await self._set_entry(config.ROUTES_MAP, key, None)
+            self._routes_of_host -= Counter([host])
+        await self._set_entry(config.HOSTS_MAP, host, "on" if self._routes_of_host[host] else None)
+
+    async def _set_server(self, backend: Backend, key: ServerKey, new: Server) -> None:
+        name, old = f"{backend.name}/{key.name}", backend.servers.get(key)
+        if old == new:
+            return
+        if old is None:
+            await self.api.do(f"add server {name} {new.address} {config.SERVER_OPTIONS}", "New server")
+            self._counted.pop((backend.name, key.name), None)
+            old = Server(new.address)
+        if old.address != new.address:
+            host, _, port = new.address.rpartition(":")
+            await self.api.do(f"set server {name} addr {host.strip('[]')} port {port}", "change")
+        is_cut = new.is_silent and not old.is_silent
+        if is_cut or (old.weight and not new.weight):
+            await self.api.do(f"disable server {name}")
+        if is_cut:
+            await self.api.do(f"shutdown sessions server {name}")  # they would hang until the node returns
+        if new.weight:
+            await self.api.do(f"set weight {name} {new.weight}")
+            await self.api.do(f"enable server {name}")
+        backend.servers[key] = new
+        self._changed_files.add(BACKENDS_FILE)
+
+    async def retire(self, service_id: str) -> None:
+        """Deletes the servers and frees the backends that are no longer wanted, if their requests have ended."""
+        backends, targets = self.by_service.get(service_id, {}), self._targets(service_id)
+        for backend in [each for each in backends.values() if each.retiring or each.removed_at_s]:
+            rows = await self.api.stat(backend.name)
+            for key in list(backend.retiring):
+                await self._retire_server(backend, key, rows[key.name])
+            if backend.removed_at_s and not backend.servers and rows[_ROUTE_ROW]["scur"] == "0":
+                self._report_final(backend, None, rows[_ROUTE_ROW])
+                del backends[backend.name], self.backends[backend.name]
+                self.free.append(backend.name)
+        if (remaining := self._targets(service_id)) != targets:
+            await self._network.set_route_targets(service_id, remaining)
+        if not any(backend.retiring or backend.removed_at_s for backend in backends.values()):
+            self.retiring.discard(service_id)
+        if not backends:
+            self.by_service.pop(service_id, None)
+
+    async def _retire_server(self, backend: Backend, key: ServerKey, row: Mapping[str, str]) -> None:
+        name = f"{backend.name}/{key.name}"
+        if row["scur"] == "0" and "deleted" in await self.api.ask(f"del server {name}"):
+            self._report_final(backend, key, row)
+            del backend.servers[key]
+            backend.retiring.remove(key)
+            self._counted.pop((backend.name, key.name), None)
+        elif (
+            backend.removed_at_s
+            and time.monotonic() - backend.removed_at_s > defaults.ROUTE_HOLD_MS / 1000
+            and row["scur"] != "0"
+        ):
+            await self.api.do(f"shutdown sessions server {name}")  # the task may keep a WebSocket open for ever
+        else:
+            # Connections that were busy have returned to the pool, and would hold up the task's drain. Disabling the
+            # server again closes them.
+            for command in (f"set weight {name} 0", f"enable server {name}", f"disable server {name}"):
+                await self.api.do(command)
+
+    # ---- counters ----------------------------------------------------------------------------------
+
+    async def samples(self, backend: Backend) -> list[Sample]:
+        """Returns the samples of a backend and its servers."""
+        rows = await self.api.stat(backend.name)
+        found = (self._sample(backend, key, rows[key.name if key else _ROUTE_ROW]) for key in (None, *backend.servers))
+        return [sample for sample in found if sample is not None]
+
+    def _sample(self, backend: Backend, server: ServerKey | None, row: Mapping[str, str]) -> Sample | None:
+        now = Counter({name: int(row[name] or 0) for name in COUNTERS})
+        key = (backend.name, server.name if server else _ROUTE_ROW)
+        before, self._counted[key] = self._counted.get(key, Counter()), now
+        return Sample(backend.route, server, now - before, row) if backend.route else None
+
+    def _report_final(self, backend: Backend, server: ServerKey | None, row: Mapping[str, str]) -> None:
+        if (sample := self._sample(backend, server, row)) is not None:
+            self._on_final(sample)

@@ -1,0 +1,104 @@
+"""Becomes HAProxy: ``python -m orch_agent.ingress.launcher DIRECTORY``.
+
+The keeper runs this as root and holds the ports, so connections wait while HAProxy restarts. HAProxy gets all its
+sockets as descriptors, and can read its directory but not change it.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import socket
+import sys
+from pathlib import Path
+from typing import Final
+
+from orch_kernel import process
+from orch_kernel.fdstore import FdStore
+
+LAUNCH_FILE: Final = "launch.json"
+#: `orch_network.host.port_reservations` recognises the process by this name.
+CONFIG_FILE: Final = "orch-routes.cfg"
+BACKENDS_FILE: Final = "backends.cfg"
+RUNTIME_SOCKET: Final = "runtime.sock"
+_BACKLOG: Final = 4096
+
+
+def bind_port(port: int) -> list[socket.socket]:
+    """Binds a port once for each address family, so that IPv4 clients do not appear with IPv6 addresses.
+
+    Raises:
+        OSError: the port is in use.
+    """
+    sockets: list[socket.socket] = []
+    try:
+        for family in (socket.AF_INET, socket.AF_INET6):
+            sockets.append(sock := socket.socket(family))
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if family == socket.AF_INET6:
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            sock.bind(("", port))
+    except OSError as error:
+        if error.errno != errno.EAFNOSUPPORT:
+            for sock in sockets:
+                sock.close()
+            raise
+    return sockets
+
+
+def _listen(sock: socket.socket) -> int:
+    sock.listen(_BACKLOG)
+    return sock.detach()
+
+
+def _listen_at(name: str, owner: int) -> list[int]:
+    Path(name).unlink(missing_ok=True)
+    sock = socket.socket(socket.AF_UNIX)
+    sock.bind(name)
+    os.chown(name, owner, -1)
+    return [_listen(sock)]
+
+
+def _drop_privileges(user_id: int, group_id: int) -> None:
+    if os.geteuid() == 0:
+        process.drop_bounding(0, int(Path("/proc/sys/kernel/cap_last_cap").read_bytes()))
+        os.setgroups([])
+        os.setresgid(group_id, group_id, group_id)
+        os.setresuid(user_id, user_id, user_id)
+        process.set_capabilities(0, 0, 0)
+    process.prctl(process.PR_SET_NO_NEW_PRIVS, 1)
+
+
+def main(directory: str) -> None:
+    """Opens the sockets, gives up all privileges and executes HAProxy."""
+    os.chdir(directory)
+    os.umask(0o077)
+    launch = json.loads(Path(LAUNCH_FILE).read_bytes())
+    keeper = FdStore.from_environment()
+    sockets = keeper.restore()
+    for name, port in zip(("HTTP_SOCKETS", "HTTPS_SOCKETS"), launch["ports"], strict=True):
+        if name not in sockets:
+            sockets[name] = [_listen(sock) for sock in bind_port(port)]
+            keeper.put(name, sockets[name])
+    sockets["SUCCESSOR_SOCKET"] = _listen_at("successor.sock", launch["user_id"])
+    sockets["RUNTIME_SOCKET"] = _listen_at(RUNTIME_SOCKET, os.geteuid())
+    # HAProxy's user may not be allowed to enter the directories above.
+    os.set_inheritable(fd := os.open(".", os.O_PATH), True)  # noqa: FBT003 -- the standard library's signature
+    os.chdir("/")
+    directory = f"/proc/self/fd/{fd}"
+    command = [launch["program"], "-W", "-f", f"{directory}/{CONFIG_FILE}", "-f", f"{directory}/{BACKENDS_FILE}"]
+    environment = {"DIRECTORY": directory, "HTTPS_PORT": str(launch["ports"][1])}
+    for name, descriptors in sockets.items():
+        environment[name] = ",".join(f"fd@{fd}" for fd in descriptors)
+        for fd in descriptors:
+            os.set_inheritable(fd, True)  # noqa: FBT003 -- the standard library's signature
+    _drop_privileges(launch["user_id"], launch["group_id"])
+    os.execve(command[0], command, environment)  # noqa: S606 -- only root can write the file
+
+
+if __name__ == "__main__":
+    try:
+        main(sys.argv[1])
+    except OSError as failure:
+        sys.exit(f"cannot start HAProxy: {failure}")

@@ -1,0 +1,50 @@
+"""What HAProxy reports about requests: counters, lines of the access log, and requests that wait for a task."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from orch_agent.ingress.desired import RouteKey, ServerKey
+
+#: The columns of ``show stat`` that only grow. Responses are counted when they end.
+COUNTERS: Final = (
+    *("stot", "bin", "bout", "econ", "eresp"),
+    *("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx", "hrsp_other"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """A row of ``show stat``."""
+
+    route: RouteKey
+    #: None for the route as a whole, which includes redirects, held requests and those that no task answered.
+    server: ServerKey | None
+    #: How much each of `COUNTERS` has grown since the previous sample of this row. Restarts need no attention.
+    increase: Mapping[str, int]
+    #: All columns as they are. ``scur`` is the number of requests in flight, including held ones and WebSockets.
+    row: Mapping[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """A finished request."""
+
+    route: RouteKey | None
+    server: ServerKey | None
+    #: The values of `orch_agent.ingress.config.ACCESS_FIELDS`. The client chooses some of them.
+    fields: Mapping[str, str]
+
+
+@dataclass(slots=True)
+class Observers:
+    """Callbacks, which run on the event loop."""
+
+    #: Gets the last sample of a server or a route, before it is deleted.
+    on_final: Callable[[Sample], None] = lambda _sample: None
+    #: Gets the ID of a service, about once a second while a request waits for one of its tasks.
+    on_wake: Callable[[str], None] = lambda _service_id: None
+    #: Only called while the access log is on.
+    on_access: Callable[[Access], None] = lambda _access: None

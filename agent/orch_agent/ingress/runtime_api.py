@@ -1,0 +1,97 @@
+"""A connection to HAProxy's runtime API. It ends with the process, so no command reaches a successor unnoticed."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from orch_agent.errors import CommandRefused, HaproxyError
+
+_PROMPT: Final = b"\n> "
+_TIMEOUT_S: Final = 10.0
+_MAX_ANSWER_BYTES: Final = 64 << 20
+
+
+class RuntimeApi:
+    """Sends commands, one at a time."""
+
+    def __init__(self, path: Path, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._path = path
+        self._follower: asyncio.Task[None] | None = None
+        self._reader = reader
+        self._writer = writer
+        credentials = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+        #: HAProxy's master process. This comes from the kernel, because root sends signals to it.
+        self.pid: int = struct.unpack("3i", credentials)[0]
+
+    @classmethod
+    async def connect(cls, path: Path) -> RuntimeApi | None:
+        """Returns a connection, or None if HAProxy is not running."""
+        try:
+            return cls(path, *await asyncio.open_unix_connection(path, limit=_MAX_ANSWER_BYTES))
+        except OSError:
+            return None
+
+    async def ask(self, command: str) -> str:
+        """Returns the answer to a command. The first must be ``prompt``, which keeps the connection open."""
+        try:
+            async with asyncio.timeout(_TIMEOUT_S):
+                self._writer.write(f"{command}\n".encode())
+                answer = await self._reader.readuntil(_PROMPT)
+        except (OSError, EOFError, asyncio.LimitOverrunError) as error:
+            self.close()
+            raise HaproxyError(f"HAProxy does not answer ({type(error).__name__})") from error
+        except asyncio.CancelledError:
+            self.close()  # the next command would get this answer
+            raise
+        return answer.removesuffix(_PROMPT).decode(errors="replace").lstrip("+ ").strip()
+
+    async def do(self, command: str, success: str = "") -> None:
+        """Runs a command whose answer is empty or contains `success`."""
+        answer = await self.ask(command)
+        if not (success in answer if success else not answer):
+            first_line = command.partition("\n")[0]  # a key may follow
+            raise CommandRefused(f"HAProxy refused {first_line!r}: {' '.join(answer.split())}")
+
+    async def rows(self, command: str) -> list[list[str]]:
+        """Returns the words of each line of an answer, without the comments."""
+        return [line.split() for line in (await self.ask(command)).splitlines() if line and not line.startswith("#")]
+
+    async def info(self) -> dict[str, str]:
+        """Returns the fields of ``show info``."""
+        return {words[0].rstrip(":"): " ".join(words[1:]) for words in await self.rows("show info")}
+
+    async def stat(self, backend: str) -> dict[str, dict[str, str]]:
+        """Returns the rows of ``show stat`` for a backend and its servers, by name. The backend's is "BACKEND"."""
+        header, *lines = (await self.ask(f"show stat {backend} 6 -1")).splitlines()
+        rows = (dict(zip(header.split(","), line.split(","), strict=False)) for line in lines)
+        return {row["svname"]: row for row in rows}
+
+    async def follow(self, ring: str, on_line: Callable[[str], None]) -> None:
+        """Passes on each new line of a ring buffer, through a second connection, until `close`."""
+        reader, writer = await asyncio.open_unix_connection(self._path)
+        writer.write(f"show events {ring} -w -n\n".encode())
+
+        async def read() -> None:
+            with suppress(OSError, ValueError):
+                async for line in reader:
+                    on_line(line.decode(errors="replace").strip())
+
+        self._follower = asyncio.create_task(read())
+        self._follower.add_done_callback(lambda _task: writer.close())
+
+    @property
+    def is_following(self) -> bool:
+        """Whether the connection that `follow` opened still exists."""
+        return self._follower is not None and not self._follower.done()
+
+    def close(self) -> None:
+        """Closes the connections."""
+        if self._follower is not None:
+            self._follower.cancel()
+        self._writer.close()

@@ -1,0 +1,283 @@
+"""Serving routes with a real HAProxy."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import signal
+import socket
+import ssl
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from orch_agent.ingress.desired import RouteKey
+from orch_agent.ingress.process import port_holder
+from orch_agent.network.route_endpoints import RouteEndpoint
+from orch_proto import dispatcher_pb2 as dispatcher
+from orch_proto.objects_pb2 import HostCertificate
+from orch_proto.types_pb2 import Route
+from polling import until
+from unit.agent.haproxy_rig import Rig, certificate_pem, installed, read_head, running
+
+UPGRADE = {"Connection": "upgrade", "Upgrade": "websocket", "Sec-WebSocket-Key": "a" * 22 + "=="}
+
+
+def route(name: str, **fields: Any) -> Route:
+    host, slash, path = name.partition("/")
+    return Route(host=host, path=slash + path, port=0 if "redirect" in fields else 80, **fields)
+
+
+SHOP = route("shop.test")
+
+
+def with_rig(**options: Any) -> Callable[[Callable[[Rig], Awaitable[None]]], Callable[..., None]]:
+    def decorate(test: Callable[[Rig], Awaitable[None]]) -> Callable[..., None]:
+        async def run(directory: Path) -> None:
+            async with running(directory, **options) as rig:
+                await test(rig)
+
+        @functools.wraps(test)
+        def wrapper(tmp_path_factory: pytest.TempPathFactory) -> None:
+            asyncio.run(run(tmp_path_factory.mktemp("h")))  # a socket's path must be short
+
+        del wrapper.__wrapped__
+        return wrapper
+
+    return decorate
+
+
+@with_rig()
+async def test_routing(rig: Rig) -> None:
+    """The longest prefix of whole segments wins, and a wildcard covers one label of hosts that have no route."""
+    await rig.assign("web", SHOP, route("www.shop.test", redirect="shop.test"), tasks=["web"])
+    deep = route("shop.test/a/b/c/d/e.f", strip_path=True)
+    await rig.assign("api", route("shop.test/api"), deep, route("own.shop.test/api"), tasks=["api"])
+    await rig.assign("any", route("*.shop.test"), tasks=["any"])
+    for url, task, target in (
+        ("shop.test/", "web", "/"),
+        ("SHOP.test/apix", "web", "/apix"),
+        ("shop.test/api", "api", "/api"),
+        ("shop.test/api/x?y=/", "api", "/api/x?y=/"),
+        ("shop.test/a/b/c/d/e.f", "api", "/"),
+        ("shop.test/a/b/c/d/e.f?q", "api", "/?q"),
+        ("shop.test/a/b/c/d/e.f/g:h/a%20b/?q=1", "api", "/g:h/a%20b/?q=1"),
+        ("shop.test/a/b/c/d/exf", "web", "/a/b/c/d/exf"),
+        ("x.shop.test/api", "any", "/api"),
+    ):
+        seen = (await rig.ask(url)).seen
+        assert (seen["task"], seen["target"]) == (task, target), url
+    for url in ("www.shop.test/a?b=c", "http://www.shop.test/a?b=c", "http://shop.test/a?b=c"):
+        response = await rig.ask(url)
+        assert (response.status, response.headers["location"]) == (308, "https://shop.test/a?b=c")
+    for url in ("own.shop.test/", "http://other.test/", "http://x.y.shop.test/"):
+        assert (await rig.ask(url)).status == 404, url
+    assert (await rig.ask("shop.test/", {"Host": "shop.test:443"})).status == 200
+    for host in ("shop.test/api", "*.shop.test", "shop.test,x"):
+        assert (await rig.ask("shop.test/", {"Host": host})).status == 400
+    with pytest.raises((ssl.SSLError, ConnectionError)):
+        await rig.connect("other.test")
+
+
+@with_rig()
+async def test_forwarded_headers_and_settings(rig: Rig) -> None:
+    """Only trusted proxies may name the client and the protocol. Settings change without a reload."""
+    await rig.assign("web", SHOP, tasks=["web"])
+    worker, token = await rig.worker(), "t" * 43
+    forged = {"X-Forwarded-For": "192.0.2.9, 2001:db8::7, 10.1.1.1", "X-Forwarded-Proto": "https"}
+    forged |= dict.fromkeys(("Forwarded", "X-Real-IP", "X-Forwarded-Host", "X_Forwarded_For", "X-Forwarded-Ssl"), "x")
+    for address in ("127.0.0.1", "::1"):
+        assert (await (await rig.connect("shop.test", address=address)).ask("/", forged)).seen["headers"] == {
+            "host": "shop.test",
+            "content-length": "0",
+            "x-real-ip": address,
+            "x-forwarded-for": address,
+            "x-forwarded-proto": "https",
+            "x-forwarded-host": "shop.test",
+        }
+    assert (await rig.ask("http://shop.test/", forged)).status == 308
+    assert (await rig.ask(f"http://shop.test/.well-known/acme-challenge/{token}")).status == 308
+    rig.assigned.ingress = dispatcher.AssignedIngress(
+        acme_thumbprint="thumb-print", trusted_proxies=["127.0.0.1/32", "10.0.0.0/8"], access_log=True
+    )
+    await rig.ingress.apply([])
+    assert (await rig.ask("http://shop.test/a?secret", forged)).seen["headers"]["x-forwarded-for"] == "2001:db8::7"
+    assert (await rig.ask("http://shop.test/")).status == 308
+    assert (
+        await rig.ask(f"http://new.test/.well-known/acme-challenge/{token}")
+    ).body.decode() == f"{token}.thumb-print"
+    await until(lambda: len(rig.accesses) == 3)
+    (access,) = (each for each in rig.accesses if each.server)
+    assert access.route == RouteKey("web", "shop.test", "")
+    assert [access.fields[name] for name in ("client", "status", "target")] == ["2001:db8::7", "200", "/a"]
+    rig.assigned.ingress = dispatcher.AssignedIngress()
+    await rig.ingress.apply([])
+    assert (await rig.ask("http://shop.test/", forged)).status == 308
+    assert await rig.worker() == worker
+
+
+@with_rig()
+async def test_certificates(rig: Rig) -> None:
+    """A certificate serves only its host. One that HAProxy refuses harms nothing, not even a restart."""
+    await rig.assign("web", SHOP, route("b.test"), route("c.test"), tasks=["web"])
+    good = certificate_pem("b.test", "shop.test", "c.test", serial=2)
+    mismatched = good[: good.index(b"-----BEGIN PRIVATE")] + certificate_pem("x").partition(b"END CERTIFICATE-----")[2]
+    for pem in (good.replace(b"\n", b"\r\n\n"), mismatched, b"junk\n\nshutdown frontend web\n"):
+        rig.assigned.certificates["b.test"] = HostCertificate(pem=pem)
+        await rig.ingress.apply([])
+        assert [await rig.serial(host) for host in ("shop.test", "b.test", "c.test")] == [1, 2, 1]
+    await rig.assign("web", SHOP, route("b.test"), tasks=["web"])
+    assert len(list(rig.directory.glob("*.pem"))) == 2
+    assert not any(path.stat().st_mode & 0o027 for path in (rig.directory, *rig.directory.iterdir()))
+    await rig.stop_agent()
+    os.kill(await rig.worker(), signal.SIGKILL)
+    await until(lambda process=rig.process: rig.process is not process)
+    assert await rig.serial("b.test") == 2
+    assert (await rig.ask("shop.test/")).seen["task"] == "web"
+    with pytest.raises((ssl.SSLError, ConnectionError)):
+        await rig.connect("c.test")
+
+
+@with_rig()
+async def test_holding(rig: Rig) -> None:
+    """Requests wait for a task and ask for it. Redirects do neither."""
+    await rig.assign("web", SHOP)
+    assert (await rig.ask("http://shop.test/")).status == 308
+    assert not rig.woken
+    held = [asyncio.create_task(rig.ask("shop.test/", body=bytes(size))) for size in (0, 5 << 20)]
+    await until(lambda: rig.woken)
+    await rig.assign("web", SHOP, tasks=["t1"])
+    assert [response.seen["size"] for response in await asyncio.gather(*held)] == [0, 5 << 20]
+    assert set(rig.woken) == {"web"}
+
+
+@with_rig(hold_ms=50, backends=2)
+async def test_counters(rig: Rig) -> None:
+    """Every request counts once for its route, also when it got 503, and not for the next route of the backend."""
+    await rig.assign("keep", route("keep.test"))
+    await rig.assign("web", SHOP)
+    response = await rig.ask("shop.test/")
+    assert (response.status, response.headers["retry-after"]) == (503, "5")
+    await rig.assign("web", SHOP, tasks=["t1"])
+    await rig.ask("shop.test/")
+    samples = await rig.ingress.samples()
+    await rig.ask("shop.test/")
+    await rig.ask("http://shop.test/")
+    await rig.assign("web")
+    await until(lambda: len(rig.finals) == 2)
+    worker = await rig.worker()
+    await rig.assign("next", route("next.test"), tasks=["t2"])
+    counted = Counter[tuple[str, str, str]]()
+    for each in (*samples, *rig.finals, *await rig.ingress.samples()):
+        for name in ("hrsp_2xx", "hrsp_3xx", "hrsp_5xx"):
+            counted[each.route.host, each.server.task_id if each.server else "", name] += each.increase[name]
+    assert +counted == {
+        ("shop.test", "", "hrsp_2xx"): 2,
+        ("shop.test", "", "hrsp_3xx"): 1,
+        ("shop.test", "", "hrsp_5xx"): 1,
+        ("shop.test", "t1", "hrsp_2xx"): 2,
+    }
+    assert await rig.worker() == worker
+
+
+@with_rig()
+async def test_retiring(rig: Rig) -> None:
+    """A task that leaves finishes its request and then has no connection, also if the agent restarts meanwhile."""
+    await rig.assign("web", SHOP, tasks=["old"])
+    worker, client = await rig.worker(), await rig.connect("shop.test")
+    slow = asyncio.create_task(client.ask("/slow"))
+    await until(lambda: rig.waiting)
+    await rig.assign("web", SHOP, tasks=["new"])
+    await rig.restart_agent()
+    assert {(await rig.ask("shop.test/")).seen["task"] for _ in range(4)} == {"new"}
+    assert rig.targets["web"] == {("old", 80), ("new", 80)}
+    rig.release.set()
+    assert (await slow).seen["task"] == "old"
+    await until(lambda: not rig.connections["old"] and rig.targets["web"] == {("new", 80)})
+    assert (await client.ask()).seen["task"] == "new"
+    assert await rig.worker() == worker
+
+
+@with_rig()
+async def test_silent_node(rig: Rig) -> None:
+    """Requests to a task on a silent node end at once, and it gets no others while another task exists."""
+    await rig.assign("web", SHOP, tasks=["far"])
+    slow = asyncio.create_task(rig.ask("shop.test/slow"))
+    await until(lambda: rig.waiting)
+    await rig.assign("web", SHOP, tasks=[RouteEndpoint("far", 1, is_silent=True), "near"])
+    with suppress(EOFError, ConnectionError):
+        assert (await slow).status == 502
+    assert {(await rig.ask("shop.test/")).seen["task"] for _ in range(4)} == {"near"}
+    await rig.assign("web", SHOP, tasks=["far", "near"])
+    assert {(await rig.ask("shop.test/")).seen["task"] for _ in range(8)} == {"far", "near"}
+
+
+@with_rig()
+async def test_canary(rig: Rig) -> None:
+    """The canaries get their share."""
+    tasks = ["a", "b", "c", RouteEndpoint("new", 2)]
+    await rig.assign("web", SHOP, tasks=tasks, canary=dispatcher.CanaryShare(spec_version=2, traffic=0.1))
+    client = await rig.connect("shop.test")
+    assert 27 <= [(await client.ask()).seen["task"] for _ in range(300)].count("new") <= 33
+
+
+@with_rig(backends=1)
+async def test_reload(rig: Rig) -> None:
+    """After a reload for more backends, a WebSocket stays open and an idle client reaches the current tasks."""
+    await rig.assign("web", SHOP, tasks=["old"])
+    worker = await rig.worker()
+    idle, tunnel, stream = [await rig.connect("shop.test") for _ in range(3)]
+    assert (await idle.ask()).seen["task"] == "old"
+    assert (await tunnel.ask("/", UPGRADE)).status == 101
+    stream.writer.write(b"GET /stream HTTP/1.1\r\nHost: shop.test\r\n\r\n")
+    await read_head(stream.reader)
+    assert await stream.reader.readexactly(1) == b"{"
+    await rig.assign("more", route("a.test"), route("b.test"), tasks=["more"])
+    assert await rig.worker() != worker
+    await rig.assign("web", SHOP, tasks=["new"])
+    assert (await rig.ask("b.test/")).seen["task"] == "more"
+    seen = (await idle.ask()).seen
+    assert (seen["task"], seen["headers"]["x-real-ip"]) == ("new", "127.0.0.1")
+    tunnel.writer.write(b"x")
+    assert await tunnel.reader.readexactly(1) == b"x"
+
+
+@with_rig()
+async def test_life_cycle(rig: Rig) -> None:
+    """HAProxy runs without privileges, and only while there is a route. Its last requests finish."""
+    await rig.ingress.apply([])
+    assert rig.process is None
+    for _ in range(2):
+        await rig.assign("web", SHOP, tasks=["web"])
+        status = await asyncio.to_thread(Path(f"/proc/{await rig.worker()}/status").read_text)
+        assert all(line in status for line in ("NoNewPrivs:\t1", f"CapPrm:\t{0:016}", f"Uid:\t{installed().user_id}\t"))
+        await rig.ingress.check()
+        assert not rig.ingress.problem
+        rig.waiting, rig.release = 0, asyncio.Event()
+        slow = asyncio.create_task(rig.ask("shop.test/slow"))
+        await until(lambda: rig.waiting)
+        await rig.assign("web")
+        assert [port_holder(port) for port in rig.options.ports] == [None, None]
+        rig.release.set()
+        assert (await slow).status == 200
+        await until(lambda: rig.process is None and not rig.directory.exists())
+        assert not rig.targets["web"]
+
+
+@pytest.mark.long
+@with_rig()
+async def test_port_in_use(rig: Rig) -> None:
+    """The problem names the program, and routes are served once it has gone."""
+    with socket.create_server(("127.0.0.1", rig.options.ports[1])) as listener:
+        other = await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE, pass_fds=[listener.fileno()])
+    await rig.assign("web", SHOP, tasks=["web"])
+    assert f"port {rig.options.ports[1]} is used by cat (pid {other.pid})" in rig.ingress.problem
+    await other.communicate(b"\n")
+    await until(lambda: rig.ingress.is_serving and not rig.ingress.problem)
+    await rig.ingress.apply([])
+    assert (await rig.ask("shop.test/")).status == 200
