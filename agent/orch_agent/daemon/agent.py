@@ -464,11 +464,8 @@ class Agent:
         await self._session.run()
 
     def _serves_routes(self, call: RoutesServedCall) -> bool:
-        assigned = self._assigned_objects()
-        services = (assigned.services[key] for key in assigned.services.keys() & set(call.service_ids))
-        return (
-            served_digest((route for each in services for route in each.routes), assigned.certificates) == call.digest
-        )
+        routes = (route for key in set(call.service_ids) for route in self._ingress.served.get(key, ()))
+        return served_digest(routes, self._ingress.certificates) == call.digest
 
     def _data_path_changed(self, local_node: LocalNode) -> None:
         self._network.set_local_node(local_node)

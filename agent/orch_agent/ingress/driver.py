@@ -114,9 +114,9 @@ class Driver:
             self._routes_of_host[host] += 1
         for words in (await self.api.rows("show servers state"))[1:]:
             if words[1] != "successor":
-                key, host = ServerKey.parse(words[3]), f"[{words[4]}]" if ":" in words[4] else words[4]
+                server, host = ServerKey.parse(words[3]), f"[{words[4]}]" if ":" in words[4] else words[4]
                 weight = int(words[7]) if words[6] == "0" else 0
-                self._use(words[1], key.service_id).servers[key] = Server(f"{host}:{words[18]}", weight)
+                self._use(words[1], server.service_id).servers[server] = Server(f"{host}:{words[18]}", weight)
         names = [name for (name,) in await self.api.rows("show backend") if name[1:].isdecimal()]
         self.free = [name for name in names if name not in self.backends]
         hosts = dict.fromkeys(self._routes_of_host, "on")

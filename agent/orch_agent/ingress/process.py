@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from orch_agent.errors import CannotServe
+from orch_agent.host.haproxy_account import haproxy_account
 from orch_agent.ingress import config
-from orch_agent.ingress.account import haproxy_account
 from orch_agent.ingress.launcher import BACKENDS_FILE, LAUNCH_FILE, bind_port
 from orch_network.host.port_reservations import find_port_owner, is_listened_on
 from orch_support.state_files import replacing

@@ -37,6 +37,7 @@ _RETRY_S: Final = 0.2
 _POLL_S: Final = 0.02
 #: An HAProxy that has not answered for this long is started afresh. An assignment waits for it half as long.
 _START_S: Final = 20.0
+_RELOAD_RETRY_S: Final = 300.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,13 +87,15 @@ class Ingress:
         self._has_assignments = False
         self._routed: set[str] = set()
         self._changed: set[str] = set()
-        self._certificates: dict[str, HostCertificate] = {}
+        #: The certificates that have been sent to HAProxy, by host.
+        self.certificates: dict[str, HostCertificate] = {}
         self._is_closed = False
         self._is_enabled: bool | None = None
         self._silent_since_s: float | None = None
-        self._reloaded_at_s = -_START_S
-        self._reloaded_worker: str | None = None
+        self._no_reload_until_s = 0.0
         self._has_failed = False
+        #: The routes that HAProxy has, by service.
+        self.served: dict[str, list[Route]] = {}
         #: The process that `_counted` describes. None for one that has counted for an earlier agent.
         self._worker = None if self._files.has(LAUNCH_FILE) else ""
         self._counted: dict[tuple[str, str], Counter[str]] = {}
@@ -222,7 +225,7 @@ class Ingress:
         assigned, changed = self._assigned(), {key: self._routes(key) for key in self._changed}
         if (missing := sum(driver.missing_backends(routes, key) for key, routes in changed.items())) > len(driver.free):
             driver.save(extra_backends=max(missing, len(driver.backends)))
-            if self._reload(driver, "more routes"):
+            if await self._reload(driver, "more routes"):
                 return False
         self._changed = set()
         if assigned.ingress is not None:
@@ -230,9 +233,9 @@ class Ingress:
             await driver.set_map(config.TRUSTED_MAP, desired.trusted_ranges(assigned.ingress))
         certificates = dict(assigned.certificates)
         for host in certificates.keys() | driver.certificates.keys():
-            if (new := certificates.get(host)) is None or new is not self._certificates.get(host):
+            if (new := certificates.get(host)) is None or new is not self.certificates.get(host):
                 await driver.set_certificate(host, None if new is None else new.pem)
-        self._certificates = certificates
+        self.certificates = certificates
         # A route that moves to another service is added there before it is removed here.
         for service_id, routes in sorted(changed.items(), key=lambda item: -driver.missing_backends(item[1], item[0])):
             if driver.missing_backends(routes, service_id) > len(driver.free):
@@ -241,6 +244,9 @@ class Ingress:
             service = assigned.services.get(service_id)
             canary = service.canary if service is not None and service.HasField("canary") else None
             await driver.set_service(service_id, routes, canary)
+            self.served[service_id] = list(routes.values())
+            if not routes:
+                del self.served[service_id]
         driver.save()  # before any address is given up
         for service_id in list(driver.retiring):
             await driver.retire(service_id)
@@ -294,7 +300,7 @@ class Ingress:
         log.info("ingress.connected", version=info["Version"], pid=info["Pid"], routes=len(driver.backends))
         self._driver, self._worker, self._silent_since_s, self._has_failed = driver, info["Pid"], None, False
         self._changed |= self._routed | driver.by_service.keys()
-        self._certificates = {}
+        self.certificates = {}
         return driver
 
     async def _is_current(self, driver: Driver) -> bool:
@@ -309,20 +315,29 @@ class Ingress:
             await self._set_enabled(enabled=False)
             return False
         if info["Version"] != haproxy.version:
-            return not self._reload(driver, "another version is installed")
+            return not await self._reload(driver, "another version is installed")
         if f"description {info.get('description')}\n" not in self._fixed[CONFIG_FILE]:
             for name, text in self._fixed.items():
                 self._files.write(name, text)
-            return not self._reload(driver, "orch has another configuration")
+            return not await self._reload(driver, "orch has another configuration")
         return True
 
-    def _reload(self, driver: Driver, reason: str) -> bool:
-        """Reloads HAProxy, unless that has just been tried: the old process goes on if the new one fails."""
-        if self._worker == self._reloaded_worker and time.monotonic() - self._reloaded_at_s < _START_S:
+    async def _reload(self, driver: Driver, reason: str) -> bool:
+        """Returns whether a new process has taken over. If it fails, the old one goes on."""
+        if time.monotonic() < self._no_reload_until_s:
             return False
         log.info("ingress.reloading", why=reason)
-        self._reloaded_at_s, self._reloaded_worker = time.monotonic(), self._worker
         os.kill(driver.api.pid, signal.SIGUSR2)
+        deadline_s = time.monotonic() + _START_S / 2
+        while (await driver.api.info())["Stopping"] == "0":
+            if time.monotonic() > deadline_s:
+                log.error("ingress.reload_failed", advice="see the log of orch's runtime")
+                self._no_reload_until_s = deadline_s + _RELOAD_RETRY_S
+                return False
+            await asyncio.sleep(_POLL_S)
+        for backend in driver.backends.values():
+            for sample in await driver.samples(backend):
+                self._report_final(sample)
         self._disconnect()
         return True
 
@@ -338,6 +353,7 @@ class Ingress:
         self._silent_since_s, self._worker = None, ""
         self._has_failed &= bool(self._routed)
         self._changed.clear()
+        self.served, self.certificates = {}, {}
         return True
 
     def _disconnect(self) -> None:

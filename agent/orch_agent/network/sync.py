@@ -16,7 +16,7 @@ from functools import partial
 from orch_agent.assignments import AssignedObjects, AssignmentDelta
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.faults import FaultBoundary
-from orch_agent.ingress.account import haproxy_account
+from orch_agent.host.haproxy_account import haproxy_account
 from orch_agent.network.desired_state import (
     LocalNode,
     desired_network,
