@@ -18,7 +18,6 @@ from orch_proto.specs_pb2 import ClusterSpec, IngressConfig, PolicyRules
 ACME_OFF: Final = "off"
 #: In a manager's environment, it replaces the default directory.
 ACME_DIRECTORY_VARIABLE: Final = "ORCH_ACME_DIRECTORY"
-_CERTIFICATES: Final = re.compile(rb"(-----BEGIN CERTIFICATE-----[\sA-Za-z0-9+/=]+-----END CERTIFICATE-----\s*)+")
 
 
 def policy_problems(rules: PolicyRules) -> Iterator[str]:
@@ -35,19 +34,19 @@ def policy_problems(rules: PolicyRules) -> Iterator[str]:
 
 
 def _is_certificate_bundle(pem: bytes) -> bool:
-    """Returns whether data holds certificates and nothing else. All users can read it, so a key must not get in."""
+    """Returns whether data holds certificates and no key, because all users can read it."""
     try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem.decode("ascii"))
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem.decode("ascii", "ignore"))
     except (ssl.SSLError, ValueError):
         return False
-    return _CERTIFICATES.fullmatch(pem) is not None
+    return b"PRIVATE KEY" not in pem
 
 
 def _ingress_problems(config: IngressConfig) -> Iterator[str]:
     if not re.fullmatch(rf"|{ACME_OFF}|https://[-\w.:\[\]]+(/[!-~]*)?", config.acme_directory, re.ASCII):
         yield f"the ACME directory {config.acme_directory!r} is neither an https:// URL nor {ACME_OFF}"
     if config.acme_ca_pem and not _is_certificate_bundle(config.acme_ca_pem):
-        yield "the ACME server's CA must be certificates in PEM format, and nothing else"
+        yield "the ACME server's CA must be certificates in PEM format, without a key"
     if config.acme_email and not re.fullmatch(r"[-\w.+']+@[-\w]+(\.[-\w]+)+", config.acme_email, re.ASCII):
         yield f"{config.acme_email!r} is not a valid email address"
     for text in config.trusted_proxies:

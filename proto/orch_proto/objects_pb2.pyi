@@ -1939,6 +1939,7 @@ class CertificateStatus(_message.Message):
     TERMS_URL_FIELD_NUMBER: _builtins.int
     TERMS_UNIX_MS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_ID_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     source: Global___CertificateSource.ValueType
     issuer: _builtins.str
@@ -1957,6 +1958,8 @@ class CertificateStatus(_message.Message):
     """When that was."""
     certificate_id: _builtins.str
     """Only in a service: the secret that its routes named for the host. If they name another, this status is out of date."""
+    failures: _builtins.int
+    """The orders that have failed in a row."""
     def __init__(
         self,
         *,
@@ -1971,10 +1974,11 @@ class CertificateStatus(_message.Message):
         terms_url: _builtins.str = ...,
         terms_unix_ms: _builtins.int = ...,
         certificate_id: _builtins.str = ...,
+        failures: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_id", b"certificate_id", "error", b"error", "host", b"host", "is_provisional", b"is_provisional", "issuer", b"issuer", "next_attempt_unix_ms", b"next_attempt_unix_ms", "not_after_unix_ms", b"not_after_unix_ms", "not_before_unix_ms", b"not_before_unix_ms", "source", b"source", "terms_unix_ms", b"terms_unix_ms", "terms_url", b"terms_url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_id", b"certificate_id", "error", b"error", "failures", b"failures", "host", b"host", "is_provisional", b"is_provisional", "issuer", b"issuer", "next_attempt_unix_ms", b"next_attempt_unix_ms", "not_after_unix_ms", b"not_after_unix_ms", "not_before_unix_ms", b"not_before_unix_ms", "source", b"source", "terms_unix_ms", b"terms_unix_ms", "terms_url", b"terms_url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
+import io
 import json
 import os
 import re
 import shutil
 from collections.abc import Iterator
+from contextlib import aclosing, suppress
 from pathlib import Path
 
 import pytest
 
+import orch
 from cluster.playground_driver import Playground, task_processes, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from etcd_server import Authority
@@ -20,6 +24,7 @@ from orch_consensus.keys import Keyring
 from orch_manager.control.autolock import parse_key
 from orch_manager.restore import restore
 from orch_playground import etcd
+from orch_proto.control_pb2 import WATCH_ACTION_SNAPSHOT_END
 from orch_rpc.backups import read_backup
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -228,6 +233,45 @@ def test_a_backup_moves_between_the_engines(bare: Playground, tmp_path: Path, bu
         assert bool(keys(bare)) == bool(options)
         wait_for(lambda: not bare.orch("exec", *before, "true", ok=False).status, "the worker to return", 60)
         assert task_processes(bare.running("kept_web")) == before
+
+
+def test_the_keys_of_routes_stay_secret_and_move_with_the_state(bare: Playground, tmp_path: Path, busybox: str) -> None:
+    """Only a backup shows them: no answer, event or log, and no file of either engine. They survive every move."""
+    bare.orch("cluster", "init")
+    bare.folder, backup = tmp_path, tmp_path / "backup"
+    build_test_image(bare, Path(busybox))
+    bare.deploy("shop", "services: {web: {image: test:1, x-orch: {routes: [{host: shop.example.com, port: 80}]}}}")
+
+    def stored_keys() -> set[bytes]:
+        bare.orch("cluster", "backup", str(backup))
+        return set(re.findall(rb"BEGIN PRIVATE KEY-----\n.+\n(.+)\n", backup.read_bytes())) - {
+            restore(read_backup(io.BytesIO(backup.read_bytes())), 0).cluster.root_ca.key_pem.splitlines()[2]
+        }
+
+    async def watched() -> bytes:
+        async with orch.connect(str(bare.node.manager_socket)) as client, aclosing(client.cluster.watch()) as events:
+            data = b""
+            while (event := await anext(events)).action != WATCH_ACTION_SNAPSHOT_END:
+                data += event.SerializeToString()
+            return data
+
+    before, root = stored_keys(), bare.orch("route", "ca").stdout
+    assert len(before) == 3, "the account's, the local CA's and the host's"
+    commands = ("inspect shop_web", "route ls --format json", "info --format json", "cluster audit")
+    for move in (("migrate", *bare.datastore_options), ("restore", str(backup)), ()):
+        places = [bare.orch(*command.split()).stdout.encode() for command in commands]
+        places += [bare.orch("events", "--all", "--since", "1h", "--no-follow", "--format", "json").stdout.encode()]
+        places += [asyncio.run(watched()), bare.node.log_file.read_bytes()]
+        for node in (bare.node, *bare.layout.etcd_members):
+            for file in node.state_dir.rglob("*"):
+                with suppress(OSError):
+                    places.append(file.read_bytes() if file.is_file() and "images" not in file.parts else b"")
+        assert not [key for key in before for data in places if key in data]
+        assert (stored_keys(), bare.orch("route", "ca").stdout) == (before, root)
+        if "restore" in move:
+            bare.orch("cluster", "leave", "--force")
+        if move:
+            bare.orch("cluster", *move)
 
 
 def test_a_killed_manager_needs_the_current_unlock_key(bare: Playground) -> None:

@@ -118,6 +118,27 @@ groups:
         annotations:
           summary: "A task has been waiting for a node for {{ $value | humanizeDuration }}"
           action: "Read the ERROR column of orch ps --filter desired-state=running"
+  - name: orch-certificates
+    rules:
+      - alert: OrchRouteCertificateFailing
+        expr: max by (host) (orch_certificate_failing) == 1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The certificate for {{ $labels.host }} cannot be obtained or renewed"
+          action: "Read the error in orch route ls, fix its cause and deploy again."
+      - alert: OrchRouteCertificateExpiring
+        # Renewal starts with a third of the life left, however short that is.
+        expr: |
+          max by (host) (orch_certificate_expiry_timestamp_seconds) - time() < clamp_max(
+            max by (host) (orch_certificate_expiry_timestamp_seconds - orch_certificate_start_timestamp_seconds) / 6,
+            14 * 86400
+          )
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "The certificate for {{ $labels.host }} expires in {{ $value | humanizeDuration }}"
+          action: "Read the error in orch route ls. If the certificate is your own, deploy a new one."
   - name: orch-node
     rules:
       - alert: OrchNodeNotScraped

@@ -155,11 +155,13 @@ def _reason(error: Exception, order: Order) -> str:
         detail = _plain(problem.detail or problem.typ)
         found = re.search(r"(\d+\.){3}\d+|\[[0-9a-f:]+\]", detail)
         address = f"{found[0] if found else order.host}:{defaults.HTTP_PORT}"
-        is_known = problem.code != "unauthorized" or problem is not error  # otherwise it is about the account
-        text = _PROBLEMS.get(problem.code or "") if is_known else None
+        code = "dns" if "could not resolve" in detail.lower() else problem.code or ""
+        text = _PROBLEMS.get(code) if code != "unauthorized" or problem is not error else None  # not the account's
         return (text or "the CA refused: {detail}").format(address=address, detail=detail)
     if isinstance(error, errors.TimeoutError):
         return "the CA did not finish the order in time"
+    if isinstance(error, errors.ClientError) and error.args and isinstance(error.args[0], requests.Response):
+        return f"the CA at {order.directory} answered with HTTP {error.args[0].status_code}"
     if isinstance(error, OSError) and (reason := network_reason(error)):
         is_tls = isinstance(error, requests.exceptions.SSLError)
         advice = "check --acme-ca" if is_tls else "check the managers' network and --acme-directory"

@@ -111,18 +111,20 @@ def _forget_the_past(record: AcmeRecord, now_ms: int) -> None:
 
 
 def _plan_order(item: HostCertificate, status: CertificateStatus, wanted: Wanted, now_ms: int) -> None:
-    record, reason = item.acme, item.acme.error
-    earliest_ms = [record.retry_unix_ms, record.hold_unix_ms, item.meta.created_at_unix_ms or now_ms]
+    record, limit = item.acme, ""
+    earliest_ms = [record.retry_unix_ms, record.hold_unix_ms, min(item.meta.created_at_unix_ms or now_ms, now_ms)]
     if len(used := sorted([*record.failed_unix_ms, *record.unfinished_unix_ms])) >= defaults.ACME_FAILED_VALIDATIONS:
         earliest_ms.append(used[-defaults.ACME_FAILED_VALIDATIONS] + _VALIDATION_WINDOW_MS)
-        if now_ms >= max(record.unfinished_unix_ms, default=0) + defaults.ACME_ORDER_TIMEOUT_MS:
-            reason = reason or f"{len(used)} orders have failed or were interrupted within an hour"
+        limit = f"{len(used)} orders have failed or were interrupted within an hour"
+    recent = [each for each in wanted.owner_orders if now_ms - each < NEW_ORDERS_WINDOW_MS]
     if is_renewal(record, wanted.directory):
         earliest_ms.append(min(_renewal_ms(status), record.suggested_unix_ms or status.not_after_unix_ms))
-    elif len(wanted.owner_orders) >= defaults.ACME_NEW_ORDERS and not record.unfinished_unix_ms:
-        earliest_ms.append(wanted.owner_orders[-defaults.ACME_NEW_ORDERS] + NEW_ORDERS_WINDOW_MS)
-        reason = reason or f"stacks with this prefix have used up their {defaults.ACME_NEW_ORDERS} orders in 3 hours"
-    status.next_attempt_unix_ms, status.error = max(earliest_ms), reason
+    elif len(recent) >= defaults.ACME_NEW_ORDERS:
+        earliest_ms.append(recent[-defaults.ACME_NEW_ORDERS] + NEW_ORDERS_WINDOW_MS)
+        limit = f"the stacks with this prefix have used up their {defaults.ACME_NEW_ORDERS} orders in 3 hours"
+    may_be_running = now_ms < max(record.unfinished_unix_ms, default=0) + defaults.ACME_ORDER_TIMEOUT_MS
+    status.error, status.failures = record.error or ("" if may_be_running else limit), record.failures
+    status.next_attempt_unix_ms = max(earliest_ms)
     status.terms_url, status.terms_unix_ms = record.terms_url, record.terms_unix_ms
 
 
@@ -133,6 +135,14 @@ def due_ms(item: HostCertificate, wanted: Wanted, now_ms: int) -> int | None:
     times += [_renewal_ms(status) if status.source == LOCAL else 0, record.check_unix_ms if wanted.directory else 0]
     times += [each + defaults.ACME_ORDER_TIMEOUT_MS for each in record.unfinished_unix_ms]
     return min((each for each in times if each > now_ms), default=None)
+
+
+def shelve(item: HostCertificate, now_ms: int, *, has_room: bool) -> None:
+    """Reduces a host without routes to its limits and, if there is room, its ACME certificate."""
+    _forget_the_past(item.acme, now_ms)
+    item.pem = item.acme.pem = item.acme.pem if has_room else b""
+    item.secret_id = item.acme.terms_url = ""
+    item.ClearField("status")
 
 
 def kept_until_ms(record: AcmeRecord) -> int:
@@ -160,7 +170,7 @@ def finish(record: AcmeRecord, outcome: Outcome, directory: str, now_ms: int) ->
     if outcome.is_unvalidated or not error:
         record.failed_unix_ms.append(now_ms)
     first_ms = defaults.ACME_VALIDATION_RETRY_MS if outcome.is_opened else defaults.ACME_RETRY_MS
-    delay_ms = min(first_ms << min(record.failures, 20), defaults.ACME_LONGEST_RETRY_MS)
+    delay_ms = min(first_ms << min(record.failures, 8), defaults.ACME_LONGEST_RETRY_MS)
     if record.pem:  # try a few more times before it expires
         delay_ms = min(delay_ms, (describe(record.pem).not_after_unix_ms - now_ms) // 3)
     record.error = error or "the CA's certificate has already expired; check the managers' clocks"

@@ -32,6 +32,7 @@ from orch_model.ingress.syntax import is_local_host, is_wildcard
 from orch_proto import defaults
 from orch_proto.objects_pb2 import (
     NODE_STATE_DOWN,
+    AcmeRecord,
     CertificateStatus,
     Cluster,
     HostCertificate,
@@ -105,8 +106,8 @@ class Issuer:
 
     async def retry(self, services: Iterable[Service]) -> bool:
         """Repeats the failed orders of services that a user has deployed. Returns whether there were any."""
-        hosts = {status.host for service in services for status in service.certificates if status.error}
-        if hosts:
+        routed = {route.host for service in services for route in service.spec.endpoint.routes}
+        if hosts := [host for host in sorted(routed) if self._record(host).error]:
             with suppress(StoreError, ProposalError):  # the deploy has succeeded, and shows the old error
                 await self._write(hosts, lambda item, _keys: decisions.retry(item.acme, self._clock.unix_ms()))
             self._mark(hosts)
@@ -212,33 +213,34 @@ class Issuer:
         item = copy_of(stored or HostCertificate(id=host))
         if edit is not None and stored is not None:
             edit(item, keys)
-        if (wanted := self._wanted(transaction, host, keys)) is None:
-            if transaction.find(Service, host=host):  # it is served until its service is gone
-                if stored is not None:
-                    _put(transaction, item)
-                return
+        if (wanted := self._wanted(transaction, host, keys)) is not None:
+            _create_keys(keys, cluster, now_ms)
+            sign = partial(_sign, Authority(cluster.local_ca_pem, keys.local_ca_key_pem), host, now_ms)
+            decisions.settle(item, wanted, decisions.describe(cluster.local_ca_pem).issuer, sign, now_ms)
+        elif stored is None:
+            return
+        elif not transaction.find(Service, host=host):  # a service that is being removed is still served
+            others = sum(each.id != host for each in transaction.find(HostCertificate, kept=True))
+            decisions.shelve(item, now_ms, has_room=others < defaults.ACME_KEPT_CERTIFICATES)
             if decisions.kept_until_ms(item.acme) <= now_ms:
-                if stored is not None:
-                    transaction.delete(HostCertificate, host)
+                transaction.delete(HostCertificate, host)
                 return
-            wanted = Wanted()
-        _create_keys(keys, cluster, now_ms)
-        sign = partial(_sign, Authority(cluster.local_ca_pem, keys.local_ca_key_pem), host, now_ms)
-        decisions.settle(item, wanted, decisions.describe(cluster.local_ca_pem).issuer, sign, now_ms)
         _put(transaction, item)
 
     # ---- orders --------------------------------------------------------------------------------------
 
+    def _record(self, host: str) -> AcmeRecord:
+        return (self._store.get(HostCertificate, host) or HostCertificate()).acme
+
     def _urgency(self, host: str) -> tuple[bool, int]:
         """Renewals go first, and hosts that keep failing last."""
-        record = (self._store.get(HostCertificate, host) or HostCertificate()).acme
+        record = self._record(host)
         return not record.pem, record.failures
 
     async def _work(self, host: str) -> None:
         due_ms = 0
         try:
-            # Others may have used up the owner's orders while it waited.
-            now_ms = await self._write([host])
+            now_ms = await self._write([host])  # its route or the settings may have changed while it waited
             item, wanted = self._store.get(HostCertificate, host), self._wanted(self._store, host, _keys(self._store))
             if item is not None and wanted is not None:
                 is_order_due, is_check_due = _due_work(item, wanted, now_ms)
@@ -258,10 +260,13 @@ class Issuer:
         return partial(Order, host, wanted.directory, key_pem.decode(), config.acme_ca_pem.decode(), config.acme_email)
 
     async def _check(self, item: HostCertificate, wanted: Wanted) -> None:
+        def note(new: HostCertificate, _keys: IssuerKeys) -> None:
+            decisions.finish_check(new.acme, outcome, self._clock.unix_ms())
+
+        outcome = Outcome()
+        await self._write([item.id], note)  # first, so that a full datastore does not make it ask again and again
         outcome = await self.run_order(self._request(item.id, wanted)(check_pem=item.acme.pem.decode()))
-        await self._write(
-            [item.id], lambda new, _keys: decisions.finish_check(new.acme, outcome, self._clock.unix_ms())
-        )
+        await self._write([item.id], note)
 
     async def _order(self, item: HostCertificate, wanted: Wanted) -> None:
         host, started_ms = item.id, self._clock.unix_ms()
@@ -269,10 +274,11 @@ class Issuer:
         is_new, request = not decisions.is_renewal(item.acme, wanted.directory), self._request(host, wanted)
 
         def begin(new: HostCertificate, keys: IssuerKeys) -> None:
-            decisions.begin(new.acme, started_ms)
             while keys.new_orders and keys.new_orders[0].started_unix_ms <= started_ms - decisions.NEW_ORDERS_WINDOW_MS:
                 del keys.new_orders[0]
-            keys.new_orders.extend([entry] if is_new else [])
+            if not is_new or sum(each.owner == entry.owner for each in keys.new_orders) < defaults.ACME_NEW_ORDERS:
+                decisions.begin(new.acme, started_ms)
+                keys.new_orders.extend([entry] if is_new else [])
 
         def finish(new: HostCertificate, keys: IssuerKeys) -> None:
             if new.acme.unfinished_unix_ms[-1:] != [started_ms]:
@@ -287,6 +293,8 @@ class Issuer:
                 new.acme.terms_unix_ms = self._clock.unix_ms()
 
         await self._write([host], begin)
+        if self._record(host).unfinished_unix_ms[-1:] != [started_ms]:
+            return  # concurrent orders have used up the owner's
         if nodes := _serving_nodes(self._store):
             wait_ms = defaults.ACME_NODE_WAIT_MS // (1 if is_new else 3)
             order = request(nodes=nodes, wait_ms=wait_ms, needs_node=is_new and not item.acme.failures)

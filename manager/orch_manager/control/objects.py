@@ -341,8 +341,8 @@ class ObjectApi:
         if isinstance(item, Cluster) and without_tunables(item.spec) != without_tunables(spec):
             raise InvalidArgument(
                 what,
-                "only the name, labels, the node policy, quotas, certificate lifetime, heartbeat period, task history "
-                "and data-path port can change this way",
+                "only the name, labels, the node policy, quotas, certificate lifetime, heartbeat period, task history, "
+                "data-path port and the settings for routes can change this way",
                 "use orch cluster lock for autolock, or orch cluster ca --rotate for the root CA",
             )
         if isinstance(item, Cluster) and item.spec.network.data_path_port != spec.network.data_path_port:

@@ -223,10 +223,10 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
 def _certificate_facts(old: CertificateStatus, new: CertificateStatus, now_ms: int) -> Iterator[_Fact]:
     if new.terms_url and old.host and not old.terms_url:
         yield CHANGE, "terms accepted", new.terms_url
-    if new.error and (new.error, new.next_attempt_unix_ms) != (old.error, old.next_attempt_unix_ms):
+    if new.error and (not old.error or new.failures > old.failures):
         yield FAILURE, "certificate failed", f"it {failure_summary(new, now_ms)}: {new.error}"
     if (new.issuer, new.not_after_unix_ms) != (old.issuer, old.not_after_unix_ms) and not new.is_provisional:
-        action = "certificate renewed" if new.source == old.source else "certificate issued"
+        action = "certificate renewed" if new.source == old.source and not old.is_provisional else "certificate issued"
         level = SUCCESS if new.source == objects.CERTIFICATE_SOURCE_ACME else DETAIL
         yield level, action, f"{new.host}, from {new.issuer}"
 

@@ -73,6 +73,10 @@ def _hosts(service: Service) -> Keys:
     return tuple(dict.fromkeys(route.host for route in service.spec.endpoint.routes))
 
 
+def _kept(certificate: HostCertificate) -> Keys:
+    return (True,) if certificate.pem and not certificate.HasField("status") else ()
+
+
 def _hostname(node: Node) -> Keys:
     return _present(node.description.hostname)
 
@@ -132,7 +136,7 @@ SCHEMA: dict[AnyKind, KindSchema] = {
         },
     ),
     Notifications: KindSchema(ObjectKind.OBJECT_KIND_NOTIFICATIONS, "notifications"),
-    HostCertificate: KindSchema(ObjectKind.OBJECT_KIND_HOST_CERTIFICATE, "host_certificate"),
+    HostCertificate: KindSchema(ObjectKind.OBJECT_KIND_HOST_CERTIFICATE, "host_certificate", {"kept": _kept}),
     IssuerKeys: KindSchema(ObjectKind.OBJECT_KIND_ISSUER_KEYS, "issuer_keys"),
 }
 

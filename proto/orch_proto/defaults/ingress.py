@@ -45,6 +45,9 @@ ACME_RETRY_MS: Final = _group.add("delay after another failure of an order", 15_
 ACME_LONGEST_RETRY_MS: Final = _group.add(
     "longest delay between orders", 21_600_000, "ms", "limit", "CAs block names that fail all day for months"
 )
+ACME_KEPT_CERTIFICATES: Final = _group.add(
+    "certificates kept for hosts without a route", 1000, "count", "limit", "further ones are deleted with their route"
+)
 ACME_NEW_ORDERS: Final = _group.add(
     "new orders per stack prefix in 3 hours", 100, "count", "limit", "the default CA allows the whole cluster 300"
 )
