@@ -25,6 +25,8 @@ Every write and every denial is audited.
 *limited* is the role `deploy` with a stack prefix. Its requests must also stay within its own stacks, and it reads only
 those ([trust](trust.md)). A method marked "by content" has one row for each kind of request, and other kinds are
 denied. Every message of such a stream is checked; *input* is the data that follows the first message.
+
+*limited* routes only [granted domains](routes.md#who-may-use-a-host). A grant is an update of the cluster.
 """
 _COLUMNS: Final = (
     ("local", Callers.LOCAL),

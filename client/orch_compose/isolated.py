@@ -15,6 +15,7 @@ from orch_compose.sources import DOTENV
 from orch_compose.syntax.nodes import MapNode, ScalarNode
 from orch_compose.syntax.report import ComposeError, Problem, Report
 from orch_compose.syntax.view import MappingView
+from orch_model.ingress.syntax import route_name
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND
 
@@ -28,9 +29,17 @@ def editable_text(stored: StackSpec, source: str) -> str:
     """Returns a file that describes a stored stack: `source` if that does so on its own, and otherwise an export."""
     exported = export_stack(stored)
     with suppress(ComposeError):
-        if source and _load(source, stored).spec == _load(exported, stored).spec:
+        if source and _with_route_ports(_load(source, stored).spec, stored) == _load(exported, stored).spec:
             return source
     return exported
+
+
+def _with_route_ports(spec: StackSpec, stored: StackSpec) -> StackSpec:
+    """Adds the ports that the managers took from images."""
+    ports = {route_name(route): route.port for service in stored.services for route in service.endpoint.routes}
+    for route in (route for service in spec.services for route in service.endpoint.routes):
+        route.port = route.port or ports.get(route_name(route), 0)
+    return spec
 
 
 def load_isolated(text: str, stored: StackSpec) -> LoadedStack:

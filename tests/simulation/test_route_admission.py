@@ -183,7 +183,8 @@ async def test_the_port_comes_from_the_image(world: World) -> None:
             await world.deploy(web=service)
     request = world.request(web=service)
     request.images_to_build.append("web:1")
-    await world.call("PlanStack", request)
+    (line,) = (await world.call("PlanStack", request)).changes[-1].fields
+    assert (line.path, line.new_value) == ("x-orch.routes[a.test]", "{port: from the image}")
     world.cluster.behaviour.exposed_ports = ("53/udp", "3000/tcp")
     await world.deploy(web=service)
     await world.create("solo", {"host": "b.test"})
@@ -209,7 +210,8 @@ async def test_a_host_belongs_to_one_stack(world: World) -> None:
     request.prune = False
     with pytest.raises(FailedPrecondition, match="service shop_api has that route"):
         await world.call("ApplyStack", request)
-    await world.deploy(front=web("a.x.test"))
+    (removed, *_) = (await world.deploy(front=web("a.x.test"))).changes[-1].fields
+    assert (removed.old_value, removed.new_value) == ("{port: 8080}", "")
     await world.cluster.remove("shop")
     await world.deploy("blog", key=pem("*.x.test"), web=web("{host: '*.x.test', certificate: pem}"))
     with pytest.raises(FailedPrecondition, match=r"overlaps with \*.x.test, which belongs to stack blog"):

@@ -24,7 +24,8 @@ ROUTE_FLAGS: Final = (
 
 def apply_route_flag(spec: ServiceSpec, flag: ServiceFlag, given: Mapping[str, Any]) -> Iterator[str]:
     """Applies one of `ROUTE_FLAGS`, and yields warnings."""
-    if spec.annotations.labels.pop(label := label_of(flag.path), None) is not None:
+    if (label := label_of(flag.path)) in spec.annotations.labels:
+        del spec.annotations.labels[label]
         yield f"{flag.names} replaces the label {label}, which has been removed"
     for text in given[flag.names] if flag.type.collection else [given[flag.names]]:
         try:

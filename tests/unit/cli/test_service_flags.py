@@ -134,6 +134,7 @@ def test_route_flags() -> None:
     assert [(route.path, route.port, route.strip_path) for route in updated.endpoint.routes] == [("/x", 82, True)]
     assert updated.task == stored.task
     assert not built("web --route-rm a.test", updated).endpoint.routes
+    assert not build_spec(parse("service", "update", ["web", "--route-add", "b.test"], "")[1], stored)[1]
     labelled = built("web --route-add b.test", built("--label orch.routes=a.test web"))
     assert (len(labelled.endpoint.routes), dict(labelled.annotations.labels)) == (2, {})
     with pytest.raises(UsageError, match="port is a number"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orch_compose.export import export_stack
+from orch_compose.isolated import editable_text
 from orch_model.ingress.one_line import parse_routes
 from orch_proto.types_pb2 import Route
 from unit.compose.loading import load, problems, service, service_problems
@@ -107,3 +108,11 @@ services:
     stack = load(text, files={"pem": "x"}).spec
     stack.secrets[0].ClearField("data")  # as the cluster returns it
     assert load(export_stack(stack), files={"pem": ""}).spec == stack
+
+
+def test_the_page_edits_the_users_file_although_the_port_came_from_the_image() -> None:
+    """An export would lose its comments."""
+    text = "services: {web: {image: web, x-orch: {routes: [a.test]}}}  # ours"
+    stored = load(text).spec
+    stored.services[0].endpoint.routes[0].port = 80
+    assert editable_text(stored, text) == text

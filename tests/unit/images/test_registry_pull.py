@@ -29,7 +29,7 @@ from orch_images import manifests
 from orch_images.errors import ArchiveRefused, DigestMismatch, DiskFull, ImageError, ImageNotFound
 from orch_images.registry import download, pace
 from orch_images.registry.errors import NotInRegistry, RegistryDenied, RegistryError, RegistryUnreachable
-from orch_images.registry.pull import pull, resolve
+from orch_images.registry.pull import exposed_ports, pull, resolve
 from orch_images.registry.settings import RegistrySettings, Settings
 from orch_images.store import ImageStore
 from unit.images.archives import OCI_INDEX, config_of, digest, directory_entry, entry, tar
@@ -114,6 +114,16 @@ def test_pull_selects_this_platform_from_an_index(store: ImageStore, tmp_path: P
         pinned = registry.push_manifest("web", "many", index(content), OCI_INDEX)
         run_pull(store, f"{registry.host}/web:many")
         assert store.resolve(f"{registry.host}/web@{pinned}").manifest_digest == digest(content.manifest)
+
+
+@needs_registry
+def test_exposed_ports_are_read_from_a_manifest_or_an_index(tmp_path: Path) -> None:
+    """A route takes its port from an image that no node has yet."""
+    with RealRegistry(tmp_path) as registry:
+        content = image(raw := layers(), config=config_of(raw, ExposedPorts={"80/tcp": {}}))
+        registry.push("web", "ours", content)
+        registry.push_manifest("web", "many", index(content), OCI_INDEX)
+        assert {exposed_ports(f"{registry.host}/web:{tag}") for tag in ("ours", "many")} == {("80/tcp",)}
 
 
 @needs_registry

@@ -12,15 +12,16 @@ function summary({ change, kind }) {
 }
 
 function Change({ change }) {
-  const name = html`<th scope="row" rowspan=${change.fields.length || 1}>${change.name}</th>`;
-  if (!change.fields.length) return html`<tr>${name}<td colspan="2">${summary(change)}</td></tr>`;
-  return change.fields.map(([key, before, after], index) => html`<tr>
-    ${index === 0 && name}<td>${key}</td>
+  const hasSummary = !change.fields.length || ["create", "remove"].includes(change.change);
+  const name = html`<th scope="row" rowspan=${change.fields.length + hasSummary}>${change.name}</th>`;
+  const first = hasSummary && html`<tr>${name}<td colspan="2">${summary(change)}</td></tr>`;
+  return [first, ...change.fields.map(([key, before, after], index) => html`<tr>
+    ${index === 0 && !hasSummary && name}<td>${key}</td>
     <td>
       ${before && html`<del><span class="sr">from </span>${before}</del> `}
       ${after && html`<ins><span class="sr">to </span>${after}</ins>`}
     </td>
-  </tr>`);
+  </tr>`)];
 }
 
 /** The objects that change, with their settings before and after. */

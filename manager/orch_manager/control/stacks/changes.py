@@ -18,7 +18,7 @@ from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_proto import types_pb2
 from orch_proto.control_pb2 import FieldChange
-from orch_proto.specs_pb2 import ContainerSpec, ServiceMode, TaskSpec
+from orch_proto.specs_pb2 import ContainerSpec, ServiceMode, ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, ConfigReference, Mount, PortProtocol, Route, SecretReference
 from orch_support.units import format_duration_ms, format_size_bytes
 
@@ -80,6 +80,12 @@ def field_changes(old: Message, new: Message, names: Mapping[str, str] = Mapping
         before, after = _shortened(values)
         changes.append(FieldChange(path=key, old_value=before, new_value=after, restarts_tasks=restarts_tasks(path)))
     return changes
+
+
+def route_changes(old: ServiceSpec | None, new: ServiceSpec | None) -> list[FieldChange]:
+    """Returns the routes of a service that is created or removed. Its other settings are not worth listing."""
+    before, after = (ServiceSpec(endpoint={"routes": spec.endpoint.routes if spec else ()}) for spec in (old, new))
+    return field_changes(before, after)
 
 
 def _shortened(values: list[str]) -> list[str]:
@@ -184,7 +190,8 @@ def _entry(item: Any) -> str:
     shown = _ENTRIES[name][1] if name in _ENTRIES else ()
     settings = _differences("", "", type(item)(), item, {})
     parts = [f"{key}: {value}" for path, key, _, value in settings if path not in shown]
-    return f"{{{', '.join(parts)}}}"
+    is_portless = isinstance(item, Route) and not item.port and not item.redirect
+    return f"{{{', '.join(['port: from the image'] * is_portless + parts)}}}"
 
 
 def _value(message: Any, field: Any) -> str:

@@ -18,7 +18,7 @@ from orch_manager.admission.services import ServiceWrite, admit_services, comple
 from orch_manager.authorization.protection import Protection
 from orch_manager.clock import IdSource
 from orch_manager.control.stacks import pruning
-from orch_manager.control.stacks.changes import field_changes
+from orch_manager.control.stacks.changes import field_changes, route_changes
 from orch_manager.control.stacks.dry_run import service_context
 from orch_manager.control.stacks.history import push_version
 from orch_manager.control.stacks.images import Pin, apply_pins, pins_of
@@ -422,7 +422,7 @@ class DeploymentPlanner:
             new = Service(id=self._ids.new(), spec=spec, spec_version=1, stack_id=self._result.stack_id)
             start_waiting(new, self._now_ms)
             self._result.creates.append(new)
-            self._result.note(ChangeKind.CHANGE_KIND_CREATE, new)
+            self._result.note(ChangeKind.CHANGE_KIND_CREATE, new, route_changes(None, spec))
         elif current.spec == spec and self._is_frozen(current):
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         elif current.spec == spec and self._needs_new_run(current):
@@ -512,7 +512,7 @@ class DeploymentPlanner:
             edited = copy_of(service)
             edited.pending_delete = True
             self._result.updates.append(edited)
-            self._result.note(ChangeKind.CHANGE_KIND_REMOVE, edited)
+            self._result.note(ChangeKind.CHANGE_KIND_REMOVE, edited, route_changes(service.spec, None))
         if self._request.prune:
             self._prune(self._stack.id)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from orch_manager.control.stacks.changes import field_changes
+from orch_manager.control.stacks.changes import field_changes, route_changes
 from orch_manager.control.stacks.snapshots import content_ids, snapshot
 from orch_manager.state import task_states
 from orch_manager.state.stack_versions import rollback_target
@@ -88,6 +88,7 @@ def _changes(kind: Any, old: StackVersion, new: StackVersion) -> Iterator[Object
         change = ObjectChange(kind=schema.number, name=name, change=control.CHANGE_KIND_UPDATE)
         if name not in before or name not in after:
             change.change = control.CHANGE_KIND_CREATE if name in after else control.CHANGE_KIND_REMOVE
+            change.fields.extend(route_changes(before.get(name), after.get(name)) if kind is Service else ())
         elif kind in (Secret, Config) and content_ids(old, kind).get(name) != content_ids(new, kind).get(name):
             change.change = control.CHANGE_KIND_REPLACE
         elif before[name] == after[name]:
