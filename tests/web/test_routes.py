@@ -55,8 +55,8 @@ def test_routes_answer_on_this_machine_and_show_their_requests(
     answers = subprocess.check_output([*curl, *["https://shop.localhost"] * 40], text=True)
     assert set(answers.splitlines()) == {"version 1", "version 2"}
     tab.go("services/shop_web")
-    expect(routes.get_by_role("row").nth(1)).to_contain_text(re.compile(r"\b41 "), timeout=40_000)
-    for name in ("current version", "earlier version"):
+    expect(routes.get_by_role("row").nth(1)).to_contain_text(re.compile(r"41 \("), timeout=40_000)
+    for name in ("canary version", "earlier version"):
         expect(routes.get_by_role("row", name=name)).to_contain_text("/s")
     assert not {variant: flaws for variant in tab.variants() if (flaws := tab.flaws())}
 

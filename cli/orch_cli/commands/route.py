@@ -33,6 +33,7 @@ _ROUTES: Final = Listing(
     extra=(("URL", "URL"), ("ExpiresAt", "EXPIRES AT"), ("NextAttemptAt", "NEXT ATTEMPT AT")),
 )
 _ERROR_LENGTH: Final = 60
+_DAY_MS: Final = 86_400_000
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
@@ -74,6 +75,8 @@ def _row(route: orch.ServiceRoute, tasks: Sequence[Task], down: Container[str], 
 
 
 def _expiry(left_ms: int) -> str:
+    if (days := left_ms // _DAY_MS) > 1:
+        return f"in {days} days"
     return f"in {duration(left_ms)}" if left_ms > 0 else "expired"
 
 

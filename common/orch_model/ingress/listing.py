@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from orch_model.ingress.syntax import route_name
-from orch_proto.objects_pb2 import CertificateStatus, Service
+from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, CertificateStatus, Service
 from orch_proto.types_pb2 import Route
 
 
@@ -44,7 +44,7 @@ class ServiceRoute:
     @property
     def issuer(self) -> str:
         """Who signed the certificate, for display."""
-        issuer = self.certificate.issuer
+        issuer = "local CA" if self.certificate.source == CERTIFICATE_SOURCE_LOCAL else self.certificate.issuer
         return f"{issuer} (provisional)" if self.certificate.is_provisional else issuer or "none yet"
 
 

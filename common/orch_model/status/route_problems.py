@@ -17,6 +17,7 @@ from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_SECRET, NODE_STATE_READY, 
 
 #: The key of the problem that no node serves routes.
 NO_INGRESS: Final = "cluster/routes"
+_RETRY_ADVICE: Final = "orch keeps trying. Once you have removed the cause, deploy again to try sooner."
 _WARNING, _CRITICAL = Severity.WARNING, Severity.CRITICAL
 
 
@@ -78,7 +79,8 @@ def _node_problems(snapshot: Snapshot, routes: list[ServiceRoute]) -> Iterator[C
         advice = "Label a node, or change them with `orch cluster update --ingress-constraint`."
     summary = "has no node that serves routes"
     yield ClusterProblem(NO_INGRESS, _CRITICAL, "cluster", "cluster", summary, cause, advice, "orch node ls")
-    finding = Finding("routes", "does not answer on its routes", "no node serves them", "", caused_by=NO_INGRESS)
+    advice = "It answers again as soon as one does."
+    finding = Finding("routes", "does not answer on its routes", "no node serves them", advice, caused_by=NO_INGRESS)
     for service in {each.service.id: each.service for each in routes}.values():
         yield _of_service(snapshot, service, finding)
 
@@ -101,7 +103,7 @@ def _check_certificate(route: ServiceRoute, now_ms: int) -> Finding | None:
     if cause and status.next_attempt_unix_ms > now_ms:
         cause += f"; next attempt in {duration(status.next_attempt_unix_ms - now_ms)}"
     if not route.has_certificate:
-        return Finding(topic, failure_summary(status, now_ms), cause, "") if cause else None
+        return Finding(topic, failure_summary(status, now_ms), cause, _RETRY_ADVICE) if cause else None
     severity = _WARNING if left_ms > 0 else _CRITICAL
     if status.source == CERTIFICATE_SOURCE_SECRET:
         lifetime_ms = status.not_after_unix_ms - status.not_before_unix_ms
@@ -113,5 +115,5 @@ def _check_certificate(route: ServiceRoute, now_ms: int) -> Finding | None:
         return Finding(topic, summary, cause, advice, severity=severity)
     if cause or left_ms <= 0:
         cause = cause or "the renewal has not finished"
-        return Finding(topic, failure_summary(status, now_ms), cause, "", severity=severity)
+        return Finding(topic, failure_summary(status, now_ms), cause, _RETRY_ADVICE, severity=severity)
     return None

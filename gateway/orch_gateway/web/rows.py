@@ -185,7 +185,6 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "memoryReserved": resources.reservations.memory_bytes,
         "volumes": [mount.source for mount in container.mounts if mount.type == types.MOUNT_TYPE_VOLUME],
         "constraints": [] if is_standalone(service) else list(spec.task.placement.constraints),
-        "isIdle": bool(service.idle_since_unix_ms),
         "routes": [
             {
                 "name": each.name,

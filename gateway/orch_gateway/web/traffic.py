@@ -10,6 +10,7 @@ from orch_gateway.web.calls import Call, Route
 from orch_gateway.web.feed import Feed
 from orch_gateway.web.rows import image_tag
 from orch_gateway.web.usage import poll
+from orch_model.services.canary import has_canary
 from orch_model.services.task_counts import is_on_node
 from orch_model.status.snapshot import Snapshot
 from orch_proto.control_pb2 import RouteTraffic, Traffic
@@ -25,10 +26,11 @@ def _versions(snapshot: Snapshot, route: RouteTraffic) -> list[Json]:
     service, tasks = snapshot.services[route.service_id], snapshot.tasks_by_service[route.service_id]
     tags = {task.spec_version: image_tag(task.spec.container.image) for task in tasks}
     live = {task.spec_version for task in tasks if is_on_node(task)}
+    newest = "canary" if has_canary(service) else "current"
     return [
         {
             "number": number,
-            "name": f"{'current' if number == service.spec_version else 'earlier'} version {tags.get(number, '')}",
+            "name": f"{newest if number == service.spec_version else 'earlier'} version {tags.get(number, '')}",
             **_counts(traffic),
         }
         for number, traffic in sorted(route.versions.items(), reverse=True)

@@ -224,7 +224,7 @@ def _certificate_facts(old: CertificateStatus, new: CertificateStatus, now_ms: i
     if new.terms_url and old.host and not old.terms_url:
         yield CHANGE, "terms accepted", new.terms_url
     if new.error and (not old.error or new.failures > old.failures):
-        yield FAILURE, "certificate failed", f"it {failure_summary(new, now_ms)}: {new.error}"
+        yield FAILURE, "certificate failed", f"{failure_summary(new, now_ms).removeprefix('has ')}: {new.error}"
     if (new.issuer, new.not_after_unix_ms) != (old.issuer, old.not_after_unix_ms) and not new.is_provisional:
         action = "certificate renewed" if new.source == old.source and not old.is_provisional else "certificate issued"
         level = SUCCESS if new.source == objects.CERTIFICATE_SOURCE_ACME else DETAIL

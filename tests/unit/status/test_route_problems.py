@@ -55,6 +55,7 @@ def test_a_host_has_one_problem_with_one_key(snapshot: Snapshot, severity: Sever
     """The key outlasts changes of the text, so a notification is not repeated."""
     problem = only(snapshot)
     assert (problem.key, problem.severity, problem.summary) == (f"service/web/certificate/{HOST}", severity, summary)
+    assert problem.advice
     assert explain(snapshot, "service", "s").problems == [problem]
 
 

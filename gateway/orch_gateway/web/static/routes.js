@@ -33,7 +33,7 @@ function RouteRows({ route, service, isOwnView, traffic }) {
   const versions = traffic?.versions.length > 1 ? traffic.versions : [];
   return html`<tr class=${level}>
       <th scope="row"><${Dot} look=${level} />${route.name.startsWith("*") ? route.name : address}</th>
-      <td>${owner}${route.target}${service.isIdle && traffic && " (idle)"}</td>
+      <td>${owner}${route.target}${service.idleReplicas > 0 && traffic && " (idle)"}</td>
       <${Requests} counts=${traffic} />
       <td class="note">${route.issuer}${expiry}</td>
     </tr>
@@ -44,7 +44,7 @@ function RouteRows({ route, service, isOwnView, traffic }) {
 
 function Requests({ counts }) {
   const cell = (name) => html`<td class="num ${name === "errors" && counts?.errorsRate ? "bad" : ""}" data-unit=${name}>
-    ${counts && html`${number(counts[name])} <span class="dim">${counts[`${name}Rate`].toFixed(1)}/s</span>`}
+    ${counts && html`${number(counts[name])} <span class="dim">(${counts[`${name}Rate`].toFixed(1)}/s)</span>`}
   </td>`;
   return ["requests", "errors"].map(cell);
 }
