@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster.playground_driver import Playground, on_node, unique_subnet, wait_for
+from cluster.route_lab import route_lab, service
 from cluster.shared_playgrounds import build_test_image
 from orch_network.host.features import can_encrypt
 
@@ -52,22 +53,40 @@ def listen(playground: Playground, node: int) -> socket.socket:
     return capture
 
 
+def check_encrypted(capture: socket.socket) -> None:
+    """Checks that the captured traffic between tasks went through WireGuard, and that none of it shows `WORD`."""
+    captured = []
+    while not captured or captured[-1]:
+        try:
+            captured.append(capture.recv(65_535))
+        except BlockingIOError:
+            captured.append(b"")
+    ports = {int.from_bytes(item[36:38], "big") for item in captured if item[12:14] == b"\x08\x00" and item[23] == 17}
+    assert 4790 in ports
+    assert 4789 not in ports
+    assert not any(WORD.encode() in item for item in captured)
+
+
 def test_nodes_learn_each_others_keys_and_encrypt(pair: Playground) -> None:
     """Traffic forwarded to a task on another node is encrypted, before and after a restart."""
     pair.deploy("safe", STACK)
     with listen(pair, 2) as capture:
         assert pair.get(8090, "/word").strip() == WORD
-        captured = []
-        while not captured or captured[-1]:
-            try:
-                captured.append(capture.recv(65_535))
-            except BlockingIOError:
-                captured.append(b"")
-    ports = {int.from_bytes(item[36:38], "big") for item in captured if item[12:14] == b"\x08\x00" and item[23] == 17}
-    assert 4790 in ports
-    assert 4789 not in ports
-    assert not any(WORD.encode() in item for item in captured)
+        check_encrypted(capture)
     pair.power_off(2)
     pair.start(2)
     pair.wait_running("safe_vault", 1)
     wait_for(lambda: pair.get(8090, "/word").strip() == WORD, "a response under the new key")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_routes_work_on_an_encrypted_network(pair: Playground) -> None:
+    """A request stays encrypted between the proxy and a task on another node."""
+    web = service("safe.example.com") | {"deploy": {"placement": {"constraints": ["node.hostname == node-2"]}}}
+    with route_lab(pair) as lab:
+        lab.deploy("safe", web=web, networks={"default": {"driver_opts": {"encrypted": ""}}})
+        site = lab.sites("safe.example.com")[0]
+        with listen(pair, 2) as capture:
+            assert site.post(f"/{WORD}").body.startswith(f"POST /{WORD} ")
+            check_encrypted(capture)

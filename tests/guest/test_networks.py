@@ -17,5 +17,5 @@ def test_network_drivers_on_a_kernel_that_has_them_all(tmp_path: Path) -> None:
 
 
 def test_a_cluster_encrypts_between_its_nodes(tmp_path: Path) -> None:
-    """Two nodes exchange keys through their manager."""
+    """Two nodes exchange keys through their manager, and routes work on their encrypted network."""
     run_tests(tmp_path, "tests/cluster/test_encrypted.py")
