@@ -1112,6 +1112,7 @@ class ServiceEndpoints(_message.Message):
     CANARY_FIELD_NUMBER: _builtins.int
     IDLE_AFTER_MS_FIELD_NUMBER: _builtins.int
     IS_IDLE_FIELD_NUMBER: _builtins.int
+    STACK_NAME_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     name: _builtins.str
     """For example "shop_web"."""
@@ -1125,6 +1126,8 @@ class ServiceEndpoints(_message.Message):
     idle_after_ms: _builtins.int
     """The service's `idle_after_ms`, and whether it has been scaled to zero."""
     is_idle: _builtins.bool
+    stack_name: _builtins.str
+    """For the labels of metrics. Empty outside a stack."""
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceOnNetwork]: ...
     @_builtins.property
@@ -1162,10 +1165,11 @@ class ServiceEndpoints(_message.Message):
         canary: Global___CanaryShare | None = ...,
         idle_after_ms: _builtins.int = ...,
         is_idle: _builtins.bool = ...,
+        stack_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "data_path_keys", b"data_path_keys", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "is_idle", b"is_idle", "mesh_addresses", b"mesh_addresses", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "proxy_protocol", b"proxy_protocol", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "data_path_keys", b"data_path_keys", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "is_idle", b"is_idle", "mesh_addresses", b"mesh_addresses", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "proxy_protocol", b"proxy_protocol", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,9 +30,11 @@ from orch_agent.image_jobs.gc import ImageGarbageCollector, Watermarks
 from orch_agent.image_jobs.peers import ImagePeers
 from orch_agent.image_jobs.pool import ImageWorkers
 from orch_agent.image_jobs.pulls import ImagePulls
+from orch_agent.ingress.access_log import AccessLog
 from orch_agent.ingress.process import find_haproxy, refuse_rootless
 from orch_agent.ingress.served import served_digest
 from orch_agent.ingress.service import HaproxyOptions, Ingress
+from orch_agent.ingress.traffic import RouteTraffic
 from orch_agent.local_control.events import ContainerEventRecorder
 from orch_agent.local_control.view import LocalView
 from orch_agent.network.data_path import DataPath
@@ -196,6 +198,7 @@ class Agent:
             HaproxyOptions(find=refuse_rootless if is_rootless else find_haproxy),
         )
         self._network.on_flushed = self._ingress.apply
+        self._traffic = RouteTraffic(self._ingress, self._assigned_objects)
         fetch_key = self._data_path_key if local_node.data_path_address and can_encrypt() else None
         self._data_path = DataPath(local_node, self._network.peers, self._data_path_changed, fetch_key)
         self._doctor = NetworkDoctor(
@@ -332,6 +335,7 @@ class Agent:
             handler=self,
             applied=self._network.applied,
             version=VERSION,
+            traffic=self._traffic,
         )
 
     @property
@@ -360,6 +364,9 @@ class Agent:
                 group.create_task(self._network_link.run())
                 group.create_task(self._health.run(self._session.resend_description))
                 group.create_task(self._network.run())
+                access_log = AccessLog(self._paths.state_dir / "access.log", self._assigned_objects)
+                self._ingress.observers.on_access = access_log.add
+                group.create_task(access_log.run())
                 group.create_task(self._ingress.run(self._session.resend_description))
                 group.create_task(self._network.follow_interfaces())
                 group.create_task(self._network.reconcile())
@@ -496,6 +503,7 @@ class Agent:
             certificate_expiry_unix_ms=lambda: self._events.certificate_expiry_unix_ms,
             network=self._network_link,
             image_bytes_freed=lambda: self._collection.freed_bytes,
+            routes=self._traffic.metrics,
         )
 
     def _images_in_use(self) -> set[str]:

@@ -104,6 +104,11 @@ class Ingress:
         self._applied = asyncio.Event()
 
     @property
+    def has_routes(self) -> bool:
+        """Whether routes are assigned to this node."""
+        return bool(self._routed)
+
+    @property
     def is_serving(self) -> bool:
         """Whether the agent is connected to a running HAProxy."""
         return self._driver is not None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -112,6 +112,7 @@ class NodeCollector(Collector):
         certificate_expiry_unix_ms: returns the expiry time of the node's certificate.
         network: the link to the network process.
         image_bytes_freed: returns the bytes freed by image garbage collection.
+        routes: returns the metrics of the routes.
     """
 
     def __init__(
@@ -124,6 +125,7 @@ class NodeCollector(Collector):
         certificate_expiry_unix_ms: Callable[[], int],
         network: PacketLink,
         image_bytes_freed: Callable[[], int],
+        routes: Callable[[], Coroutine[None, None, Iterable[Metric]]],
     ) -> None:
         self._loop = loop
         self._controllers = controllers
@@ -132,6 +134,7 @@ class NodeCollector(Collector):
         self._certificate_expiry_unix_ms = certificate_expiry_unix_ms
         self._network = network
         self._image_bytes_freed = image_bytes_freed
+        self._routes = routes
 
     def collect(self) -> Iterator[Metric]:
         """Yields the current value of every series."""
@@ -147,6 +150,10 @@ class NodeCollector(Collector):
         freed = self._image_bytes_freed()
         yield _counter("orch_agent_image_freed_bytes", "Bytes freed by removing unused images", freed)
         yield from self._tasks()
+        try:
+            yield from asyncio.run_coroutine_threadsafe(self._routes(), self._loop).result(SCRAPE_WAIT_S)
+        except TimeoutError:
+            log.warning("scrape.incomplete", why="HAProxy does not answer")
         try:
             gathered = asyncio.run_coroutine_threadsafe(self._gather(), self._loop)
             containers, network = gathered.result(SCRAPE_WAIT_S)

@@ -15,6 +15,8 @@ from typing import Protocol
 import grpc
 
 from orch_agent.assignments import AssignmentSequenceError
+from orch_agent.faults import FaultBoundary
+from orch_agent.ingress.traffic import RouteTraffic
 from orch_agent.observability.metrics import SessionStatus
 from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.managers import ManagerQueue
@@ -67,6 +69,7 @@ class SessionClient:
         handler: receives updates about the node and the managers.
         applied: waits until the network reflects an assignment set that needs confirmation, and returns its ID.
         version: the orch version.
+        traffic: counts the requests to routes.
     """
 
     def __init__(
@@ -83,6 +86,7 @@ class SessionClient:
         handler: SessionHandler,
         applied: Callable[[], Awaitable[str]],
         version: str,
+        traffic: RouteTraffic | None = None,
         random_source: random.Random | None = None,
     ) -> None:
         self._node_id = node_id
@@ -97,6 +101,7 @@ class SessionClient:
         self._handler = handler
         self._applied = applied
         self._version = version
+        self._traffic = traffic
         self._random = random_source or random.Random()  # noqa: S311 -- only used for jitter
         self._description_changed = asyncio.Event()
         self._period_ms = defaults.HEARTBEAT_PERIOD_MS
@@ -266,6 +271,10 @@ class SessionClient:
                 group.create_task(self._send_leaving(outgoing)),
                 group.create_task(self._end_when_outdated()),
             ]
+            if self._traffic is not None:
+                senders += [
+                    group.create_task(send(self._traffic, outgoing)) for send in (self._send_traffic, _send_held)
+                ]
             relays: set[asyncio.Task[None]] = set()
             while isinstance(message := await stream.read(), dispatcher.ManagerMessage):
                 self._check_term(message.term)
@@ -329,6 +338,14 @@ class SessionClient:
                 async with asyncio.timeout_at(started_s + max(wait_ms, 100) / 1000):
                     await self._period_received.wait()
 
+    async def _send_traffic(self, traffic: RouteTraffic, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
+        """Reports as often as heartbeats are sent, but apart from them, so that a slow HAProxy cannot delay one."""
+        while True:
+            await self._wait_one_period()
+            with FaultBoundary("route counters"):
+                if (report := await traffic.report()) is not None:
+                    await outgoing.put(dispatcher.AgentMessage(traffic=report))
+
     async def _send_statuses(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         while True:
             await outgoing.put(dispatcher.AgentMessage(statuses=await self._reporter.next_batch()))
@@ -367,6 +384,11 @@ class SessionClient:
             error = node_calls.CallError(code="RESOURCE_EXHAUSTED", message=reason)
             message.call_result.CopyFrom(node_calls.NodeCallResult(call_id=call.call_id, error=error))
         await outgoing.put(message)
+
+
+async def _send_held(traffic: RouteTraffic, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
+    while True:
+        await outgoing.put(dispatcher.AgentMessage(requests_held=await traffic.next_held()))
 
 
 async def _refusal_reason(message: dispatcher.AgentMessage) -> str:

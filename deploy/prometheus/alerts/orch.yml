@@ -112,6 +112,16 @@ groups:
         annotations:
           summary: 'Tasks of {{ $labels.service }} failed {{ $value | printf "%.0f" }} times in ten minutes'
           action: "Check orch service logs --tail 50 {{ $labels.service }}"
+      - alert: OrchRouteErrors
+        # A few errors on a quiet route are no emergency.
+        expr: >-
+          (sum by (stack, service, host, path) (increase(orch_route_requests_total{code="5xx"}[5m])) >= 10)
+          / sum by (stack, service, host, path) (increase(orch_route_requests_total[5m])) > 0.05
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.host }}{{ $labels.path }} fail"
+          action: "Check orch explain {{ $labels.service }} and orch logs {{ $labels.service }}"
       - alert: OrchTaskPending
         expr: max(orch_task_pending_seconds_max) > 300
         labels: {severity: ticket}

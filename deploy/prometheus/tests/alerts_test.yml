@@ -40,6 +40,31 @@ tests:
             exp_annotations:
               summary: "Job s_a has failed permanently"
               action: "Read orch logs s_a, then run it again: orch service restart s_a"
+  - name: a failing route alerts once for all nodes, and a quiet or mostly good one does not
+    interval: 30s
+    input_series:
+      - series: 'orch_route_requests_total{stack="s", service="s_web", host="bad.test", path="/", code="2xx", instance="n1"}'
+        values: "0+90x30"
+      - series: 'orch_route_requests_total{stack="s", service="s_web", host="bad.test", path="/", code="5xx", instance="n1"}'
+        values: "0+4x30"
+      - series: 'orch_route_requests_total{stack="s", service="s_web", host="bad.test", path="/", code="5xx", instance="n2"}'
+        values: "0+6x30"
+      - series: 'orch_route_requests_total{stack="s", service="s_web", host="good.test", path="/", code="2xx", instance="n1"}'
+        values: "0+980x30"
+      - series: 'orch_route_requests_total{stack="s", service="s_web", host="good.test", path="/", code="5xx", instance="n1"}'
+        values: "0+20x30"
+      - series: 'orch_route_requests_total{stack="s", service="s_web", host="quiet.test", path="/", code="5xx", instance="n1"}'
+        values: "0+0.5x30"
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: OrchRouteErrors
+      - eval_time: 10m
+        alertname: OrchRouteErrors
+        exp_alerts:
+          - exp_labels: {severity: page, stack: s, service: s_web, host: bad.test, path: /}
+            exp_annotations:
+              summary: "10% of the requests to bad.test/ fail"
+              action: "Check orch explain s_web and orch logs s_web"
   - name: reports from three managers raise one alert
     interval: 30s
     input_series:

@@ -13,6 +13,7 @@ from orch_manager.state import task_states
 from orch_manager.state.faults import tolerate
 from orch_manager.state.objects import is_guest, joined_networks
 from orch_manager.store.tables import StoreReader
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.addressing import by_family
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.services.canary import has_canary
@@ -87,6 +88,7 @@ def describe(reader: StoreReader, service: Service, entries: dict[str, _TaskEntr
     )
     if spec.endpoint.routes and not service.pending_delete:
         description.routes.extend(spec.endpoint.routes)
+        description.stack_name = spec.annotations.labels.get(NAMESPACE_LABEL, "")
         description.idle_after_ms = spec.idle_after_ms
         description.is_idle = bool(service.idle_since_unix_ms)
     addresses: dict[str, list[str]] = {}

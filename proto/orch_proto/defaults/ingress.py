@@ -2,13 +2,19 @@
 
 from typing import Final
 
-from orch_proto.defaults.table import SettingGroup
+from orch_proto.defaults.table import MIB, SettingGroup
 
 _group = SettingGroup("Routes and certificates")
 HTTP_PORT: Final = _group.add("port for HTTP", 80, "count", "default", "HTTP-01 challenges use no other")
 HTTPS_PORT: Final = _group.add("port for HTTPS", 443, "count", "default", "the one that browsers use")
 TRAFFIC_RATE_WINDOW_MS: Final = _group.add(
     "period over which request rates are averaged", 30_000, "ms", "default", "several reports of each node"
+)
+VERSION_METRICS_KEPT_MS: Final = _group.add(
+    "time for which a version's metrics outlive its tasks", 60_000, "ms", "default", "for a last scrape"
+)
+ACCESS_LOG_FILE_BYTES: Final = _group.add(
+    "file of the access log", 50 * MIB, "bytes", "limit", "a node keeps two, with about 200,000 requests each"
 )
 TRAFFIC_REPORT_ITEMS: Final = _group.add(
     "counters in a node's report of requests", 4096, "count", "limit", "the rest follows in the next report"

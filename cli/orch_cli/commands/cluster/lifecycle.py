@@ -175,7 +175,7 @@ def _ingress_lines(config: IngressConfig) -> list[tuple[str, str]]:
         ("ACME email", config.acme_email),
         ("Proxies", ", ".join(config.trusted_proxies) + " (trusted)" * bool(config.trusted_proxies)),
         ("Ingress nodes", ", ".join(config.constraints)),
-        ("Access log", "on" if config.access_log else ""),
+        ("Access log", "access.log in the state directory of each ingress node" if config.access_log else ""),
     )
     return [line for line in lines if line[1]]
 

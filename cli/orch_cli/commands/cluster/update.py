@@ -76,7 +76,9 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
         help="nodes that serve routes, such as node.labels.edge==true; replaces the list (default: all nodes)",
     )
     routes.add_argument(
-        "--access-log", action=argparse.BooleanOptionalAction, help="log every request to a route (default: no)"
+        "--access-log",
+        action=argparse.BooleanOptionalAction,
+        help="log every request to a route in /var/lib/orch/access.log on its node (default: no)",
     )
 
 

@@ -1,0 +1,157 @@
+"""Counts the requests of each route and version, for Prometheus and for the leader.
+
+HAProxy's own counters go with a server and stay with a backend, so the agent adds up their increases instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+
+from orch_agent.assignments import AssignedObjects
+from orch_agent.ingress.desired import RouteKey
+from orch_agent.ingress.reports import Sample
+from orch_agent.ingress.service import Ingress
+from orch_proto import defaults
+from orch_proto.dispatcher_pb2 import RequestsHeld, RouteCounts, TrafficReport
+from orch_support.units import MAX_UINT32
+
+_CODES: Final = ("1xx", "2xx", "3xx", "4xx", "5xx", "other")
+_LABELS: Final = ("stack", "service", "host", "path")
+
+
+@dataclass(slots=True)
+class _Series:
+    """The requests of a route, or those of them that went to the tasks of one version."""
+
+    #: The sums of HAProxy's counters.
+    sums: Counter[str] = field(default_factory=Counter)
+    requests: int = 0
+    errors: int = 0
+    in_flight: int = 0
+    #: How many of the requests and errors the leader has been told about.
+    reported: tuple[int, int] = (0, 0)
+    sampled_at_s: float = 0.0
+
+
+class RouteTraffic:
+    """This node's requests since the agent started.
+
+    Args:
+        ingress: provides HAProxy's counters.
+        assigned: returns the node's assignments.
+    """
+
+    def __init__(self, ingress: Ingress, assigned: Callable[[], AssignedObjects]) -> None:
+        self._ingress = ingress
+        self._assigned = assigned
+        #: By route and version. Version 0 is the route as a whole.
+        self._series: dict[tuple[RouteKey, int], _Series] = {}
+        self._reported_at_s = time.monotonic()
+        self._held: set[str] = set()
+        self._has_held = asyncio.Event()
+        ingress.observers.on_final, ingress.observers.on_wake = self._add, self._hold
+
+    async def next_held(self) -> RequestsHeld:
+        """Waits until requests are held for services that can be idle."""
+        await self._has_held.wait()
+        self._has_held.clear()
+        held, self._held = self._held, set()
+        return RequestsHeld(service_ids=islice(held, defaults.TRAFFIC_REPORT_ITEMS))
+
+    async def report(self) -> TrafficReport | None:
+        """Returns what has happened since the last report. None without routes, or if that is not known."""
+        await self._read()
+        if not self._ingress.has_routes or not (self._ingress.is_serving or self._ingress.problem):
+            return None
+        now_s = time.monotonic()
+        report = TrafficReport(period_ms=round((now_s - self._reported_at_s) * 1000))
+        self._reported_at_s = now_s
+        # Whole routes come first, because they keep their services awake.
+        for (route, version), series in sorted(self._series.items(), key=lambda item: item[0][1]):
+            requests, errors = series.requests - series.reported[0], series.errors - series.reported[1]
+            if (requests or errors or series.in_flight) and len(report.counts) < defaults.TRAFFIC_REPORT_ITEMS:
+                counts = RouteCounts(**route._asdict(), spec_version=version, in_flight=series.in_flight)
+                counts.requests, counts.errors = min(requests, MAX_UINT32), min(errors, MAX_UINT32)
+                report.counts.append(counts)
+                series.reported = series.requests, series.errors
+        return report
+
+    async def metrics(self) -> Iterator[Metric]:
+        """Returns the current value of every series. The result may be read in another thread."""
+        await self._read()
+        services = self._assigned().services
+        return _families(
+            [
+                ((service.stack_name, service.name, route.host, route.path or "/"), version, series)
+                for (route, version), series in self._series.items()
+                if (service := services.get(route.service_id)) is not None
+            ]
+        )
+
+    def _hold(self, service_id: str) -> None:
+        if (service := self._assigned().services.get(service_id)) is not None and service.idle_after_ms:
+            self._held.add(service_id)
+            self._has_held.set()
+
+    async def _read(self) -> None:
+        started_s = time.monotonic()
+        await asyncio.shield(self._sample())  # an interrupted reading would lose its increases
+        services = self._assigned().services
+        routes = {
+            (service_id, route.host, route.path)
+            for service_id in {route.service_id for route, _ in self._series} & services.keys()
+            for route in services[service_id].routes
+        }
+        oldest_s = started_s - defaults.VERSION_METRICS_KEPT_MS / 1000
+        for (route, version), series in list(self._series.items()):
+            if route not in routes or (version and series.sampled_at_s < oldest_s):
+                del self._series[route, version]
+
+    async def _sample(self) -> None:
+        samples = await self._ingress.samples()
+        for series in self._series.values():
+            series.in_flight = 0
+        for sample in samples:
+            self._add(sample)
+
+    def _add(self, sample: Sample) -> None:
+        key = (sample.route, sample.server.spec_version if sample.server else 0)
+        series = self._series.get(key) or self._series.setdefault(key, _Series())
+        series.sampled_at_s = time.monotonic()
+        series.in_flight += int(sample.row["scur"])
+        if not sample.increase:
+            return
+        sums = series.sums
+        sums.update(sample.increase)
+        if sample.server is None:
+            series.requests, series.errors = sum(sums[f"hrsp_{code}"] for code in _CODES), sums["hrsp_5xx"]
+        else:
+            # A server's statuses lack those that HAProxy makes up for it: 503 (econ), and 502 or 504 (eresp).
+            # Its attempts (stot) include those that were repeated (wretr) or went to another server (wredis).
+            series.requests = max(series.requests, sums["stot"] - sums["wretr"] - sums["wredis"])
+            series.errors = min(series.requests, sums["hrsp_5xx"] + sums["econ"] + sums["eresp"])
+
+
+def _families(all_series: list[tuple[tuple[str, ...], int, _Series]]) -> Iterator[Metric]:
+    by_code, by_version = [*_LABELS, "code"], [*_LABELS, "version"]
+    requests = CounterMetricFamily("orch_route_requests", "Finished requests by class of status", labels=by_code)
+    in_flight = GaugeMetricFamily("orch_route_requests_in_flight", "Open and held requests", labels=_LABELS)
+    sent = CounterMetricFamily("orch_route_version_requests", "Requests sent to a version's tasks", labels=by_version)
+    failed = CounterMetricFamily("orch_route_version_errors", "Requests that those tasks failed", labels=by_version)
+    for labels, version, series in all_series:
+        if version:
+            sent.add_metric([*labels, str(version)], series.requests)
+            failed.add_metric([*labels, str(version)], series.errors)
+        else:
+            in_flight.add_metric(labels, series.in_flight)
+            for code in _CODES:
+                requests.add_metric([*labels, code], series.sums[f"hrsp_{code}"])
+    yield from (requests, in_flight, sent, failed)

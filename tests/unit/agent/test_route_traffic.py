@@ -1,0 +1,136 @@
+"""Request metrics, reports to the leader and the access log, with a real HAProxy."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+
+from orch_agent.ingress.access_log import AccessLog
+from orch_agent.ingress.traffic import RouteTraffic
+from orch_agent.network.route_endpoints import RouteEndpoint
+from orch_proto import defaults
+from orch_proto import dispatcher_pb2 as dispatcher
+from polling import until
+from unit.agent.haproxy_rig import Rig, read_head
+from unit.agent.test_haproxy import SHOP, UPGRADE, route, with_rig
+
+
+async def scrape(traffic: RouteTraffic) -> dict[str, float]:
+    """Returns the values above 0, by name and labels, such as "requests_total shop shop_web shop.test / 2xx"."""
+    return {
+        " ".join([sample.name.removeprefix("orch_route_"), *filter(None, sample.labels.values())]): sample.value
+        for family in await traffic.metrics()
+        for sample in family.samples
+        if sample.value
+    }
+
+
+async def reported(traffic: RouteTraffic) -> set[tuple[int, int, int, int]]:
+    report = await traffic.report()
+    assert report is not None
+    return {(each.spec_version, each.requests, each.errors, each.in_flight) for each in report.counts}
+
+
+@with_rig(backends=2)
+async def test_counters_equal_the_clients_count(rig: Rig) -> None:
+    """They outlast their servers. A version's series end with it, and a new route inherits nothing."""
+    traffic, web = RouteTraffic(rig.ingress, lambda: rig.assigned), {"name": "shop_web", "stack_name": "shop"}
+    assert await traffic.report() is None
+    await rig.assign("keep", route("keep.test"))
+    for version in (1, 2, 3):
+        await rig.assign("web", SHOP, tasks=[RouteEndpoint(f"t{version}", version)], **web)
+        for _ in range(version):
+            await rig.ask("shop.test/")
+    await rig.ask("http://shop.test/")
+    labels = "shop shop_web shop.test /"
+    lasting = {f"requests_total {labels} 2xx": 6, f"requests_total {labels} 3xx": 1}
+    versions = [{f"version_requests_total {labels} {version}": version} for version in (1, 2, 3)]
+    await until(lambda: len(rig.targets["web"]) == 1)
+    assert await scrape(traffic) == lasting | versions[0] | versions[1] | versions[2]
+    assert await reported(traffic) == {(0, 7, 0, 0), (1, 1, 0, 0), (2, 2, 0, 0), (3, 3, 0, 0)}
+    assert await reported(traffic) == set()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(defaults, "VERSION_METRICS_KEPT_MS", 0)
+        assert await scrape(traffic) == lasting | versions[2]
+    await rig.assign("web")
+    await until(lambda: not rig.targets["web"])
+    await rig.assign("next", route("next.test/api"), tasks=["t4"], name="next")
+    await rig.ask("next.test/api/x")
+    assert await scrape(traffic) == {
+        "requests_total next next.test /api 2xx": 1,
+        "version_requests_total next next.test /api 1": 1,
+    }
+
+
+@with_rig()
+async def test_a_canarys_errors_show_apart(rig: Rig) -> None:
+    """They include the statuses that HAProxy makes up. A request that another task answers counts for that one."""
+    answers = [b"HTTP/1.1 500 No\r\nContent-Length: 0\r\nConnection: close\r\n\r\n", b"", b"junk\r\n\r\n"]
+
+    async def fail(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(EOFError):
+            await read_head(reader)
+            writer.write(answers.pop())
+        writer.close()
+
+    traffic = RouteTraffic(rig.ingress, lambda: rig.assigned)
+    canary = rig._servers["new"] = await asyncio.start_server(fail, "127.0.0.1")
+    await rig.assign("web", SHOP, tasks=[RouteEndpoint("old", 1), RouteEndpoint("new", 2)])
+    assert Counter([(await rig.ask("shop.test/")).status for _ in range(6)]) == {200: 3, 500: 1, 502: 2}
+    assert await reported(traffic) == {(0, 6, 3, 0), (1, 3, 0, 0), (2, 3, 3, 0)}
+    canary.close()
+    assert {(await rig.ask("shop.test/")).status for _ in range(4)} == {200}
+    assert await reported(traffic) == {(0, 4, 0, 0), (1, 4, 0, 0)}
+
+
+@with_rig()
+async def test_held_requests_and_websockets_are_reported(rig: Rig) -> None:
+    """A held request asks for its service at once. Both are in every report until they end."""
+    traffic = RouteTraffic(rig.ingress, lambda: rig.assigned)
+    await rig.assign("web", SHOP, idle_after_ms=1000)
+    connection = await rig.connect("shop.test")
+    upgrade = asyncio.create_task(connection.ask("/", UPGRADE))
+    assert (await traffic.next_held()).service_ids == ["web"]
+    assert await reported(traffic) == {(0, 0, 0, 1)}
+    await rig.assign("web", SHOP, tasks=["t1"], idle_after_ms=1000)
+    assert (await upgrade).status == 101
+    assert await reported(traffic) == {(0, 0, 0, 1), (1, 1, 0, 1)}
+    assert await reported(traffic) == {(0, 0, 0, 1), (1, 0, 0, 1)}
+
+
+@with_rig()
+async def test_the_access_log(rig: Rig) -> None:
+    """It has no query strings, cannot be forged, and does not outgrow two files."""
+    path = rig.directory.with_name("access.log")
+    access_log = AccessLog(path, lambda: rig.assigned, file_bytes=1500)
+    rig.ingress.observers.on_access = access_log.add
+    writer = asyncio.create_task(access_log.run())
+    rig.assigned.ingress = dispatcher.AssignedIngress(access_log=True)
+    await rig.assign("web", SHOP, tasks=["t1"], name="shop_web")
+    await rig.ask('shop.test/a"},{"b\\%0a?token=secret')
+    await rig.ask("shop.test/", {"Host": 'x" \x1b[2J \x9b'})
+    assert (await rig.ask("shop.test/\x1b[2J")).status == 400  # not HTTP, and not logged
+    await until(lambda: path.exists() and path.read_text().count("\n") == 2)
+    assert all(line.isascii() and line.isprintable() for line in path.read_text().split("\n"))
+    records = sorted(map(json.loads, path.read_text().splitlines()), key=lambda record: record["status"])
+    first = next(record for record in records if record["path"].startswith("/a"))
+    assert {name: first[name] for name in first.keys() - {"time", "bytes", "duration_ms"}} == {
+        "client": "127.0.0.1",
+        "method": "POST",
+        "host": "shop.test",
+        "path": '/a"},{"b\\%0a',
+        "status": 200,
+        "service": "shop_web",
+        "version": 1,
+        "task": "t1",
+    }
+    assert (records[-1]["status"], records[-1]["service"], path.stat().st_mode & 0o777) == (400, "", 0o600)
+    for number in range(4):
+        await rig.ask(f"shop.test/{str(number) * 700}")
+        await until(lambda text=str(number) * 700: path.exists() and text in path.read_text())
+    assert [each.stat().st_size <= 1500 for each in path.parent.glob("access.log*")] == [True, True]
+    writer.cancel()
