@@ -1179,21 +1179,21 @@ Global___ServiceEndpoints: _TypeAlias = ServiceEndpoints  # noqa: Y015
 class CanaryShare(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    STABLE_VERSION_FIELD_NUMBER: _builtins.int
     TRAFFIC_FIELD_NUMBER: _builtins.int
-    spec_version: _builtins.int
-    """The canaries are the tasks with this version."""
+    stable_version: _builtins.int
+    """The canaries are the tasks with any other version, including those of an abandoned one."""
     traffic: _builtins.float
     """From 0 to 1."""
     def __init__(
         self,
         *,
-        spec_version: _builtins.int = ...,
+        stable_version: _builtins.int = ...,
         traffic: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["spec_version", b"spec_version", "traffic", b"traffic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["stable_version", b"stable_version", "traffic", b"traffic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -75,8 +75,8 @@ def valid_endpoints(endpoints: Sequence[RouteEndpoint]) -> list[RouteEndpoint]:
 def weights(endpoints: Sequence[RouteEndpoint], canary: dispatcher.CanaryShare | None) -> dict[str, int]:
     """Returns the weights of the tasks that get requests, by ID. Those on silent nodes only do if there is no other."""
     usable = [endpoint for endpoint in endpoints if not endpoint.is_silent] or endpoints
-    new = [each.task_id for each in usable if canary is not None and each.spec_version == canary.spec_version]
-    old = [each.task_id for each in usable if canary is None or each.spec_version != canary.spec_version]
+    new = [each.task_id for each in usable if canary is not None and each.spec_version != canary.stable_version]
+    old = [each.task_id for each in usable if canary is None or each.spec_version == canary.stable_version]
     if canary is None or not new or not old:
         return dict.fromkeys(new + old, 1)
     if not 0 < canary.traffic < 1:

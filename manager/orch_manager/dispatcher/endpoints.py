@@ -145,9 +145,9 @@ def _add_nodes(reader: StoreReader, description: ServiceEndpoints) -> None:
 def _canary_share(service: Service) -> CanaryShare | None:
     """Returns the share from the write that starts the update, so nodes have it before any canary exists."""
     if service.update_status.canary == CANARY_STAGE_WITHDRAWN:
-        return CanaryShare(spec_version=service.previous_spec_version)
+        return CanaryShare(stable_version=service.spec_version)
     if has_canary(service) and service.spec.canary.HasField("traffic"):
-        return CanaryShare(spec_version=service.spec_version, traffic=service.spec.canary.traffic)
+        return CanaryShare(stable_version=service.previous_spec_version, traffic=service.spec.canary.traffic)
     return None
 
 

@@ -221,7 +221,7 @@ async def test_silent_node(rig: Rig) -> None:
 async def test_canary(rig: Rig) -> None:
     """The canaries get their share."""
     tasks = ["a", "b", "c", RouteEndpoint("new", 2)]
-    await rig.assign("web", SHOP, tasks=tasks, canary=dispatcher.CanaryShare(spec_version=2, traffic=0.1))
+    await rig.assign("web", SHOP, tasks=tasks, canary=dispatcher.CanaryShare(stable_version=1, traffic=0.1))
     client = await rig.connect("shop.test")
     assert 27 <= [(await client.ask()).seen["task"] for _ in range(300)].count("new") <= 33
 
