@@ -10,6 +10,7 @@ import pytest
 
 from cluster.playground_driver import wait_for
 from cluster.route_lab import Lab, service
+from cluster.test_shutdown import shut_down
 from cluster.web_clients import Connection, posting
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from process_state import in_network_namespace
@@ -62,7 +63,7 @@ def test_only_ingress_nodes_have_keys(lab: Lab) -> None:
     sites = lab.sites("edge.example.com")
 
     def has_keys(node: int) -> bool:
-        return any(playground.node_layout(node).run_dir.rglob("*edge.example.com*"))
+        return any(playground.node_layout(node).run_dir.glob("ingress/*.pem"))
 
     assert has_keys(2)
     playground.orch("node", "update", "--label-add", "edge=yes", "node-1")
@@ -96,3 +97,22 @@ def test_a_draining_task_stops_when_its_stack_is_removed(lab: Lab) -> None:
         assert any(task.id == old.id and task.status.state == TASK_STATE_RUNNING for task in playground.tasks())
         playground.orch("stack", "rm", "--detach", "late")
         wait_for(lambda: all(task.id != old.id for task in playground.tasks()), "the task to go", 12)
+
+
+@pytest.mark.parametrize("order", ["stop-first", "start-first"])
+def test_a_node_finishes_requests_before_it_shuts_down(lab: Lab, order: str) -> None:
+    """Its only task answers a slow request from another node, and then moves without losing a request."""
+    playground, web = lab.playground, service("reboot.example.com", order=order)
+    lab.deploy(
+        "reboot", web=web | {"deploy": {**web["deploy"], "placement": {"constraints": ["node.hostname==node-3"]}}}
+    )
+    lab.deploy("reboot", web=web)
+    sites = lab.sites("reboot.example.com")
+    with closing(Connection(sites[0])) as slow, posting(sites[:2]) as tally:
+        slow.request("POST", "/", b"x", {"Sleep": "8000"})
+        shut_down(playground, 3)
+        assert slow.getresponse().status == 200
+    playground.start(3)
+    playground.recover()
+    print(tally)
+    assert not tally.failures
