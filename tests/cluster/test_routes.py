@@ -186,6 +186,9 @@ def test_a_canary_gets_its_share_and_its_errors_are_counted_apart(lab: Lab) -> N
     for name, expected in (("requests", [counts[200], counts[500]]), ("errors", [0, counts[500]])):
         assert [metric(f"orch_route_version_{name}_total", version=str(each)) for each in versions] == expected
 
+    compared = f"{counts[500]} (100.0%)"
+    wait_for(lambda: compared in lab.playground.orch("service", "ps", "canary_web").stderr, "the canary's errors")
+
     lab.playground.orch("service", "rollback", "canary_web")
     assert {site.post().status for site in sites * 20} == {200}
 

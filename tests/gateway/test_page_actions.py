@@ -96,6 +96,20 @@ def test_an_action_runs_once_and_only_as_previewed(cluster: Playground) -> None:
     preview(cluster, "remove-stack", "shop", EVE)["act"]()
 
 
+def test_a_canary_is_promoted_from_the_page_or_with_its_stack(cluster: Playground) -> None:
+    text = WEB + "    x-orch: {canary: {replicas: 1}}\n"
+    cluster.deploy("shop", text)
+    cluster.deploy("shop", text.replace('"1"', '"2"'))
+    assert "The canary of shop_web awaits promotion" in cluster.orch("status", "shop").stdout
+    promotion = preview(cluster, "promote-canary", "shop_web", EVE)
+    assert (promotion["command"], promotion["placements"][0]["replaced"]) == ("orch service promote shop_web", "2")
+    promotion["act"]()
+    cluster.deploy("shop", text.replace('"1"', '"3"'))
+    assert cluster.orch("stack", "ps", "shop").stdout.count("(canary)") == 1
+    cluster.orch("stack", "promote", "shop")
+    assert [task.spec.container.env for task in cluster.running("shop_web")] == [["V=3"]] * 3
+
+
 def test_plans_need_the_rights_of_the_action(cluster: Playground) -> None:
     cluster.deploy("blog", WEB)
     node = cluster.nodes[1].hostname

@@ -135,6 +135,8 @@ def test_the_share_and_the_counts_change_without_a_restart() -> None:
     async def scenario() -> None:
         async with deployed(shared(1, 0.1)) as cluster:
             assert not describe(cluster.store, cluster.web).HasField("canary")
+            with pytest.raises(FailedPrecondition, match="from port 80 to 81"):
+                await cluster.apply(version(2, 3, ROUTE.replace("80", "81")))
             await cluster.apply(shared(2, 0.1))
             assert describe(cluster.store, cluster.web).canary.traffic == 0.1
             await asyncio.sleep(15)

@@ -479,6 +479,21 @@ async def test_a_stack_rollback_is_admitted_like_a_deploy(cluster: GrantCluster)
 
 
 @simulated
+async def test_only_an_administrator_promotes_a_protected_canary(cluster: GrantCluster) -> None:
+    """A promotion changes no spec, but it decides which program gets the privileges."""
+    for number in (1, 2):
+        spec = mounting("web", "/opt/data")
+        spec.canary.replicas = 1
+        spec.task.container.env.append(f"V={number}")
+        await cluster.deploy(LOCAL, stack(spec))
+        await asyncio.sleep(10)
+    for caller in (DEPLOYER, LIMITED):
+        with pytest.raises(PermissionDenied, match="only an admin"):
+            await cluster.update(caller, "shop_web", promote=True)
+    await cluster.update(LOCAL, "shop_web", promote=True)
+
+
+@simulated
 async def test_a_stack_rollback_does_not_adopt_what_a_deployer_wrote(cluster: GrantCluster) -> None:
     """A privilege that the policy has withdrawn is not granted because an administrator rolls back."""
     await cluster.set_policy(allow=["bind:/opt"])

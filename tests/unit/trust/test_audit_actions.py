@@ -43,6 +43,7 @@ def update(kind: str, spec: dict[str, Any], **fields: Any) -> dict[str, Any]:
         ("Update", update("service", WEB | {"task": {"container": {"env": ["A=b"]}}}), "update service shop_web"),
         ("Update", update("service", {}, rollback=True), "roll back service shop_web"),
         ("Update", update("service", {}, pause=True), "pause the update of service shop_web"),
+        ("Update", update("service", {}, promote=True), "promote the canary of service shop_web"),
         ("Update", update("cluster", {"quotas": [{"prefix": "a"}]}), "set the quota for a"),
         (
             "Update",

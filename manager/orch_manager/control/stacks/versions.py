@@ -31,7 +31,11 @@ _RESUMED: Final = {
 def with_new_spec(
     service: Service, spec: ServiceSpec, now_ms: int, *, is_rollback: bool = False
 ) -> tuple[Service, bool]:
-    """Returns a copy of a service with another spec, and whether a rolling update begins."""
+    """Returns a copy of a service with another spec, and whether a rolling update begins.
+
+    Raises:
+        FailedPrecondition: a canary would change the port of a route.
+    """
     edited = jobs.with_new_run(service, now_ms) if is_job(service) else copy_of(service)
     spec = _without_canary_restarts(spec, service)
     edited.spec.CopyFrom(spec)
@@ -70,12 +74,25 @@ def with_new_spec(
         edited.ClearField("update_status")
     if has_canary(edited) and (is_rollback or not spec.HasField("canary")):
         edited = with_canary_promoted(edited, now_ms, "")
+    _check_canary_ports(edited)
     edited.ClearField("global_nodes")  # recounted, because the constraints may have changed
     if is_reverting and service.waits_for:
         edited.waits_for = ""  # the desired version is already running
     elif (new_tasks and not task_states.only_limits_differ(service.spec, spec)) or service.waits_for:
         start_waiting(edited, now_ms)
     return edited, rolls
+
+
+def _check_canary_ports(service: Service) -> None:
+    """Refuses to send the stable version's requests to a port that only the canaries may listen on."""
+    stable = {route_name(route): route.port for route in service.previous_spec.endpoint.routes}
+    for route in service.spec.endpoint.routes if has_canary(service) else ():
+        if route.port and (port := stable.get(route_name(route))) and port != route.port:
+            raise FailedPrecondition(
+                f"cannot update service {service.spec.annotations.name} with a canary",
+                f"{route_name(route)} would move from port {port} to {route.port} for the stable version too",
+                "change the port in a release without a canary",
+            )
 
 
 def _without_canary_restarts(spec: ServiceSpec, service: Service) -> ServiceSpec:
