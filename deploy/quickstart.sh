@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs orch on a Debian or Ubuntu host, starts a playground with three managers, deploys compose-examples/hello
-# and fetches a page from it. The script is safe to rerun.
+# and fetches a page from it over HTTPS. The script is safe to rerun.
 #
 #   deploy/quickstart.sh                run all steps
 #   deploy/quickstart.sh --setup-only   only install .venv/bin/orch
@@ -42,35 +42,29 @@ else
 fi
 eval "$host"
 
-say "Deploying a stack of three small web servers: orch deploy compose-examples/hello/stack.yml"
-"$orch" deploy compose-examples/hello/stack.yml
+files=(compose-examples/hello/stack.yml compose-examples/hello/https.yml)
+url=https://hello.localhost
+# Ubuntu 22.04 has an older one.
+if ! PATH=$PATH:/usr/sbin haproxy -v | grep -Eq 'version (2\.[6-9]|[3-9]\.)'; then
+  say "Leaving out HTTPS, which needs HAProxy 2.6 or later"
+  files=("${files[0]}") url=http://172.31.250.11:8080
+fi
+say "Deploying a stack of three small web servers: orch deploy ${files[*]}"
+"$orch" deploy "${files[@]}"
 
 say "Listing nodes and tasks: orch node ls, orch stack ps hello"
 "$orch" node ls
 "$orch" stack ls
 "$orch" stack ps hello
 
-url=http://172.31.250.11:8080/
 say "Fetching $url"
-.venv/bin/python -I - "$url" <<'PYTHON'
-import sys
-import time
-import urllib.error
-import urllib.request
-
-# A running replica may not be listening yet.
-deadline = time.monotonic() + 10
-opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-while True:
-    try:
-        with opener.open(sys.argv[1], timeout=5) as response:
-            print(f"HTTP {response.status}\n{response.read(4096).decode(errors='replace').strip()}")
-        break
-    except (urllib.error.URLError, OSError) as error:
-        if time.monotonic() > deadline:
-            sys.exit(f"quickstart: {sys.argv[1]} is not responding: {error}; check orch stack ps hello, orch logs hello_web")
-        time.sleep(0.1)
-PYTHON
+# This names a node, because another program may have port 443 of this machine.
+options=(--silent --show-error --fail --include --noproxy '*' --max-time 10 --resolve hello.localhost:443:172.31.250.11)
+root=$(mktemp)
+trap 'rm -f "$root"' EXIT
+if [[ $url == https:* ]]; then "$orch" route ca >"$root" && options+=(--cacert "$root"); fi
+curl "${options[@]}" "$url" ||
+  { echo "quickstart: $url is not responding: check orch status and orch logs hello_web" >&2; exit 1; }
 
 cat <<EOF
 
@@ -82,6 +76,7 @@ It works. Next steps:
   orch playground start node-2      restart the node
   orch playground down              remove the playground
   orch ui                           get a new address for the web page
+  docs/guides/https.md              serve a domain of your own
   docs/guides/first-stack.md        learn how to write a stack file
 EOF
 
