@@ -257,7 +257,12 @@ def test_the_keys_of_routes_stay_secret_and_move_with_the_state(bare: Playground
 
     before, root = stored_keys(), bare.orch("route", "ca").stdout
     assert len(before) == 3, "the account's, the local CA's and the host's"
-    commands = ("inspect shop_web", "route ls --format json", "info --format json", "cluster audit")
+    commands = (
+        "inspect shop_web",
+        "route ls --format json",
+        "info --format json",
+        "events --audit --since 1h --no-follow",
+    )
     for move in (("migrate", *bare.datastore_options), ("restore", str(backup)), ()):
         places = [bare.orch(*command.split()).stdout.encode() for command in commands]
         places += [bare.orch("events", "--all", "--since", "1h", "--no-follow", "--format", "json").stdout.encode()]

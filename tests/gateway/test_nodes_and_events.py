@@ -9,6 +9,7 @@ import pytest
 
 from cluster.playground_driver import Playground, wait_for
 from gateway.clients import ApiClient, DockerCli
+from orch_proto.specs_pb2 import IngressConfig
 
 
 def test_docker_describes_the_node(each_docker: DockerCli) -> None:
@@ -77,3 +78,29 @@ def test_past_events_outlive_orchd_and_their_tasks(playground: Playground, docke
     lines = wait_for(lambda: docker(*window, ok=False).stdout, "the gateway").splitlines()
     wanted = ["service create", "container start", "container die", "service remove"]
     assert [line for line in lines if line in wanted] == wanted
+
+
+@pytest.mark.long
+def test_docker_keeps_the_settings_for_routes(playground: Playground, docker: DockerCli) -> None:
+    """Each setting is shown, survives ``docker swarm update`` and can be undone."""
+    before, root = playground.info().cluster.spec, playground.file(docker("swarm", "ca").stdout, "root.pem")
+    assert before.ingress == IngressConfig(acme_directory="off")
+    settings = {
+        "--acme-directory": "https://127.0.0.1:1/dir",
+        "--acme-ca": root,
+        "--acme-email": "admin@example.com",
+        "--trusted-proxies": "10.0.0.0/8, 2001:db8::/32",
+        "--ingress-constraint": "node.role==manager",
+    }
+    try:
+        playground.orch("cluster", "update", "--access-log", *(f"{flag}={value}" for flag, value in settings.items()))
+        docker("swarm", "update", "--task-history-limit", str(before.orchestration.task_history_limit))
+        assert len(playground.info().cluster.spec.ingress.ListFields()) == 6
+        shown = playground.orch("cluster", "info").stdout
+        assert all(value in shown for value in settings.values() if value != root)
+        assert "trusted proxy" in playground.orch("cluster", "update", "--trusted-proxies", "all", ok=False).stderr
+    finally:
+        playground.orch(
+            "cluster", "update", "--no-access-log", *(f"{flag}=" for flag in settings), "--acme-directory=off"
+        )
+    assert playground.info().cluster.spec.ingress == before.ingress

@@ -152,7 +152,7 @@ def _reason(error: Exception, order: Order) -> str:
     if isinstance(error, errors.ValidationError):
         problem = next(each.error for each in error.failed_authzrs[0].body.challenges if each.error)
     if isinstance(problem, messages.Error):
-        detail = _plain(problem.detail or problem.typ)
+        detail = _plain(re.sub(r"/\.well-known/acme-challenge/[-\w]+", "", problem.detail or problem.typ))
         found = re.search(r"(\d+\.){3}\d+|\[[0-9a-f:]+\]", detail)
         address = f"{found[0] if found else order.host}:{defaults.HTTP_PORT}"
         code = "dns" if "could not resolve" in detail.lower() else problem.code or ""
