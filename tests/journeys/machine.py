@@ -68,6 +68,7 @@ class Machine:
             "OFFICIAL_IMAGES": str(OFFICIAL_IMAGES),
             "ORCH_PLAYGROUND": self.name,
             "ORCH_MONITOR": os.environ["ORCH_MONITOR"],
+            "ORCH_ACME_DIRECTORY": os.environ["ORCH_ACME_DIRECTORY"],
             "ORCH_REGISTRIES_FILE": "/run/registries.yml",
             "DOCKER_HOST": "unix:///run/orch/docker.sock",
         }
