@@ -12,6 +12,7 @@ from playwright.sync_api import expect
 
 from cluster.playground_driver import Playground, wait_for
 from web.browser import SignIn
+from web.users import add_user, environment
 
 pytestmark = pytest.mark.long
 
@@ -44,7 +45,15 @@ def test_routes_answer_on_this_machine_and_show_their_requests(
     root.write_text(clean.orch("route", "ca").stdout)
     assert subprocess.check_output([*curl, "-L", "http://www.localhost"], text=True) == "version 1\n"
 
-    tab = sign_in(clean)
+    for user, listed in (("shop", ["shop.localhost", "www.localhost"]), ("other", [])):
+        add_user(clean, f"routes-{user}", "--role", "deploy", "--stack-prefix", user)
+        env = environment(clean, f"routes-{user}")
+        assert clean.orch("route", "ls", "-q", env=env).stdout.split() == listed
+        assert clean.orch("route", "ca", env=env).stdout == root.read_text()
+    again = clean.orch("deploy", "--name", "shop", clean.file(STACK % 1), env=environment(clean, "routes-shop"))
+    assert "web: https://shop.localhost\n" in again.stdout
+
+    tab = sign_in(clean, "routes-shop")
     tab.go("stacks/shop")
     routes = tab.role("region", "Routes")
     expect(routes.get_by_role("link", name="shop.localhost")).to_have_attribute("href", "https://shop.localhost")
