@@ -160,7 +160,9 @@ def _cgroups(is_selected: Callable[[str], bool]) -> Iterator[str]:
 
 def _ruleset(nft: list[str]) -> list[str]:
     result = subprocess.run([*nft, "--stateless", "list", "ruleset"], capture_output=True, text=True, check=True)
-    return [line.strip() for line in result.stdout.splitlines() if line.strip()]
+    # The proxy's user stays in its set after the last route.
+    text = re.sub(r"(set route_users \{[^}]*?)elements = \{[^}]*\}", r"\1", result.stdout)
+    return [line.strip() for line in text.splitlines() if line.strip()]
 
 
 def _command_lines() -> Iterator[str]:
