@@ -78,6 +78,7 @@ defaults clients
   timeout client 2m
   timeout client-fin 30s
   timeout http-request 30s
+  timeout http-keep-alive 2m
   option idle-close-on-response
 
 frontend web from clients
@@ -129,6 +130,7 @@ defaults route
   mode http
   balance roundrobin
   http-reuse safe
+  option abortonclose
   retries 3
   option redispatch 1
   timeout connect 1s
