@@ -31,9 +31,10 @@ from orch_agent.image_jobs.peers import ImagePeers
 from orch_agent.image_jobs.pool import ImageWorkers
 from orch_agent.image_jobs.pulls import ImagePulls
 from orch_agent.ingress.access_log import AccessLog
-from orch_agent.ingress.process import find_haproxy, refuse_rootless
+from orch_agent.ingress.installation import find_haproxy, refuse_rootless
+from orch_agent.ingress.process import HaproxyOptions, HaproxyProcess
 from orch_agent.ingress.served import served_digest
-from orch_agent.ingress.service import HaproxyOptions, Ingress
+from orch_agent.ingress.service import Ingress
 from orch_agent.ingress.traffic import RouteTraffic
 from orch_agent.local_control.events import ContainerEventRecorder
 from orch_agent.local_control.view import LocalView
@@ -190,13 +191,12 @@ class Agent:
             LocalNode(membership.node_id) if is_rootless else LocalNode.on_this_host(membership.node_id, data_path)
         )
         self._network = NetworkSync(self._network_link, local_node, self._network_users, forwarded=is_rootless)
-        self._ingress = Ingress(
+        self._haproxy = HaproxyProcess(
             paths.ingress_dir,
-            self._assigned_objects,
-            self._network,
             lambda run: self._network_link.call(protocol.OP_HAPROXY, {"run": run}),
             HaproxyOptions(find=refuse_rootless if is_rootless else find_haproxy),
         )
+        self._ingress = Ingress(self._haproxy, self._assigned_objects, self._network)
         self._network.on_flushed = self._ingress.apply
         self._traffic = RouteTraffic(self._ingress, self._assigned_objects)
         fetch_key = self._data_path_key if local_node.data_path_address and can_encrypt() else None
@@ -467,7 +467,7 @@ class Agent:
     async def _run_session(self) -> None:
         # A node that connected without its key would be cut off from encrypted networks until it reported the key.
         await self._data_path.refresh_key()
-        await self._ingress.check()
+        await self._haproxy.check()
         await self._session.run()
 
     def _serves_routes(self, call: RoutesServedCall) -> bool:

@@ -27,6 +27,7 @@ from orch_support import loggers
 
 log = loggers.get("ingress")
 _ROUTE_ROW: Final = "BACKEND"
+_COLUMNS: Final = (*COUNTERS, "scur")
 
 
 class RouteTargets(Protocol):
@@ -93,7 +94,7 @@ class Driver:
         self.backends: dict[str, Backend] = {}
         self.free: list[str] = []
         #: The backends of each service, including those of removed routes.
-        self.by_service: dict[str, dict[str, Backend]] = {}
+        self._by_service: dict[str, dict[str, Backend]] = {}
         #: The services that have something to retire.
         self.retiring: set[str] = set()
         self._maps: dict[str, dict[str, str]] = {}
@@ -117,15 +118,26 @@ class Driver:
                 server, host = ServerKey.parse(words[3]), f"[{words[4]}]" if ":" in words[4] else words[4]
                 weight = int(words[7]) if words[6] == "0" else 0
                 self._use(words[1], server.service_id).servers[server] = Server(f"{host}:{words[18]}", weight)
-        names = [name for (name,) in await self.api.rows("show backend") if name[1:].isdecimal()]
-        self.free = [name for name in names if name not in self.backends]
+        for (name, server_name), row in (await self.api.stat(_COLUMNS)).items():
+            if server_name != _ROUTE_ROW or name == "successor" or name in self.backends:
+                continue
+            if row["scur"] == "0":
+                self.free.append(name)
+            else:  # it holds requests for a removed route, which must not reach the next one's tasks
+                self._use(name, "").removed_at_s = time.monotonic()
+                self.retiring.add("")
         hosts = dict.fromkeys(self._routes_of_host, "on")
         await self.set_map(config.HOSTS_MAP, hosts)
         self._changed_files = {*config.MAPS, config.CERTIFICATE_LIST, BACKENDS_FILE}
 
+    @property
+    def services(self) -> set[str]:
+        """The IDs of the services that have backends."""
+        return self._by_service.keys() - {""}
+
     def _use(self, name: str, service_id: str) -> Backend:
         backend = self.backends.setdefault(name, Backend(name))
-        self.by_service.setdefault(service_id, {})[name] = backend
+        self._by_service.setdefault(service_id, {})[name] = backend
         return backend
 
     def save(self, extra_backends: int = 0) -> None:
@@ -163,8 +175,8 @@ class Driver:
             entries[key] = value
         self._changed_files.add(name)
 
-    async def set_certificate(self, host: str, pem: bytes | None) -> None:
-        """Adds, replaces or removes a host's certificate. If HAProxy refuses the new one, the old one stays."""
+    async def set_certificate(self, host: str, pem: bytes | None) -> bool:
+        """Adds, replaces or removes a host's certificate. Returns False if it is refused; the old one then stays."""
         names, name = self.certificates.setdefault(host, []), ""
         try:
             if pem is not None:
@@ -174,11 +186,9 @@ class Driver:
                 if name not in names:
                     await self._add_certificate(host, name, text)
                     names.append(name)
-                elif not self._files.has(name):
-                    self._files.write(name, text)
         except CommandRefused as error:
             log.warning("ingress.certificate_refused", host=host, why=str(error))
-            return
+            return False
         for old in [each for each in names if each != name]:
             await self.api.do(f"del ssl crt-list {config.CERTIFICATE_LIST} {old}", "deleted")
             await self.api.do(f"del ssl cert {old}", "deleted")
@@ -186,6 +196,7 @@ class Driver:
             self._changed_files.add(config.CERTIFICATE_LIST)
         if not names:
             del self.certificates[host]
+        return True
 
     async def _add_certificate(self, host: str, name: str, text: str) -> None:
         self._files.write(name, text)
@@ -205,22 +216,23 @@ class Driver:
 
     def missing_backends(self, routes: Collection[RouteKey], service_id: str) -> int:
         """Returns how many more backends a service needs for its routes."""
-        return len(set(routes) - {backend.route for backend in self.by_service.get(service_id, {}).values()})
+        return len(set(routes) - {backend.route for backend in self._by_service.get(service_id, {}).values()})
 
     async def set_service(
         self, service_id: str, routes: Mapping[RouteKey, Route], canary: dispatcher.CanaryShare | None
     ) -> None:
         """Applies a service's routes and tasks. There must be enough free backends."""
-        present = {backend.route for backend in self.by_service.get(service_id, {}).values()}
+        present = {backend.route for backend in self._by_service.get(service_id, {}).values()}
         for key in routes.keys() - present:
             backend = self._use(self.free.pop(0), service_id)
-            await self.samples(backend)  # HAProxy cannot reset the counters of the previous route
+            # HAProxy cannot reset the counters of the previous route.
+            self._sample(backend, None, (await self.api.stat(_COLUMNS, backend.name))[backend.name, _ROUTE_ROW])
             backend.route = key
         endpoints = desired.valid_endpoints(self._network.route_endpoints(service_id))
         ports = {route.port for route in routes.values() if not route.redirect}
         wanted = [(endpoint.task_id, port) for endpoint in endpoints for port in ports]
         addresses = await self._network.set_route_targets(service_id, [*self._targets(service_id), *wanted])
-        for backend in self.by_service.get(service_id, {}).values():
+        for backend in self._by_service.get(service_id, {}).values():
             route = routes.get(backend.route) if backend.route else None
             port = route.port if route is not None and not route.redirect else 0
             reachable = [endpoint for endpoint in endpoints if (endpoint.task_id, port) in addresses]
@@ -242,7 +254,7 @@ class Driver:
                 self.retiring.add(service_id)
 
     def _targets(self, service_id: str) -> set[tuple[str, int]]:
-        backends = self.by_service.get(service_id, {}).values()
+        backends = self._by_service.get(service_id, {}).values()
         return {(key.task_id, key.port) for backend in backends for key in backend.servers}
 
     async def _set_route(self, backend: Backend, route: Route | None) -> None:
@@ -258,8 +270,10 @@ class Driver:
             self._routes_of_host[host] += old is None
         elif old is not None and old.startswith(f"{backend.name}:"):  # otherwise another service has taken it over
             await self._set_entry(config.ROUTES_MAP, key, None)
-            self._routes_of_host -= Counter([host])
-        await self._set_entry(config.HOSTS_MAP, host, "on" if self._routes_of_host[host] else None)
+            self._routes_of_host[host] -= 1
+        if not self._routes_of_host[host]:
+            del self._routes_of_host[host]
+        await self._set_entry(config.HOSTS_MAP, host, "on" if host in self._routes_of_host else None)
 
     async def _set_server(self, backend: Backend, key: ServerKey, new: Server) -> None:
         name, old = f"{backend.name}/{key.name}", backend.servers.get(key)
@@ -285,13 +299,13 @@ class Driver:
 
     async def retire(self, service_id: str) -> None:
         """Deletes the servers and frees the backends that are no longer wanted, if their requests have ended."""
-        backends, targets = self.by_service.get(service_id, {}), self._targets(service_id)
+        backends, targets = self._by_service.get(service_id, {}), self._targets(service_id)
         for backend in [each for each in backends.values() if each.retiring or each.removed_at_s]:
-            rows = await self.api.stat(backend.name)
+            rows = await self.api.stat(_COLUMNS, backend.name)
             for key in list(backend.retiring):
-                await self._retire_server(backend, key, rows[key.name])
-            if backend.removed_at_s and not backend.servers and rows[_ROUTE_ROW]["scur"] == "0":
-                self._report_final(backend, None, rows[_ROUTE_ROW])
+                await self._retire_server(backend, key, rows[backend.name, key.name])
+            if backend.removed_at_s and not backend.servers and rows[backend.name, _ROUTE_ROW]["scur"] == "0":
+                self._report_final(backend, None, rows[backend.name, _ROUTE_ROW])
                 del backends[backend.name], self.backends[backend.name]
                 self.free.append(backend.name)
         if (remaining := self._targets(service_id)) != targets:
@@ -299,7 +313,7 @@ class Driver:
         if not any(backend.retiring or backend.removed_at_s for backend in backends.values()):
             self.retiring.discard(service_id)
         if not backends:
-            self.by_service.pop(service_id, None)
+            self._by_service.pop(service_id, None)
 
     async def _retire_server(self, backend: Backend, key: ServerKey, row: Mapping[str, str]) -> None:
         name = f"{backend.name}/{key.name}"
@@ -322,14 +336,18 @@ class Driver:
 
     # ---- counters ----------------------------------------------------------------------------------
 
-    async def samples(self, backend: Backend) -> list[Sample]:
-        """Returns the samples of a backend and its servers."""
-        rows = await self.api.stat(backend.name)
-        found = (self._sample(backend, key, rows[key.name if key else _ROUTE_ROW]) for key in (None, *backend.servers))
+    async def samples(self) -> list[Sample]:
+        """Returns a sample of each route and each of its servers."""
+        rows = await self.api.stat(_COLUMNS)
+        found = (
+            self._sample(backend, key, rows[backend.name, key.name if key else _ROUTE_ROW])
+            for backend in self.backends.values()
+            for key in (None, *backend.servers)
+        )
         return [sample for sample in found if sample is not None]
 
     def _sample(self, backend: Backend, server: ServerKey | None, row: Mapping[str, str]) -> Sample | None:
-        now = Counter({name: int(row[name] or 0) for name in COUNTERS})
+        now = Counter({name: int(row[name]) for name in COUNTERS if row[name] not in ("", "0")})
         key = (backend.name, server.name if server else _ROUTE_ROW)
         before, self._counted[key] = self._counted.get(key, Counter()), now
         return Sample(backend.route, server, now - before, row) if backend.route else None

@@ -74,6 +74,7 @@ def main(directory: str) -> None:
     """Opens the sockets, gives up all privileges and executes HAProxy."""
     os.chdir(directory)
     os.umask(0o077)
+    os.setpgid(0, 0)  # so that the agent can end all of HAProxy's processes
     launch = json.loads(Path(LAUNCH_FILE).read_bytes())
     keeper = FdStore.from_environment()
     sockets = keeper.restore()

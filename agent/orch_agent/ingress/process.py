@@ -1,89 +1,56 @@
-"""Finds HAProxy on the host, and writes the files from which the keeper starts it."""
+"""Starts and stops HAProxy through the keeper, and finds out why it cannot run."""
 
 from __future__ import annotations
 
+import asyncio
 import errno
-import functools
 import json
 import os
-import re
 import shutil
-import subprocess
-from collections.abc import Collection, Sequence
+import signal
+import time
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from orch_agent.errors import CannotServe
-from orch_agent.host.haproxy_account import haproxy_account
 from orch_agent.ingress import config
-from orch_agent.ingress.launcher import BACKENDS_FILE, LAUNCH_FILE, bind_port
+from orch_agent.ingress.installation import Installation, find_haproxy
+from orch_agent.ingress.launcher import BACKENDS_FILE, CONFIG_FILE, LAUNCH_FILE, RUNTIME_SOCKET, bind_port
+from orch_agent.ingress.runtime_api import RuntimeApi
 from orch_network.host.port_reservations import find_port_owner, is_listened_on
+from orch_proto import defaults
+from orch_support import loggers
 from orch_support.state_files import replacing
 
-#: ``add server`` was experimental before.
-_OLDEST: Final = (2, 6)
-_INSTALL: Final = "run apt install haproxy"
+log = loggers.get("ingress")
+#: How long a failed start or reload is not repeated, and how long the name of a port's holder is remembered.
+_PAUSE_S: Final = 60.0
+POLL_S: Final = 0.02
 
 
 @dataclass(frozen=True, slots=True)
-class Installation:
-    """A usable HAProxy, and the user that runs it."""
+class HaproxyOptions:
+    """How HAProxy is run."""
 
-    path: str
-    version: str
-    user_id: int
-    group_id: int
-
-
-def find_haproxy() -> Installation:
-    """Returns the installed HAProxy. It is only run if its file has changed.
-
-    Raises:
-        CannotServe: it is missing or unsuitable.
-    """
-    path = shutil.which("haproxy", path=f"{os.environ.get('PATH', os.defpath)}:/usr/local/sbin:/usr/sbin")
-    if path is None:
-        raise CannotServe(f"HAProxy 2.6 or later is not installed; {_INSTALL}")
-    try:
-        version = usable_version(_build_options(path, Path(path).stat().st_ctime_ns))
-    except (OSError, subprocess.SubprocessError) as error:
-        raise CannotServe(f"cannot run {path}: {error}; {_INSTALL} --reinstall") from error
-    if (account := haproxy_account()) is None or account.pw_uid == 0:
-        raise CannotServe("there is no unprivileged user for HAProxy; run useradd --system orch-proxy")
-    return Installation(path, version, account.pw_uid, account.pw_gid)
+    ports: tuple[int, int] = (defaults.HTTP_PORT, defaults.HTTPS_PORT)
+    backends: int = defaults.PROXY_BACKENDS
+    hold_ms: int = defaults.ROUTE_HOLD_MS
+    start_ms: int = defaults.PROXY_START_MS
+    #: Raises `CannotServe` if the node cannot run HAProxy.
+    find: Callable[[], Installation] = find_haproxy
 
 
-def refuse_rootless() -> Installation:
-    """Takes the place of `find_haproxy` on a rootless node."""
-    raise CannotServe("its orchd runs without root; run orchd as root, or publish a port instead")
-
-
-@functools.lru_cache(maxsize=1)
-def _build_options(path: str, _changed_at_ns: int) -> str:
-    return subprocess.run([path, "-vv"], capture_output=True, text=True, check=True, timeout=10).stdout
-
-
-def usable_version(build_options: str) -> str:
-    """Returns the version from the output of ``haproxy -vv``, or raises `CannotServe`."""
-    found = re.match(r"HA-?Proxy version ((\d+)\.(\d+)\S*)", build_options)
-    if found is None or (int(found[2]), int(found[3])) < _OLDEST:
-        raise CannotServe(f"HAProxy {found[1] if found else 'on this node'} is too old; install version 2.6 or later")
-    for flag, feature in (("+LUA", "Lua"), ("+OPENSSL", "TLS"), ("+PCRE", "PCRE")):
-        if flag not in build_options:
-            raise CannotServe(f"this HAProxy was built without {feature}; remove it and {_INSTALL}")
-    return found[1]
-
-
-def port_holder(port: int) -> str | None:
-    """Returns the program that uses a port, "" if that is orch itself, or None if the port is free."""
+def is_port_free(port: int) -> bool:
+    """Returns whether HAProxy could bind a port. The test does not keep other servers from binding it."""
     try:
         for sock in bind_port(port):
             sock.close()
     except OSError as error:
-        if error.errno == errno.EADDRINUSE:
-            return find_port_owner("tcp", port) if is_listened_on(port) else ""
-    return None
+        return error.errno != errno.EADDRINUSE
+    return True
 
 
 class HaproxyFiles:
@@ -103,32 +70,155 @@ class HaproxyFiles:
             os.fchmod(stream.fileno(), 0o640)
             stream.write(text.encode())
 
-    def is_prepared_for(self, haproxy: Installation, ports: Sequence[int]) -> bool:
-        """Returns whether the keeper starts this program as this user."""
-        return self.has(LAUNCH_FILE) and (self.directory / LAUNCH_FILE).read_text() == _launch(haproxy, ports)
-
-    def prepare(self, haproxy: Installation, ports: Sequence[int], fixed: dict[str, str], backends: int) -> None:
-        """Writes the files for an HAProxy without routes."""
-        self.directory.mkdir(exist_ok=True)
-        os.chown(self.directory, -1, haproxy.group_id)
-        self.directory.chmod(0o710)
-        empty = config.backends_text({f"b{number}": () for number in range(backends)})
-        files = dict.fromkeys((*config.MAPS, config.CERTIFICATE_LIST), "") | fixed
-        for name, text in (files | {BACKENDS_FILE: empty, LAUNCH_FILE: _launch(haproxy, ports)}).items():
-            self.write(name, text)
-
     def keep_certificates(self, names: Collection[str]) -> None:
         """Deletes all other certificates."""
         for path in self.directory.glob("*.pem"):
             if path.name not in names:
                 path.unlink()
 
-    def remove(self) -> None:
-        """Deletes the directory, with all keys."""
-        shutil.rmtree(self.directory, ignore_errors=True)
 
+class HaproxyProcess:
+    """The process, which the keeper runs while `LAUNCH_FILE` exists.
 
-def _launch(haproxy: Installation, ports: Sequence[int]) -> str:
-    return json.dumps(
-        {"program": haproxy.path, "user_id": haproxy.user_id, "group_id": haproxy.group_id, "ports": ports}
-    )
+    Args:
+        directory: for HAProxy's files, on a tmpfs.
+        keep_running: tells the keeper to run HAProxy, or else to close its ports and not to restart it.
+        options: how HAProxy is run.
+    """
+
+    def __init__(
+        self, directory: Path, keep_running: Callable[[bool], Awaitable[object]], options: HaproxyOptions
+    ) -> None:
+        self.files = HaproxyFiles(directory)
+        self._keep_running = keep_running
+        self._options = options
+        self._fixed = config.fixed_files(options.hold_ms)
+        #: Why this node cannot serve routes, and what to do about it. Empty if it can.
+        self.problem = ""
+        self._haproxy: Installation | None = None
+        #: The program that uses each port, and when it was looked up, which means reading all of /proc.
+        self._holders: dict[int, tuple[str, float]] = {}
+        self._has_told_keeper_to_close = False
+        self._silent_since_s: float | None = None
+        self._failed_starts = 0
+        self._no_start_until_s = self._no_reload_until_s = 0.0
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether the keeper holds the ports and keeps HAProxy running."""
+        return self.files.has(LAUNCH_FILE)
+
+    async def check(self) -> None:
+        """Updates `problem`. An HAProxy that is running is left alone, whatever has happened to its package."""
+        problem = await asyncio.to_thread(self._find_problem)
+        self.problem = "" if self.is_enabled else problem
+
+    def _find_problem(self) -> str:
+        try:
+            self._haproxy = self._options.find()
+        except CannotServe as error:
+            self._haproxy = None
+            return str(error)
+        for port in self._options.ports:
+            holder, found_at_s = self._holders.pop(port, ("", -_PAUSE_S))
+            if not self.is_enabled and not is_port_free(port):
+                if time.monotonic() - found_at_s >= _PAUSE_S:
+                    # The name is empty for a published port, which the managers know about.
+                    holder, found_at_s = find_port_owner("tcp", port) if is_listened_on(port) else "", time.monotonic()
+                self._holders[port] = holder, found_at_s
+                if holder:
+                    return f"port {port} is used by {holder}; stop it, or move it to another port"
+        if time.monotonic() < self._no_start_until_s:
+            return "HAProxy does not start; the log of orch's runtime says why"
+        return ""
+
+    async def connect(self) -> RuntimeApi | None:
+        """Returns a connection, or None if HAProxy is not running."""
+        return await RuntimeApi.connect(self.files.directory / RUNTIME_SOCKET)
+
+    def has_answered(self) -> None:
+        """Records that HAProxy works."""
+        self._silent_since_s, self._failed_starts = None, 0
+
+    async def start(self) -> None:
+        """Has the keeper start HAProxy, unless there is a problem. Call it for as long as HAProxy does not answer."""
+        now_s = time.monotonic()
+        if self._silent_since_s is not None and now_s - self._silent_since_s > self._options.start_ms / 1000:
+            log.error("ingress.not_answering", then="starting HAProxy afresh")
+            self._failed_starts += 1
+            self._no_start_until_s = now_s + _PAUSE_S if self._failed_starts > 1 else 0.0
+            await self.terminate(signal.SIGKILL)
+        if not self.is_enabled:
+            await self.check()
+            if self._haproxy is None or self.problem:
+                return
+            self._prepare(self._haproxy)
+        if self._silent_since_s is None:
+            self._has_told_keeper_to_close = False
+            await self._keep_running(True)  # noqa: FBT003 -- a callback
+            self._silent_since_s = now_s
+
+    def _prepare(self, haproxy: Installation) -> None:
+        self.files.directory.mkdir(exist_ok=True)
+        os.chown(self.files.directory, -1, haproxy.group_id)
+        self.files.directory.chmod(0o710)
+        files = dict.fromkeys((*config.MAPS, config.CERTIFICATE_LIST), "") | self._fixed
+        files[BACKENDS_FILE] = config.backends_text({f"b{number}": () for number in range(self._options.backends)})
+        for name, text in (files | {LAUNCH_FILE: self._launch(haproxy)}).items():
+            self.files.write(name, text)
+
+    def _launch(self, haproxy: Installation) -> str:
+        user = {"user_id": haproxy.user_id, "group_id": haproxy.group_id}
+        return json.dumps({"program": haproxy.path, "ports": self._options.ports, **user})
+
+    @property
+    def needs_restart(self) -> bool:
+        """Whether HAProxy has lost its ports, or another user or program should run."""
+        if not self.is_enabled:
+            return True
+        launch = (self.files.directory / LAUNCH_FILE).read_text()
+        return self._haproxy is not None and launch != self._launch(self._haproxy)
+
+    def reload_reason(self, info: dict[str, str]) -> str:
+        """Returns why the process with this ``show info`` is outdated, or an empty string."""
+        if self._haproxy is not None and info["Version"] != self._haproxy.version:
+            return "another version is installed"
+        is_same = f"description {info.get('description')}\n" in self._fixed[CONFIG_FILE]
+        return "" if is_same else "orch has another configuration"
+
+    async def reload(self, api: RuntimeApi, reason: str) -> bool:
+        """Returns whether a new process has taken over. If it fails, the old one goes on."""
+        if time.monotonic() < self._no_reload_until_s:
+            return False
+        log.info("ingress.reloading", why=reason)
+        for name, text in self._fixed.items():
+            self.files.write(name, text)
+        os.kill(api.pid, signal.SIGUSR2)
+        deadline_s = time.monotonic() + self._options.start_ms / 1000
+        while (await api.info())["Stopping"] == "0":
+            if time.monotonic() > deadline_s:
+                log.error("ingress.reload_failed", advice="the log of orch's runtime says why")
+                self._no_reload_until_s = deadline_s + 10 * _PAUSE_S
+                return False
+            await asyncio.sleep(POLL_S)
+        return True
+
+    async def close_ports(self) -> None:
+        """Frees the ports. HAProxy goes on serving its connections, but is not restarted."""
+        if not self._has_told_keeper_to_close:
+            await self._keep_running(False)  # noqa: FBT003 -- a callback
+            self._has_told_keeper_to_close = True
+        (self.files.directory / LAUNCH_FILE).unlink(missing_ok=True)
+
+    async def terminate(self, number: signal.Signals = signal.SIGTERM) -> None:
+        """Frees the ports, ends HAProxy and deletes its files."""
+        try:
+            await self.close_ports()
+        finally:
+            if (api := await self.connect()) is not None:
+                api.close()
+                with suppress(ProcessLookupError):
+                    os.killpg(api.pid, number)
+                log.info("ingress.stopped")
+            shutil.rmtree(self.files.directory, ignore_errors=True)
+            self._silent_since_s = None

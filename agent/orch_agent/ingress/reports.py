@@ -24,7 +24,7 @@ class Sample:
     server: ServerKey | None
     #: How much each of `COUNTERS` has grown since the previous sample of this row. Restarts need no attention.
     increase: Mapping[str, int]
-    #: All columns as they are. ``scur`` is the number of requests in flight, including held ones and WebSockets.
+    #: Those columns as they are, and ``scur``: the number of requests in flight, including held ones and WebSockets.
     row: Mapping[str, str]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -66,11 +66,13 @@ class RuntimeApi:
         """Returns the fields of ``show info``."""
         return {words[0].rstrip(":"): " ".join(words[1:]) for words in await self.rows("show info")}
 
-    async def stat(self, backend: str) -> dict[str, dict[str, str]]:
-        """Returns the rows of ``show stat`` for a backend and its servers, by name. The backend's is "BACKEND"."""
+    async def stat(self, columns: Sequence[str], backend: str = "-1") -> dict[tuple[str, str], dict[str, str]]:
+        """Returns columns of ``show stat`` by backend and server, for one backend or all. Its own row is "BACKEND"."""
         header, *lines = (await self.ask(f"show stat {backend} 6 -1")).splitlines()
-        rows = (dict(zip(header.split(","), line.split(","), strict=False)) for line in lines)
-        return {row["svname"]: row for row in rows}
+        names = header.split(",")
+        positions = {name: names.index(name) for name in columns}
+        rows = (line.split(",", max(positions.values()) + 1) for line in lines)
+        return {(row[0], row[1]): {name: row[position] for name, position in positions.items()} for row in rows}
 
     async def follow(self, ring: str, on_line: Callable[[str], None]) -> None:
         """Passes on each new line of a ring buffer, through a second connection, until `close`."""

@@ -100,6 +100,8 @@ class NetworkSync:
         self._changed_routes: set[str] = set()
         self._flushed = ""
         self._has_flushed = asyncio.Event()
+        #: Until the first full state, `on_flushed` would take the node to have no routes.
+        self._knows_routes = False
 
     async def connected(self) -> None:
         """Sends the full state after a connection is established, provided that assignments have arrived.
@@ -142,6 +144,7 @@ class NetworkSync:
             await self._send_services(network_id, services)
         for service_id in self._route_endpoints.keys() | sent_services.keys():
             self._record_routes(service_id, sent_services.get(service_id))
+        self._knows_routes = True
         await self._send(protocol.OP_TARGETS_KEEP, ids=[*(self._route_endpoints.keys() | self._services_with_targets)])
         # Update ports first: a network cannot be removed while a port refers to it.
         self._sent_ports = self._desired_ports()
@@ -370,7 +373,7 @@ class NetworkSync:
         with FaultBoundary("routes"):
             try:
                 async with asyncio.timeout(HOOK_TIMEOUT_S):
-                    if self.on_flushed is not None:
+                    if self.on_flushed is not None and self._knows_routes:
                         await self.on_flushed(set(changed))
             except (TimeoutError, LinkLost, LinkRefused) as error:
                 log.warning("network.routes_not_applied", why=str(error) or "it took too long")

@@ -67,3 +67,12 @@ LIMITED_USER_HOSTS: Final = _group.add(
 LIMITED_USER_ROUTES: Final = _group.add(
     "routes of a user with a stack prefix", 256, "count", "limit", "all stacks share the proxy"
 )
+PROXY_BACKENDS: Final = _group.add(
+    "routes for which the proxy has room at first", 256, "count", "default", "it reloads to double the room"
+)
+PROXY_START_MS: Final = _group.add(
+    "time for the proxy to start or reload", 30_000, "ms", "limit", "one that does not answer is started afresh"
+)
+PROXY_CONFIRM_MS: Final = _group.add(
+    "time for which an assignment waits for the proxy", 10_000, "ms", "limit", "a dead proxy must not stop updates"
+)

@@ -24,10 +24,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from free_ports import free_ports
 from orch_agent.assignments import AssignedObjects
 from orch_agent.host.processes import haproxy_command
-from orch_agent.ingress.process import Installation, find_haproxy
+from orch_agent.ingress.installation import Installation, find_haproxy
+from orch_agent.ingress.process import HaproxyOptions, HaproxyProcess
 from orch_agent.ingress.reports import Access, Observers, Sample
 from orch_agent.ingress.runtime_api import RuntimeApi
-from orch_agent.ingress.service import HaproxyOptions, Ingress
+from orch_agent.ingress.service import Ingress
 from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_kernel import fdstore
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -112,7 +113,8 @@ class Rig:
         self._start_agent()
 
     def _start_agent(self) -> None:
-        self.ingress = Ingress(self.directory, lambda: self.assigned, self, self._keep_running, self.options)
+        self.haproxy = HaproxyProcess(self.directory, self._keep_running, self.options)
+        self.ingress = Ingress(self.haproxy, lambda: self.assigned, self)
         self.ingress.observers = Observers(self.finals.append, self.woken.append, self.accesses.append)
         self._agent = asyncio.create_task(self.ingress.run(lambda: None))
 

@@ -11,13 +11,14 @@ import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from orch_agent.ingress.desired import RouteKey
-from orch_agent.ingress.process import port_holder
+from orch_agent.ingress.process import is_port_free
 from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto.objects_pb2 import HostCertificate
@@ -256,13 +257,13 @@ async def test_life_cycle(rig: Rig) -> None:
         await rig.assign("web", SHOP, tasks=["web"])
         status = await asyncio.to_thread(Path(f"/proc/{await rig.worker()}/status").read_text)
         assert all(line in status for line in ("NoNewPrivs:\t1", f"CapPrm:\t{0:016}", f"Uid:\t{installed().user_id}\t"))
-        await rig.ingress.check()
+        await rig.haproxy.check()
         assert not rig.ingress.problem
         rig.waiting, rig.release = 0, asyncio.Event()
         slow = asyncio.create_task(rig.ask("shop.test/slow"))
         await until(lambda: rig.waiting)
         await rig.assign("web")
-        assert [port_holder(port) for port in rig.options.ports] == [None, None]
+        assert all(map(is_port_free, rig.options.ports))
         rig.release.set()
         assert (await slow).status == 200
         await until(lambda: rig.process is None and not rig.directory.exists())
@@ -281,3 +282,74 @@ async def test_port_in_use(rig: Rig) -> None:
     await until(lambda: rig.ingress.is_serving and not rig.ingress.problem)
     await rig.ingress.apply([])
     assert (await rig.ask("shop.test/")).status == 200
+
+
+@pytest.mark.long
+@with_rig(backends=3, hold_ms=3000)
+async def test_backends_are_not_reused_early(rig: Rig) -> None:
+    """A request for a removed route never reaches the next route's task, even if the agent restarts."""
+    await rig.assign("keep", route("keep.test"))
+    await rig.assign("web", SHOP)
+    held = asyncio.create_task(rig.ask("shop.test/"))
+    await until(lambda: rig.woken)
+    await rig.assign("web")
+    await rig.restart_agent()
+    await rig.assign("next", route("next.test"), tasks=["next"])
+    assert (await held).status == 503
+
+
+@with_rig()
+async def test_route_moves_to_another_service(rig: Rig) -> None:
+    """The service that gives a route up does not take it from the one that has it now."""
+    await rig.assign("a", SHOP, tasks=["a"])
+    await rig.assign("b", SHOP, tasks=["b"])
+    await rig.assign("a")
+    assert (await rig.ask("shop.test/")).seen["task"] == "b"
+
+
+@pytest.mark.long
+@with_rig()
+async def test_killed_while_changing(rig: Rig) -> None:
+    """No connection is refused, and changes that HAProxy missed are made up for."""
+    await rig.assign("web", SHOP, tasks=["t"])
+    for number in range(4):
+        process = rig.process
+        assert process is not None
+        os.kill(process.pid if number % 2 else await rig.worker(), signal.SIGKILL)
+        await process.wait()
+        await asyncio.gather(rig.connect("shop.test", tls=False), rig.assign("web", SHOP, tasks=[f"t{number}"]))
+        assert (await rig.ask("shop.test/")).seen["task"] == f"t{number}"
+        await until(lambda number=number: rig.targets["web"] == {(f"t{number}", 80)})  # type: ignore[misc]
+
+
+@pytest.mark.long
+@with_rig(start_ms=3000)
+async def test_started_afresh(rig: Rig) -> None:
+    """An HAProxy that hangs, or cannot start from its files, is replaced."""
+    await rig.assign("web", SHOP, tasks=["web"])
+
+    def is_damaged() -> bool:
+        return "web.web" not in (rig.directory / "backends.cfg").read_text()
+
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        worker = await rig.worker()
+        rig.haproxy.files.write("backends.cfg", "damaged\n")
+        os.kill(worker, number)
+        await until(lambda: not rig.ingress.is_serving)
+        await until(lambda: rig.ingress.is_serving and rig.haproxy.files.has("backends.cfg") and not is_damaged())
+        assert (await rig.ask("shop.test/")).status == 200
+
+
+@pytest.mark.long
+@with_rig()
+async def test_upgrade_of_the_configuration(rig: Rig) -> None:
+    """An agent with another fixed configuration reloads HAProxy once."""
+    await rig.assign("web", SHOP, tasks=["web"])
+    workers, client = [await rig.worker()], await rig.connect("shop.test")
+    await client.ask()
+    rig.options = replace(rig.options, hold_ms=1)
+    for _ in range(2):
+        await rig.restart_agent()
+        workers.append(await rig.worker())
+    assert workers[0] != workers[1] == workers[2]
+    assert (await client.ask()).status == 200

@@ -334,3 +334,23 @@ def test_starting_tasks_are_named_and_stopping_ones_are_not() -> None:
     starting.given_hostname, starting.domainname, stopping.stopping = "mail", "example.test", True
     (known,) = services_on_networks(sent, LOCAL_NODE, SPANNING)["n1"].starting
     assert (known.address, known.aliases) == ("10.0.1.5", ("mail", "mail.example.test"))
+
+
+def test_routes_are_not_reported_before_the_first_assignments() -> None:
+    """A restarted agent without a leader must not conclude that it has no routes, and stop HAProxy."""
+
+    async def scenario() -> None:
+        sync, calls = NetworkSync(cast("PacketLink", RecordingLink()), LOCAL_NODE, list), asyncio.Queue[set[str]]()
+        sync.on_flushed = calls.put
+        running = asyncio.create_task(sync.run())
+        sync.set_local_node(LOCAL_NODE)
+        for _ in range(20):
+            await asyncio.sleep(0)
+        routed = service()
+        routed.routes.add(host="shop.test", port=80)
+        assigned = AssignedObjects(services={"s1": routed}, ingress=dispatcher.AssignedIngress())
+        sync.apply(assigned, AssignmentDelta(complete=True))
+        assert await calls.get() == {"s1"}
+        running.cancel()
+
+    asyncio.run(scenario())

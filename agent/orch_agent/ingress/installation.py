@@ -1,0 +1,68 @@
+"""Finds HAProxy on the host, and checks that it is suitable."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import shutil
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from orch_agent.errors import CannotServe
+from orch_agent.host.haproxy_account import haproxy_account
+
+#: ``add server`` was experimental before.
+_OLDEST: Final = (2, 6)
+_INSTALL: Final = "run apt install haproxy"
+
+
+@dataclass(frozen=True, slots=True)
+class Installation:
+    """A usable HAProxy, and the user that runs it."""
+
+    path: str
+    version: str
+    user_id: int
+    group_id: int
+
+
+def find_haproxy() -> Installation:
+    """Returns the installed HAProxy. It is only run if its file has changed.
+
+    Raises:
+        CannotServe: it is missing or unsuitable.
+    """
+    path = shutil.which("haproxy", path=f"{os.environ.get('PATH', os.defpath)}:/usr/local/sbin:/usr/sbin")
+    if path is None:
+        raise CannotServe(f"HAProxy 2.6 or later is not installed; {_INSTALL}")
+    try:
+        version = usable_version(_build_options(path, Path(path).stat().st_ctime_ns))
+    except (OSError, subprocess.SubprocessError) as error:
+        raise CannotServe(f"cannot run {path}: {error}; {_INSTALL} --reinstall") from error
+    if (account := haproxy_account()) is None or account.pw_uid == 0:
+        raise CannotServe("there is no unprivileged user for HAProxy; run useradd --system orch-proxy")
+    return Installation(os.path.realpath(path), version, account.pw_uid, account.pw_gid)
+
+
+def refuse_rootless() -> Installation:
+    """Takes the place of `find_haproxy` on a rootless node."""
+    raise CannotServe("its orchd runs without root; run orchd as root, or publish a port instead")
+
+
+@functools.lru_cache(maxsize=1)
+def _build_options(path: str, _changed_at_ns: int) -> str:
+    return subprocess.run([path, "-vv"], capture_output=True, text=True, check=True, timeout=10).stdout
+
+
+def usable_version(build_options: str) -> str:
+    """Returns the version from the output of ``haproxy -vv``, or raises `CannotServe`."""
+    found = re.match(r"HA-?Proxy version ((\d+)\.(\d+)\S*)", build_options)
+    if found is None or (int(found[2]), int(found[3])) < _OLDEST:
+        raise CannotServe(f"HAProxy {found[1] if found else 'on this node'} is too old; install version 2.6 or later")
+    for flag, feature in (("+LUA", "Lua"), ("+OPENSSL", "TLS"), ("+PCRE", "PCRE")):
+        if flag not in build_options:
+            raise CannotServe(f"this HAProxy was built without {feature}; remove it and {_INSTALL}")
+    return found[1]
