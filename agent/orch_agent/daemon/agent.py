@@ -191,12 +191,15 @@ class Agent:
             LocalNode(membership.node_id) if is_rootless else LocalNode.on_this_host(membership.node_id, data_path)
         )
         self._network = NetworkSync(self._network_link, local_node, self._network_users, forwarded=is_rootless)
-        self._haproxy = HaproxyProcess(
-            paths.ingress_dir,
-            lambda run: self._network_link.call(protocol.OP_HAPROXY, {"run": run}),
-            HaproxyOptions(find=refuse_rootless if is_rootless else find_haproxy),
+        self._ingress = Ingress(
+            HaproxyProcess(
+                paths.ingress_dir,
+                lambda run: self._network_link.call(protocol.OP_HAPROXY, {"run": run}),
+                HaproxyOptions(find=refuse_rootless if is_rootless else find_haproxy),
+            ),
+            self._assigned_objects,
+            self._network,
         )
-        self._ingress = Ingress(self._haproxy, self._assigned_objects, self._network)
         self._network.on_flushed = self._ingress.apply
         self._traffic = RouteTraffic(self._ingress, self._assigned_objects)
         fetch_key = self._data_path_key if local_node.data_path_address and can_encrypt() else None
@@ -467,7 +470,7 @@ class Agent:
     async def _run_session(self) -> None:
         # A node that connected without its key would be cut off from encrypted networks until it reported the key.
         await self._data_path.refresh_key()
-        await self._haproxy.check()
+        await self._ingress.process.check()
         await self._session.run()
 
     def _serves_routes(self, call: RoutesServedCall) -> bool:

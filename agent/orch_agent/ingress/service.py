@@ -40,7 +40,7 @@ class Ingress:
     """
 
     def __init__(self, process: HaproxyProcess, assigned: Callable[[], AssignedObjects], network: RouteTargets) -> None:
-        self._process = process
+        self.process = process
         self._assigned = assigned
         self._network = network
         self.observers = Observers()
@@ -67,7 +67,7 @@ class Ingress:
     @property
     def problem(self) -> str:
         """See `HaproxyProcess.problem`."""
-        return self._process.problem
+        return self.process.problem
 
     @property
     def has_routes(self) -> bool:
@@ -139,7 +139,7 @@ class Ingress:
         """Runs a round, and returns the time until the next."""
         if is_due := time.monotonic() - self._checked_at_s >= _CHECK_S:
             self._checked_at_s = time.monotonic()
-            await self._process.check()
+            await self.process.check()
         try:
             is_done = not self._has_assignments or await self._round(check_process=is_due)
         except Exception as error:
@@ -166,13 +166,13 @@ class Ingress:
         """Returns False if HAProxy is starting or reloading."""
         is_wanted = bool(self._routed) and not self._is_closed
         if not is_wanted:
-            await self._process.close_ports()
-        elif self._process.needs_restart:
+            await self.process.close_ports()
+        elif self.process.needs_restart:
             await self._terminate()
         is_new = self._driver is None
         if (driver := self._driver or await self._connect()) is None:
-            await (self._process.start() if is_wanted else self._terminate())
-            return not self._process.is_enabled
+            await (self.process.start() if is_wanted else self._terminate())
+            return not self.process.is_enabled
         if (is_new or check_process) and not await self._is_current(driver):
             return False
         if not await self._update(driver):
@@ -220,9 +220,9 @@ class Ingress:
         return True
 
     async def _connect(self) -> Driver | None:
-        if (api := await self._process.connect()) is None:
+        if (api := await self.process.connect()) is None:
             return None
-        self._driver = driver = Driver(api, self._process.files, self._network, self._counted, self._report_final)
+        self._driver = driver = Driver(api, self.process.files, self._network, self._counted, self._report_final)
         try:
             await api.do("prompt")
             info = await api.info()
@@ -239,7 +239,7 @@ class Ingress:
             self._counted.clear()
         if self._worker != info["Pid"]:
             log.info("ingress.connected", version=info["Version"], pid=info["Pid"], routes=len(driver.backends))
-        self._process.has_answered()
+        self.process.has_answered()
         self._worker, self._sent = info["Pid"], {}
         self._changed |= self._routed | driver.services
         return driver
@@ -250,11 +250,11 @@ class Ingress:
         if info["Stopping"] != "0" or not driver.api.is_following:
             self._disconnect()
             return False
-        reason = self._process.reload_reason(info)
+        reason = self.process.reload_reason(info)
         return not reason or not await self._reload(driver, reason)
 
     async def _reload(self, driver: Driver, reason: str) -> bool:
-        if not self._process.is_enabled or not await self._process.reload(driver.api, reason):
+        if not self.process.is_enabled or not await self.process.reload(driver.api, reason):
             return False
         for sample in await driver.samples():
             self._report_final(sample)
@@ -264,7 +264,7 @@ class Ingress:
     async def _terminate(self) -> None:
         self._disconnect()
         self._worker, self.served, self.certificates = "", {}, {}
-        await self._process.terminate()
+        await self.process.terminate()
         while self._changed:
             await self._network.set_route_targets(self._changed.pop(), ())
 

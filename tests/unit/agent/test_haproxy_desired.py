@@ -23,7 +23,7 @@ def tasks(old: int, new: int) -> list[RouteEndpoint]:
 def test_canary_shares() -> None:
     """The share is within half a percent of its value, for any numbers of tasks."""
     for old, new, traffic in product((1, 2, 7, 300), (1, 3, 10, 300), (0.005, 0.01, 0.1, 0.333, 0.5, 0.9, 0.99)):
-        weights = desired.weights(tasks(old, new), CanaryShare(spec_version=2, traffic=traffic))
+        weights = desired.weights(tasks(old, new), CanaryShare(stable_version=1, traffic=traffic))
         share = sum(weight for task, weight in weights.items() if task.startswith("v2")) / sum(weights.values())
         assert share == pytest.approx(traffic, rel=0.005), (old, new)
         assert all(1 <= weight <= desired.MAX_WEIGHT for weight in weights.values())
@@ -34,12 +34,12 @@ def test_canary_shares() -> None:
 )
 def test_one_group_gets_everything(old: int, new: int, traffic: float, expected: str) -> None:
     """That is so at 0 and 100 %, and whenever the other group is empty."""
-    assert list(desired.weights(tasks(old, new), CanaryShare(spec_version=2, traffic=traffic))) == [expected]
+    assert list(desired.weights(tasks(old, new), CanaryShare(stable_version=1, traffic=traffic))) == [expected]
 
 
 def test_silent_tasks_are_the_last_resort() -> None:
     """A silent canary's share goes to the others."""
-    silent, canary = RouteEndpoint("far", 2, is_silent=True), CanaryShare(spec_version=2, traffic=0.5)
+    silent, canary = RouteEndpoint("far", 2, is_silent=True), CanaryShare(stable_version=1, traffic=0.5)
     assert list(desired.weights([silent, *tasks(1, 0)], canary)) == ["v1-0"]
     assert list(desired.weights([silent], canary)) == ["far"]
 
