@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard
+from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto.types_pb2 import Route
 
@@ -22,7 +23,6 @@ MAX_WEIGHT: Final = 256
 _WORD: Final = re.compile(r"[-_A-Za-z0-9]{1,128}")
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z ]+)-----\n(?:[A-Za-z0-9+/=]+\n)+-----END \1-----")
 #: A command must fit in HAProxy's buffer of 16 kB.
-_MAX_PEM_LENGTH: Final = 15_000
 _MAX_PATH_LENGTH: Final = 2048
 
 
@@ -115,6 +115,6 @@ def certificate_file(host: str, pem: bytes) -> tuple[str, str] | None:
     """Returns a file name that depends on the content, and the PEM blocks alone. None if they cannot be sent."""
     text = "\n".join(filter(None, map(str.strip, pem.decode("ascii", "replace").splitlines())))
     text = "".join(f"{block[0]}\n" for block in _PEM_BLOCK.finditer(text))
-    if not is_valid_host(host) or not 0 < len(text) <= _MAX_PEM_LENGTH:
+    if not is_valid_host(host) or not 0 < len(text) <= defaults.OWN_CERTIFICATE_BYTES:
         return None
     return f"{hashlib.sha256((host + text).encode()).hexdigest()[:32]}.pem", text
