@@ -105,8 +105,8 @@ def test_a_node_that_leaves_during_a_renewal_tells_the_leader(tmp_path: Path, tu
             client.replace_after(0)
             for _ in range(turns):
                 await asyncio.sleep(0)
-            worker, network = Mock(controllers={}, is_offline=False), Mock(published=list)
-            await NodeShutdown(worker, client, Mock(), network, AsyncMock(is_serving=False, close_ports=Mock())).run(
+            worker, network = Mock(controllers={}, is_offline=False), Mock(is_forwarding=False)
+            await NodeShutdown(worker, client, Mock(), network, AsyncMock(close_ports=Mock())).run(
                 NODE_STOP_REASON_LEAVE, 1
             )
             assert leader.has_left
