@@ -12,7 +12,7 @@ import orch
 from orch_docker.service_to_docker import service_status_document
 from orch_manager.store.transaction import Transaction
 from orch_model.events import describe_event
-from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, ListTrafficRequest, RouteTraffic
+from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, ApplyStackRequest, ListTrafficRequest, RouteTraffic
 from orch_proto.dispatcher_pb2 import RouteCounts, TrafficReport
 from orch_proto.objects_pb2 import Cluster as ClusterObject
 from orch_proto.objects_pb2 import Task
@@ -337,5 +337,33 @@ def test_invented_routes_and_versions_take_no_memory() -> None:
         assert [len(route.versions) for routes in table._totals.values() for route in routes.values()] == [4]
         assert (table.requested, table._last_request_s.keys()) == ({web}, {web})
         assert sum(len(report.counts) for _, report in table._reports["node1"]) < 40
+
+    simulate(scenario)
+
+
+def test_a_canary_of_an_idle_service_runs_beside_the_old_version() -> None:
+    """Waking must not give every replica the new version. The service stays awake until the canary is promoted."""
+
+    async def scenario(cluster: Routed) -> None:
+        await cluster.fall_asleep()
+        await cluster.apply(sleepy(V2 + "canary {replicas: 1 traffic: 0.1}"))
+        await cluster.stay_awake()
+        serving = [task for task in cluster.store.all(Task) if task.id in cluster.running()]
+        assert sorted(task.spec_version for task in serving)[-2:] == [1, 2]
+
+    simulate(scenario)
+
+
+def test_a_deploy_warns_of_connections_that_cannot_wake_a_service() -> None:
+    """These are published ports, and services that depend on it."""
+
+    async def scenario(cluster: Routed) -> None:
+        dependent = sleepy()
+        dependent.services.append(service("api", 1))
+        dependent.services[1].depends_on.add(service="shop_web")
+        published = sleepy("endpoint {ports {target_port: 80}}")
+        for spec, others in ((sleepy(), []), (dependent, ["shop_api"]), (published, ["its published ports"])):
+            response = await cluster.manager.control._stacks.apply(ApplyStackRequest(spec=spec))
+            assert [text.partition(", not ")[2] for text in response.warnings if "idle_after" in text] == others
 
     simulate(scenario)

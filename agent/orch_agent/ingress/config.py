@@ -42,8 +42,9 @@ _FORWARDED: Final = "".join(
 )
 
 # Only messages at the level "debug" stay off the standard error.
+# Held requests leave in turn. All at once would overflow a small listen queue, and so would each of their retries.
 _HOLD: Final = """\
-local woken = {}
+local woken, turns = {}, {}
 core.register_action("hold", {"http-req"}, function(txn)
   local backend, service = txn:get_var("txn.route"):match("([^:]*):([^:]*)")
   local deadline = txn.f:date(0, "ms") + HOLD_MS
@@ -52,7 +53,13 @@ core.register_action("hold", {"http-req"}, function(txn)
       woken[service] = core.now().sec
       core.log(core.debug, "wake " .. service)
     end
+    turns[backend] = nil
     core.msleep(25)
+    if txn.c:nbsrv(backend) > 0 then
+      local now = txn.f:date(0, "ms")
+      turns[backend] = math.max(turns[backend] or 0, now - 10) + 10
+      core.msleep((turns[backend] - now) % 3000)
+    end
   end
 end)
 """

@@ -166,7 +166,7 @@ groups:
           summary: "The node at {{ $labels.instance }} has no session with a manager"
           action: "It keeps its containers running but gets no new ones. Check orch --stale cluster info, and the network path to the managers."
       - alert: OrchCertificateNotRenewed
-        expr: orch_certificate_expiry_timestamp_seconds - time() < 10 * 86400
+        expr: orch_certificate_expiry_timestamp_seconds{host=""} - time() < 10 * 86400
         for: 1h
         labels: {severity: ticket}
         annotations:

@@ -35,3 +35,9 @@ tests:
             exp_annotations:
               summary: "The certificate for a expires in 3d 0h 0m 0s"
               action: "Read the error in orch route ls. If the certificate is your own, deploy a new one."
+  - name: a route's certificate is not taken for a node's
+    interval: 5m
+    input_series:
+      - {series: 'orch_certificate_expiry_timestamp_seconds{host="a", instance="m1"}', values: "259320x20"}
+    alert_rule_test:
+      - {eval_time: 90m, alertname: OrchCertificateNotRenewed}

@@ -12,7 +12,7 @@ A request passes these steps in order (docs/manager.md):
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -148,12 +148,22 @@ def admit_services(
         policies.set_grants(write.spec, write.current, from_file=write.from_file, restored=write.restored)
     # A service must be able to shrink after its privileges have been withdrawn.
     policies.check(((write.spec, write.current) for write in writes if not write.only_scales), what)
-    return admit_routes(reader, [(write.spec, write.current) for write in writes], what, request) + [
+    warnings = admit_routes(reader, [(write.spec, write.current) for write in writes], what, request)
+    return [*warnings, *_idleness_warnings(writes)] + [
         f"service {write.name}: the placement preference {descriptor!r} has no effect: spread over node.labels.NAME"
         for write in writes
         for descriptor in (preference.spread_descriptor for preference in write.spec.task.placement.preferences)
         if preference_problem(descriptor)
     ]
+
+
+def _idleness_warnings(writes: Sequence[ServiceWrite]) -> Iterator[str]:
+    """Warns of connections that cannot wake a service."""
+    dependents = {dependency.service: write.name for write in writes for dependency in write.spec.depends_on}
+    for write in writes:
+        if write.spec.idle_after_ms and (write.spec.endpoint.ports or write.name in dependents):
+            others = "its published ports" if write.spec.endpoint.ports else dependents[write.name]
+            yield f"service {write.name} has idle_after: only its routes keep it awake and wake it, not {others}"
 
 
 def _check_change(current: Service, spec: ServiceSpec, what: str) -> None:

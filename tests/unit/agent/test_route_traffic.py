@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 from collections import Counter
 from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from types import SimpleNamespace
+from typing import cast
 
 import pytest
 
@@ -134,3 +138,27 @@ async def test_the_access_log(rig: Rig) -> None:
         await until(lambda text=str(number) * 700: path.exists() and text in path.read_text())
     assert [each.stat().st_size <= 1500 for each in path.parent.glob("access.log*")] == [True, True]
     writer.cancel()
+
+
+@pytest.mark.long
+@with_rig()
+async def test_held_requests_do_not_overrun_a_small_listen_queue(rig: Rig) -> None:
+    """Python's and BusyBox's HTTP servers queue fewer than ten connections."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.send_response(204)
+            self.end_headers()
+
+    traffic = RouteTraffic(rig.ingress, lambda: rig.assigned)
+    await rig.assign("web", SHOP)
+    held = [asyncio.create_task(rig.ask("shop.test/")) for _ in range(200)]
+    while await reported(traffic) != {(0, 0, 0, 200)}:  # noqa: ASYNC110 -- the rig has a deadline
+        await asyncio.sleep(0.05)
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        rig._servers["t1"] = cast("asyncio.Server", SimpleNamespace(sockets=[server.socket], close=lambda: None))
+        await rig.assign("web", SHOP, tasks=["t1"])
+        statuses = Counter(response.status for response in await asyncio.gather(*held))
+        server.shutdown()
+    assert statuses == {204: 200}
