@@ -239,7 +239,7 @@ def test_a_broken_version_of_an_idle_service_is_rolled_back() -> None:
 
 
 def test_nothing_waits_for_an_idle_service() -> None:
-    """Neither a deploy that leaves it unchanged, nor a service that depends on it, nor a drain."""
+    """Neither a deploy that leaves it unchanged, nor a service that depends on it."""
 
     async def scenario(cluster: Routed) -> None:
         await cluster.fall_asleep()
@@ -248,7 +248,8 @@ def test_nothing_waits_for_an_idle_service() -> None:
         spec.services[1].depends_on.add(service="shop_web", required=True)
         async with asyncio.timeout(5):
             loaded = orch.LoadedStack(spec, (), (), "", orch.NameSource.COMMAND_LINE)
-            await api.stacks.wait_converged(await api.stacks.deploy(loaded))
+            progress = await api.stacks.wait_converged(await api.stacks.deploy(loaded))
+        assert {each.name: each.state for each in progress.services} == {"shop_web": "idle", "shop_api": "converged"}
         assert cluster.is_idle
 
     simulate(scenario)

@@ -99,6 +99,8 @@ class ServiceProgress:
     last_crash: str = ""
     #: The ID of the task that crashed last.
     crashed_task: str = ""
+    #: Whether the service is scaled to zero until its next request.
+    is_idle: bool = False
     #: The number of running canaries, or None unless its update is held at them.
     canaries: int | None = None
 
@@ -117,6 +119,8 @@ class ServiceProgress:
         """The state as shown to the user."""
         if self.unfinished and self.verdict is ServiceConvergence.CONVERGED:
             return "still running"
+        if self.is_idle and self.verdict is ServiceConvergence.CONVERGED:
+            return "idle"
         return "completed" if self.completed and self.verdict is ServiceConvergence.CONVERGED else self.verdict.value
 
 
@@ -252,6 +256,7 @@ def _evaluate_replicas(service: Service, tasks: Iterable[Task], down: Mapping[st
         reason=reason,
         failing_task=failing,
         endpoint=service.endpoint,
+        is_idle=bool(service.idle_since_unix_ms),
     )
 
 
