@@ -19,7 +19,15 @@ from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_proto import types_pb2
 from orch_proto.control_pb2 import FieldChange
 from orch_proto.specs_pb2 import ContainerSpec, ServiceMode, ServiceSpec, TaskSpec
-from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, ConfigReference, Mount, PortProtocol, Route, SecretReference
+from orch_proto.types_pb2 import (
+    PORT_PROTOCOL_TCP,
+    ConfigReference,
+    EndpointSpec,
+    Mount,
+    PortProtocol,
+    Route,
+    SecretReference,
+)
 from orch_support.units import format_duration_ms, format_size_bytes
 
 #: The service fields that tasks are created from. A placement change keeps tasks whose node still qualifies, and limits
@@ -84,7 +92,7 @@ def field_changes(old: Message, new: Message, names: Mapping[str, str] = Mapping
 
 def route_changes(old: ServiceSpec | None, new: ServiceSpec | None) -> list[FieldChange]:
     """Returns the routes of a service that is created or removed. Its other settings are not worth listing."""
-    before, after = (ServiceSpec(endpoint={"routes": spec.endpoint.routes if spec else ()}) for spec in (old, new))
+    before, after = (EndpointSpec(routes=spec.endpoint.routes if spec else ()) for spec in (old, new))
     return field_changes(before, after)
 
 
