@@ -197,7 +197,8 @@ class HaproxyProcess:
         deadline_s = time.monotonic() + self._options.start_ms / 1000
         while (await api.info())["Stopping"] == "0":
             if time.monotonic() > deadline_s:
-                log.error("ingress.reload_failed", advice="the log of orch's runtime says why")
+                # Only a first start prints its errors.
+                log.error("ingress.reload_failed", advice=f"kill {api.pid} to restart HAProxy and see why")
                 self._no_reload_until_s = deadline_s + 10 * _PAUSE_S
                 return False
             await asyncio.sleep(POLL_S)

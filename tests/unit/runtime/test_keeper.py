@@ -53,3 +53,18 @@ def test_exit_is_deferred_on_a_full_disk(tmp_path: Path) -> None:
     assert [status for pid, _, status, _ in journal.read() if pid == child] == [42]
     with pytest.raises(ChildProcessError):
         os.waitpid(child, os.WNOHANG)
+
+
+@pytest.mark.parametrize("order", [("put", "close"), ("close", "put")])
+@in_child
+def test_a_closed_process_loses_its_ports(tmp_path: Path, order: tuple[str, str]) -> None:
+    """The port is free although the process still has its socket, also if it was only starting."""
+    managed = ManagedProcess("haproxy", ["/bin/true"])
+    watcher = Keeper(str(tmp_path), [managed])
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as client:
+        address = listener.getsockname()
+        for operation in order:
+            watcher._handle_message(managed, {"op": operation, "name": "haproxy"}, [os.dup(listener.fileno())])
+        assert not managed.enabled
+        assert not managed.stored
+        assert client.connect_ex(address) != 0
