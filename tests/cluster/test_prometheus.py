@@ -149,7 +149,8 @@ def unknown_series(prometheus: Prometheus) -> set[str]:
         missing = expected - set(known)
         # These series appear only after a repair or a fault.
         missing -= {"orch_agent_reconcile_drift_total", "orch_object_faulted"}
-        missing = {name for name in missing if not name.startswith("orch_route_")}  # these need a route
+        of_routes = ("orch_route_", "orch_certificate_failing", "orch_certificate_start_")  # these need a route
+        missing = {name for name in missing if not name.startswith(of_routes)}
         if not any(name.startswith("orch_datastore_") for name in known):  # the embedded engine
             missing = {name for name in missing if not name.startswith("orch_datastore_")}
         if not missing or time.monotonic() > deadline:
