@@ -37,6 +37,8 @@ JOURNAL_MAX_BYTES = 4 << 20
 JOURNAL_RESERVED_BYTES = 2 * JOURNAL_EMPTY_BYTES
 FULL_RETRY_S = 0.2
 BACKOFF_FIRST_S, BACKOFF_LAST_S, BACKOFF_RESET_S = 0.05, 5.0, 10.0
+# The processes that run on demand are proxies. Clients wait in their stored sockets until they are back.
+BACKOFF_LAST_ON_DEMAND_S = 2.0
 MAX_STORED = 16384
 
 
@@ -53,6 +55,7 @@ class ManagedProcess:
         self.outbox: list[str | None] = []
         self.started_at = 0.0
         self.delay_s = 0.0
+        self.longest_delay_s = BACKOFF_LAST_S if enabled else BACKOFF_LAST_ON_DEMAND_S
         self.start_at = 0.0
         self.is_closed = False
 
@@ -289,7 +292,7 @@ class Keeper:
         restart = f"{managed.delay_s:.2f}s" if managed.enabled else "disabled"
         priority = INFO if status in (0, signal.SIGTERM) else ERROR
         log(priority, "process.exited", name=managed.name, status=status, restart=restart)
-        managed.delay_s = min(max(managed.delay_s * 2, BACKOFF_FIRST_S), BACKOFF_LAST_S)
+        managed.delay_s = min(max(managed.delay_s * 2, BACKOFF_FIRST_S), managed.longest_delay_s)
 
     def _stop_managed_processes(self) -> None:
         deadline = time.monotonic() + 3.0

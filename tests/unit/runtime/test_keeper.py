@@ -1,9 +1,10 @@
-"""Keeper edge cases: a managed process's last messages, and exits on a full disk."""
+"""Keeper edge cases: a managed process's last messages and back-off, and exits on a full disk."""
 
 from __future__ import annotations
 
 import os
 import socket
+import time
 from pathlib import Path
 
 import pytest
@@ -68,3 +69,14 @@ def test_a_closed_process_loses_its_ports(tmp_path: Path, order: tuple[str, str]
         assert not managed.enabled
         assert not managed.stored
         assert client.connect_ex(address) != 0
+
+
+@in_child
+def test_a_proxy_that_keeps_crashing_is_restarted_sooner(tmp_path: Path) -> None:
+    """Clients wait in the sockets of a process that runs on demand, so it backs off less than the others."""
+    supervisor, proxy = ManagedProcess(SUPERVISOR, []), ManagedProcess("haproxy", [], enabled=False)
+    watcher = Keeper(str(tmp_path), [supervisor, proxy])
+    for managed in (supervisor, proxy) * 10:
+        managed.enabled, managed.started_at = True, time.monotonic()
+        watcher._on_managed_exit(managed, 9)
+    assert (supervisor.delay_s, proxy.delay_s) == (5, 2)
