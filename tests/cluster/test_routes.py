@@ -8,6 +8,7 @@ import shutil
 import socket
 import subprocess
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -86,9 +87,11 @@ def changing_routes(lab: Lab, name: str) -> Iterator[list[str]]:
 
     async def run() -> None:
         async with orch.connect(f"unix://{lab.playground.node.manager_socket}") as cluster:
+            started_s = time.monotonic()
             while not over.is_set():
                 hosts.append(f"n{len(hosts) % 20}.changing.test")
-                await asyncio.gather(cluster.services.edit(name, change), asyncio.sleep(0.5))
+                await cluster.services.edit(name, change)
+                await asyncio.sleep(started_s + len(hosts) / 2 - time.monotonic())
 
     with ThreadPoolExecutor(1) as thread:
         changes = thread.submit(asyncio.run, run())
