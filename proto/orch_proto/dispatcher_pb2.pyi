@@ -1111,7 +1111,6 @@ class ServiceEndpoints(_message.Message):
     ROUTES_FIELD_NUMBER: _builtins.int
     CANARY_FIELD_NUMBER: _builtins.int
     IDLE_AFTER_MS_FIELD_NUMBER: _builtins.int
-    IS_IDLE_FIELD_NUMBER: _builtins.int
     STACK_NAME_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     name: _builtins.str
@@ -1124,8 +1123,7 @@ class ServiceEndpoints(_message.Message):
     stack_id: _builtins.str
     """Tasks of this stack prefer the service to others with the same name. Empty outside a stack."""
     idle_after_ms: _builtins.int
-    """The service's `idle_after_ms`, and whether it has been scaled to zero."""
-    is_idle: _builtins.bool
+    """If it is not 0, the node reports held requests at once."""
     stack_name: _builtins.str
     """For the labels of metrics. Empty outside a stack."""
     @_builtins.property
@@ -1164,12 +1162,11 @@ class ServiceEndpoints(_message.Message):
         routes: _abc.Iterable[_types_pb2.Route] | None = ...,
         canary: Global___CanaryShare | None = ...,
         idle_after_ms: _builtins.int = ...,
-        is_idle: _builtins.bool = ...,
         stack_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "data_path_keys", b"data_path_keys", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "is_idle", b"is_idle", "mesh_addresses", b"mesh_addresses", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "proxy_protocol", b"proxy_protocol", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "data_path_keys", b"data_path_keys", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "mesh_addresses", b"mesh_addresses", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "proxy_protocol", b"proxy_protocol", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

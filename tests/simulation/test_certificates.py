@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -29,8 +29,9 @@ from orch_proto.objects_pb2 import (
     Service,
 )
 from orch_proto.specs_pb2 import IngressConfig, StackSpec
-from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
+from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_SERVICE
 from orch_rpc import certificates
+from orch_rpc.errors import OutOfDate
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import run
 
@@ -360,3 +361,45 @@ async def test_events_tell_the_story_and_updates_keep_the_status(world: World) -
     assert await actions() == ["certificate failed", "certificate failed", "terms accepted", "certificate issued"]
     await world.skip(61 * DAY_S)
     assert (await actions())[-1] == "certificate renewed"
+
+
+@simulated()
+async def test_an_order_starts_although_its_batch_began_earlier(world: World) -> None:
+    """A transaction has the time of its batch, which may have been running when the transaction was queued."""
+    world.cluster.store._clock_unix_ms = lambda: world.now_ms() - 5
+    await world.deploy(routed(HOST))
+    assert (len(world.orders), world.status().source) == (1, CERTIFICATE_SOURCE_ACME)
+
+
+@simulated()
+async def test_a_certificate_is_kept_although_the_clock_steps_back_during_its_order(world: World) -> None:
+    await world.deploy(routed(HOST), wait_s=1)
+    world.cluster.manager._clock.offset_ms -= 60_000  # type: ignore[attr-defined]
+    await world.deploy(routed(HOST, "a.test"))
+    assert (len(world.orders), world.status().source) == (1, CERTIFICATE_SOURCE_ACME)
+
+
+@pytest.mark.parametrize("is_scaled", [False, True])
+def test_a_certificate_that_arrives_during_an_update_is_no_conflict(*, is_scaled: bool) -> None:
+    """With many hosts, certificates arrive faster than a registry answers, so repeating the update would not help."""
+
+    async def scenario(world: World) -> None:
+        await world.deploy(routed(HOST), wait_s=1)
+        api, web = world.cluster.manager.control._objects, copy_of(world.cluster.store.all(Service)[0])
+        prepare = api._prepare_service
+
+        async def slowly(*arguments: Any) -> Any:
+            await asyncio.sleep(5)
+            if is_scaled:
+                await api.scale(control.ScaleServicesRequest(scales=[control.ServiceScale(service=web.id, replicas=1)]))
+            return await prepare(*arguments)
+
+        api._prepare_service = slowly  # type: ignore[method-assign, assignment]
+        web.spec.annotations.labels["team"] = "shop"
+        request = control.UpdateRequest(kind=OBJECT_KIND_SERVICE, id=web.id, spec=control.Spec(service=web.spec))
+        request.version_index = web.meta.version_index
+        with pytest.raises(OutOfDate) if is_scaled else nullcontext():
+            await api.update(request)
+        assert world.status().source == CERTIFICATE_SOURCE_ACME
+
+    simulated()(scenario)()

@@ -12,6 +12,11 @@ from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import Route
 
 
+def routes_to_tasks(spec: ServiceSpec) -> bool:
+    """Returns whether a service has a route that is not a redirect."""
+    return any(not route.redirect for route in spec.endpoint.routes)
+
+
 def route_problem(route: Route) -> str:
     """Returns what is wrong with a route and what to do about it, or an empty string."""
     name = route_name(route)
@@ -48,7 +53,7 @@ def mismatches(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     kind = "a standalone container" if spec.task.HasField("standalone") else f"a {mode} service"
     kind = "a job" if mode.endswith("job") else kind
     is_replicated = kind == "a replicated service"
-    is_routed = any(not route.redirect for route in spec.endpoint.routes)
+    is_routed = routes_to_tasks(spec)
     if spec.endpoint.routes and not kind.endswith("service"):
         yield "routes", f"{kind} cannot have routes: remove them, or make it a replicated service"
     elif is_routed and (network_mode := spec.task.container.namespaces.network) in (HOST, NONE):

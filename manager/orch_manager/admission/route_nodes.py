@@ -7,14 +7,13 @@ from collections.abc import Collection, Iterable, Sequence
 from orch_manager.admission.ports import ROUTE_PORTS, blocking_programs, has_routes, is_route_port, new_ports, try_ports
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state import task_states
-from orch_manager.state.routes import owner_of
+from orch_manager.state.routes import ingress_nodes, owner_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers
-from orch_model.ingress.nodes import is_ingress_node
 from orch_model.ingress.syntax import route_name
 from orch_model.services.constraints import first_violated
 from orch_model.services.task_counts import down_nodes
-from orch_proto.objects_pb2 import Cluster, Node, Service
+from orch_proto.objects_pb2 import Node, Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, PortConfig
 from orch_rpc.authorization import current_call
@@ -38,7 +37,7 @@ def check_route_nodes(
     after = [*specs.values(), *(item.spec for name, item in stored.items() if name not in specs and name not in pruned)]
     if not any(spec.endpoint.routes for spec in after):
         return []
-    nodes = _ingress_nodes(reader)
+    nodes = ingress_nodes(reader)
     for spec in after if adds_route else specs.values():
         name = spec.annotations.name
         for port in (port.published_port for port in spec.endpoint.ports if _blocks_proxy(spec, port, nodes)):
@@ -53,11 +52,6 @@ def check_route_nodes(
             )
             raise FailedPrecondition(what, reason, "remove that port or service, in this deploy (--prune) or before it")
     return _node_warnings(nodes, what) if adds_route else []
-
-
-def _ingress_nodes(reader: StoreReader) -> list[Node]:
-    config = next(iter(reader.all(Cluster)), Cluster()).spec.ingress
-    return [node for node in reader.all(Node) if is_ingress_node(node, config)]
 
 
 def _blocks_proxy(spec: ServiceSpec, port: PortConfig, nodes: Iterable[Node]) -> bool:
@@ -85,7 +79,7 @@ async def check_proxy_ports(
     """Refuses the cluster's first routes if a program holds port 80 or 443 on an ingress node."""
     if not any(spec.endpoint.routes for spec in specs) or has_routes(reader):
         return
-    serving = {node.id for node in _ingress_nodes(reader)}
+    serving = {node.id for node in ingress_nodes(reader)}
     ports = [PortConfig(published_port=port, protocol=PORT_PROTOCOL_TCP) for port in ROUTE_PORTS]
     answers = await try_ports(calls, [node for node in calls.ready_nodes() if node.id in serving], ports)
     for number, port in enumerate(ROUTE_PORTS):

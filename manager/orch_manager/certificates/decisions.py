@@ -34,7 +34,9 @@ class Wanted(NamedTuple):
     directory: str = ""
     #: See `AcmeRecord.settings`.
     settings: bytes = b""
-    #: When the host's owner started its recent new orders, oldest first.
+    #: Whose limit a new order counts against: what all names within a stack prefix have in common.
+    owner: str = ""
+    #: When the owner started its recent new orders, oldest first.
     owner_orders: Sequence[int] = ()
 
 

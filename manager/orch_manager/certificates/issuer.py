@@ -17,6 +17,7 @@ from orch_manager.certificates.orders import Order, Outcome, run_order, thumbpri
 from orch_manager.clock import Clock
 from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.state.queries import name_of
+from orch_manager.state.routes import ingress_config, ingress_nodes
 from orch_manager.store.changes import Event
 from orch_manager.store.errors import StoreBusy, StoreError
 from orch_manager.store.schema import StoreObject, copy_of
@@ -27,7 +28,6 @@ from orch_manager.store.watch import Resync, Watch
 from orch_model.access.stack_prefix import first_word
 from orch_model.cluster_settings import ACME_OFF
 from orch_model.ingress.listing import certificate_ids
-from orch_model.ingress.nodes import is_ingress_node
 from orch_model.ingress.syntax import is_local_host, is_wildcard
 from orch_proto import defaults
 from orch_proto.objects_pb2 import (
@@ -38,7 +38,6 @@ from orch_proto.objects_pb2 import (
     HostCertificate,
     IssuerKeys,
     NewOrder,
-    Node,
     Secret,
     Service,
 )
@@ -54,8 +53,8 @@ _RETRY_MS: Final = 1000
 _FAULT_RETRY_MS: Final = 60_000
 #: Limits how long a step of the clock goes unnoticed.
 _LONGEST_WAIT_S: Final = 30.0
-#: Changes a host's record and the keys before the host is settled.
-_Edit = Callable[[HostCertificate, IssuerKeys], None]
+#: Changes a host's record and the keys before the host is settled. It gets the time of the transaction.
+_Edit = Callable[[AcmeRecord, IssuerKeys, int], None]
 
 
 class Issuer:
@@ -73,8 +72,6 @@ class Issuer:
         self.run_order = run_order
         #: When to visit each host next.
         self._due: dict[str, int] = {}
-        #: By host, the services that have given it up.
-        self._former: dict[str, set[str]] = {}
         #: The hosts that wait for a process, in order, and those that have one.
         self._waiting: dict[str, None] = {}
         self._running: set[str] = set()
@@ -109,7 +106,7 @@ class Issuer:
         routed = {route.host for service in services for route in service.spec.endpoint.routes}
         if hosts := [host for host in sorted(routed) if self._record(host).error]:
             with suppress(StoreError, ProposalError):  # the deploy has succeeded, and shows the old error
-                await self._write(hosts, lambda item, _keys: decisions.retry(item.acme, self._clock.unix_ms()))
+                await self._write(hosts, lambda record, _keys, now_ms: decisions.retry(record, now_ms))
             self._mark(hosts)
         return bool(hosts)
 
@@ -126,10 +123,9 @@ class Issuer:
             self._mark_service(service)
 
     def _mark_service(self, service: Service) -> None:
-        routed = {route.host for route in service.spec.endpoint.routes}
-        for host in (former := {status.host for status in service.certificates} - routed):
-            self._former.setdefault(host, set()).add(service.id)
-        self._mark(sorted(routed | former))
+        self._mark(
+            sorted({each.host for some in (service.spec.endpoint.routes, service.certificates) for each in some})
+        )
 
     async def _follow(self, watch: Watch) -> None:
         async for event in watch:
@@ -141,14 +137,11 @@ class Issuer:
                         self._mark_service(service)
 
     async def _visit(self, hosts: list[str]) -> None:
-        former = {host: self._former.pop(host, set()) for host in hosts}
         for host in hosts:
             self._due.pop(host, None)
         try:
-            now_ms = await self._write(hosts, former=set().union(*former.values()))
+            now_ms = await self._write(hosts)
         except Exception as error:
-            for host, service_ids in former.items():
-                self._former.setdefault(host, set()).update(service_ids)
             if isinstance(error, StoreBusy | ProposalError):
                 _log.debug("certificates.save_failed", reason=error)
                 await asyncio.sleep(_RETRY_MS / 1000)
@@ -178,17 +171,16 @@ class Issuer:
             return None
         routes = (route for service in services for route in service.spec.endpoint.routes if route.host == host)
         secret = reader.get(Secret, max(route.certificate_id for route in routes))
-        config = reader.all(Cluster)[0].spec.ingress
+        config = ingress_config(reader)
         directory = config.acme_directory or self._directory
         if secret is not None or directory == ACME_OFF or is_local_host(host) or is_wildcard(host):
             return Wanted(secret)
         settings = hashlib.sha256(f"{directory} {config.acme_email} ".encode() + config.acme_ca_pem).digest()
-        owner = _owner(reader, host)
-        return Wanted(
-            None, directory, settings, [each.started_unix_ms for each in keys.new_orders if each.owner == owner]
-        )
+        owner = min(first_word(name_of(service)) for service in services)
+        orders = sorted(each.started_unix_ms for each in keys.new_orders if each.owner == owner)
+        return Wanted(None, directory, settings, owner, orders)
 
-    async def _write(self, hosts: Collection[str], edit: _Edit | None = None, former: Collection[str] = ()) -> int:
+    async def _write(self, hosts: Collection[str], edit: _Edit | None = None) -> int:
         """Settles hosts, and copies their statuses to their services in the same transaction. Returns its time."""
 
         def write(transaction: Transaction) -> int:
@@ -198,9 +190,8 @@ class Issuer:
             if keys.local_ca_key_pem:
                 _put(transaction, keys)
                 _put(transaction, cluster)
-            for service_id in sorted(
-                {*former, *(each.id for host in hosts for each in transaction.find(Service, host=host))}
-            ):
+            found = (transaction.find(Service, **{index: host}) for host in hosts for index in ("host", "certificate"))
+            for service_id in sorted({service.id for services in found for service in services}):
                 _report(transaction, service_id)
             return transaction.now_unix_ms
 
@@ -212,7 +203,7 @@ class Issuer:
         stored, now_ms = transaction.get(HostCertificate, host), transaction.now_unix_ms
         item = copy_of(stored or HostCertificate(id=host))
         if edit is not None and stored is not None:
-            edit(item, keys)
+            edit(item.acme, keys, now_ms)
         if (wanted := self._wanted(transaction, host, keys)) is not None:
             _create_keys(keys, cluster, now_ms)
             sign = partial(_sign, Authority(cluster.local_ca_pem, keys.local_ca_key_pem), host, now_ms)
@@ -256,12 +247,12 @@ class Issuer:
         self._mark([host], due_ms)
 
     def _request(self, host: str, wanted: Wanted) -> partial[Order]:
-        config, key_pem = self._store.all(Cluster)[0].spec.ingress, _keys(self._store).acme_account_key_pem
+        config, key_pem = ingress_config(self._store), _keys(self._store).acme_account_key_pem
         return partial(Order, host, wanted.directory, key_pem.decode(), config.acme_ca_pem.decode(), config.acme_email)
 
     async def _check(self, item: HostCertificate, wanted: Wanted) -> None:
-        def note(new: HostCertificate, _keys: IssuerKeys) -> None:
-            decisions.finish_check(new.acme, outcome, self._clock.unix_ms())
+        def note(record: AcmeRecord, _keys: IssuerKeys, now_ms: int) -> None:
+            decisions.finish_check(record, outcome, now_ms)
 
         outcome = Outcome()
         await self._write([item.id], note)  # first, so that a full datastore does not make it ask again and again
@@ -269,30 +260,36 @@ class Issuer:
         await self._write([item.id], note)
 
     async def _order(self, item: HostCertificate, wanted: Wanted) -> None:
-        host, started_ms = item.id, self._clock.unix_ms()
-        entry = NewOrder(owner=_owner(self._store, host), started_unix_ms=started_ms)
-        is_new, request = not decisions.is_renewal(item.acme, wanted.directory), self._request(host, wanted)
+        host, is_new, request = (
+            item.id,
+            not decisions.is_renewal(item.acme, wanted.directory),
+            self._request(item.id, wanted),
+        )
 
-        def begin(new: HostCertificate, keys: IssuerKeys) -> None:
-            while keys.new_orders and keys.new_orders[0].started_unix_ms <= started_ms - decisions.NEW_ORDERS_WINDOW_MS:
-                del keys.new_orders[0]
-            if not is_new or sum(each.owner == entry.owner for each in keys.new_orders) < defaults.ACME_NEW_ORDERS:
-                decisions.begin(new.acme, started_ms)
-                keys.new_orders.extend([entry] if is_new else [])
+        def begin(record: AcmeRecord, keys: IssuerKeys, now_ms: int) -> None:
+            recent = [
+                each for each in keys.new_orders if now_ms - each.started_unix_ms < decisions.NEW_ORDERS_WINDOW_MS
+            ]
+            if not is_new or sum(each.owner == wanted.owner for each in recent) < defaults.ACME_NEW_ORDERS:
+                decisions.begin(record, now_ms)
+                recent += [NewOrder(owner=wanted.owner, started_unix_ms=now_ms)] if is_new else []
+            keys.ClearField("new_orders")
+            keys.new_orders.extend(recent)
 
-        def finish(new: HostCertificate, keys: IssuerKeys) -> None:
-            if new.acme.unfinished_unix_ms[-1:] != [started_ms]:
-                return  # an earlier write has succeeded after all
-            decisions.finish(new.acme, outcome, wanted.directory, self._clock.unix_ms())
-            if new.acme.settings != wanted.settings:  # they have changed meanwhile, so the back-off does not apply
-                new.acme.settings = b""
+        def finish(record: AcmeRecord, keys: IssuerKeys, now_ms: int) -> None:
+            if outcome.error and record.unfinished_unix_ms[-1:] != [started_ms]:
+                return  # an earlier write has succeeded after all, and a failure must count only once
+            decisions.finish(record, outcome, wanted.directory, now_ms)
+            if record.settings != wanted.settings:  # they have changed meanwhile, so the back-off does not apply
+                record.settings = b""
+            entry = NewOrder(owner=wanted.owner, started_unix_ms=started_ms)
             if is_new and not outcome.is_opened and entry in keys.new_orders:
                 keys.new_orders.remove(entry)
             if outcome.terms_url and keys.accepted_directory != wanted.directory:
-                keys.accepted_directory, new.acme.terms_url = wanted.directory, outcome.terms_url
-                new.acme.terms_unix_ms = self._clock.unix_ms()
+                keys.accepted_directory = wanted.directory
+                record.terms_url, record.terms_unix_ms = outcome.terms_url, now_ms
 
-        await self._write([host], begin)
+        started_ms = await self._write([host], begin)
         if self._record(host).unfinished_unix_ms[-1:] != [started_ms]:
             return  # concurrent orders have used up the owner's
         if nodes := _serving_nodes(self._store):
@@ -339,16 +336,8 @@ def _keys(reader: StoreReader) -> IssuerKeys:
     return reader.get(IssuerKeys, KEYS_ID) or IssuerKeys(id=KEYS_ID)
 
 
-def _owner(reader: StoreReader, host: str) -> str:
-    """Returns what all names within a stack prefix have in common."""
-    return min(first_word(name_of(service)) for service in reader.find(Service, host=host))
-
-
 def _serving_nodes(reader: StoreReader) -> tuple[str, ...]:
-    config = reader.all(Cluster)[0].spec.ingress
-    nodes = (
-        node for node in reader.all(Node) if node.status.state != NODE_STATE_DOWN and is_ingress_node(node, config)
-    )
+    nodes = (node for node in ingress_nodes(reader) if node.status.state != NODE_STATE_DOWN)
     return tuple(
         str(Address(node.status.address, defaults.HTTP_PORT)) for node in nodes if not node.description.route_problem
     )

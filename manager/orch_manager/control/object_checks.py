@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from orch_manager.admission import validation
 from orch_manager.state.registry_credentials import credentials_owner
-from orch_manager.store.schema import StoreObject
+from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.cluster_settings import cluster_problems, policy_problems
 from orch_model.images.registries import login_name
@@ -37,6 +37,20 @@ def check_version(item: StoreObject, version_index: int, what: str) -> None:
     """Refuses a write to an object that has changed since the version in the request, if it has one."""
     if version_index and item.meta.version_index != version_index:
         raise OutOfDate(what, "it has changed since it was read", "read it again and retry")
+
+
+def has_same_settings(old: StoreObject, new: StoreObject) -> bool:
+    """Returns whether two versions of a service differ at most in their certificates and idleness.
+
+    Those can change more often than an update can resolve its image, so they must not make it out of date.
+    """
+    if not isinstance(old, Service) or not isinstance(new, Service):
+        return False
+    old, new = copy_of(old), copy_of(new)
+    for service in (old, new):
+        for name in ("meta", "certificates", "idle_since_unix_ms"):
+            service.ClearField(name)
+    return old == new
 
 
 def check_credentials(request: CreateRequest | UpdateRequest, spec: object, what: str) -> None:

@@ -20,7 +20,13 @@ from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.node_data import apply_availability, check_node_removal
 from orch_manager.control.nodes import NodeRules, removal_problem
-from orch_manager.control.object_checks import check_credentials, check_name_is_free, check_spec, check_version
+from orch_manager.control.object_checks import (
+    check_credentials,
+    check_name_is_free,
+    check_spec,
+    check_version,
+    has_same_settings,
+)
 from orch_manager.control.plans import plan_write
 from orch_manager.control.references import check_not_removed, removal_obstacle, users_of
 from orch_manager.control.service_changes import restart_or_rollback_spec, write_scales
@@ -276,6 +282,7 @@ class ObjectApi:
             warnings = apply_availability(transaction, item, spec, force=request.force) if kind is Node else []
             if kind is Volume:
                 check_volume(transaction, spec, item.spec, what)
+            check_version(current if has_same_settings(current, item) else item, request.version_index, what)
             new, more = self._write_update(transaction, request, item, spec=spec, what=what)
             self._membership.record(transaction, old, new, author)
             self._write_credentials(transaction, request.credentials, what)
@@ -325,7 +332,6 @@ class ObjectApi:
     def _write_update(
         self, transaction: Transaction, request: UpdateRequest, item: Any, *, spec: Any, what: str
     ) -> tuple[StoreObject, list[str]]:
-        check_version(item, request.version_index, what)
         if isinstance(item, Service):
             if request.rollback or request.restart:
                 spec = restart_or_rollback_spec(item, request, what)
@@ -435,6 +441,7 @@ class ObjectApi:
 
         def write(transaction: Transaction) -> list[str]:
             item: Any = transaction.edit(kind, current.id)
+            check_version(item, request.version_index, what)
             if kind is Node:
                 warnings = apply_availability(transaction, item, spec, force=request.force)
                 self._write_update(transaction, request, item, spec=spec, what=what)

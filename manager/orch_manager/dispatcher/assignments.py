@@ -17,6 +17,7 @@ from orch_manager.state import task_states
 from orch_manager.state.objects import cluster_rules
 from orch_manager.state.quotas import all_quotas, owner_name
 from orch_manager.state.registry_credentials import credentials_secret, stack_name
+from orch_manager.state.routes import is_ingress
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.images.image_mounts import all_images
@@ -179,7 +180,7 @@ class NodeAssignments:
             with_services: if False, service changes are deferred unless the node's networks have changed. A task must
                 be able to find its peers when it starts.
         """
-        if self._serves_routes != (ingress_settings(self._reader, self._node_id) is not None):
+        if self._serves_routes != is_ingress(self._reader, self._node_id):
             self._serves_routes, with_services = not self._serves_routes, True
             self._mark_services()
         # Sharing a network changes the names of its services.

@@ -90,7 +90,6 @@ def describe(reader: StoreReader, service: Service, entries: dict[str, _TaskEntr
         description.routes.extend(spec.endpoint.routes)
         description.stack_name = spec.annotations.labels.get(NAMESPACE_LABEL, "")
         description.idle_after_ms = spec.idle_after_ms
-        description.is_idle = bool(service.idle_since_unix_ms)
     addresses: dict[str, list[str]] = {}
     for vip in service.endpoint.virtual_ips:
         addresses.setdefault(vip.network_id, []).append(vip.address)

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from orch_manager.state.routes import is_ingress
 from orch_manager.store.tables import StoreReader
-from orch_model.ingress.nodes import is_ingress_node
+from orch_model.ingress.rules import routes_to_tasks
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_proto.dispatcher_pb2 import AssignedIngress
-from orch_proto.objects_pb2 import Cluster, Network, Node, Service
+from orch_proto.objects_pb2 import Cluster, Network, Service
 
 
 def ingress_settings(reader: StoreReader, node_id: str) -> AssignedIngress | None:
     """Returns the settings of a node's HAProxy, or None if the node does not serve routes."""
-    cluster, node = next(iter(reader.all(Cluster)), Cluster()), reader.get(Node, node_id)
-    config = cluster.spec.ingress
-    if node is None or not is_ingress_node(node, config):
+    if not is_ingress(reader, node_id):
         return None
+    cluster = next(iter(reader.all(Cluster)), Cluster())
+    config = cluster.spec.ingress
     return AssignedIngress(
         acme_thumbprint=cluster.acme_thumbprint, trusted_proxies=config.trusted_proxies, access_log=config.access_log
     )
@@ -24,9 +25,7 @@ def ingress_settings(reader: StoreReader, node_id: str) -> AssignedIngress | Non
 
 def takes_requests(service: Service | None) -> bool:
     """Returns whether a route leads to a service's tasks."""
-    if service is None or service.pending_delete:
-        return False
-    return any(not route.redirect for route in service.spec.endpoint.routes)
+    return service is not None and not service.pending_delete and routes_to_tasks(service.spec)
 
 
 def route_network(reader: StoreReader, network_ids: Iterable[str]) -> str:

@@ -6,9 +6,11 @@ from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from orch_manager.store.tables import StoreReader
+from orch_model.ingress.nodes import is_ingress_node
+from orch_model.ingress.rules import routes_to_tasks
 from orch_model.ingress.syntax import is_wildcard, wildcard_of
-from orch_proto.objects_pb2 import Service, Stack
-from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.objects_pb2 import Cluster, Node, Service, Stack
+from orch_proto.specs_pb2 import IngressConfig, ServiceSpec
 from orch_proto.types_pb2 import Route
 
 
@@ -25,6 +27,22 @@ class Claim(NamedTuple):
     owner: Owner
     service: str
     route: Route
+
+
+def ingress_config(reader: StoreReader) -> IngressConfig:
+    """Returns the cluster's settings for routes."""
+    return next(iter(reader.all(Cluster)), Cluster()).spec.ingress
+
+
+def ingress_nodes(reader: StoreReader) -> list[Node]:
+    """Returns the ingress nodes, including those that are down."""
+    config = ingress_config(reader)
+    return [node for node in reader.all(Node) if is_ingress_node(node, config)]
+
+
+def is_ingress(reader: StoreReader, node_id: str) -> bool:
+    """Returns whether a node is an ingress node."""
+    return (node := reader.get(Node, node_id)) is not None and is_ingress_node(node, ingress_config(reader))
 
 
 def owner_of(reader: StoreReader, service: Service) -> Owner:
@@ -104,7 +122,7 @@ def fit_restored_routes(reader: StoreReader, service: Service, restored: Service
 
 def drop_what_needs_routes(spec: ServiceSpec) -> None:
     """Removes the settings that need a route from an earlier spec that has none. Nothing could wake its tasks."""
-    if all(route.redirect for route in spec.endpoint.routes):
+    if not routes_to_tasks(spec):
         spec.idle_after_ms = 0
         if spec.canary.HasField("traffic"):
             spec.canary.ClearField("traffic")

@@ -8,12 +8,12 @@ from functools import cache
 from typing import Final
 
 from orch_manager.clock import Clock
+from orch_manager.state.routes import is_ingress
 from orch_manager.store.tables import StoreReader
-from orch_model.ingress.nodes import is_ingress_node
 from orch_proto import defaults
 from orch_proto.control_pb2 import RouteTraffic, Traffic
 from orch_proto.dispatcher_pb2 import TrafficReport
-from orch_proto.objects_pb2 import Cluster, Node, Service
+from orch_proto.objects_pb2 import Node, Service
 from orch_support.units import MAX_INT64
 
 _WINDOW_S: Final = defaults.TRAFFIC_RATE_WINDOW_MS / 1000
@@ -67,7 +67,7 @@ class TrafficTable:
 
     def record(self, node_id: str, report: TrafficReport) -> None:
         """Adds a report, if it is from an ingress node."""
-        if not self._ingress_ids([self._reader.get(Node, node_id)]):
+        if not is_ingress(self._reader, node_id):
             return
         routes_of = cache(lambda service_id: _routes_of(self._reader.get(Service, service_id)))
         counts = [each for each in report.counts if (each.host, each.path) in routes_of(each.service_id)]
@@ -85,7 +85,7 @@ class TrafficTable:
 
     def record_requests(self, node_id: str, service_ids: Iterable[str]) -> None:
         """Notes that an ingress node has requests for these services, which wakes the idle ones."""
-        for service_id in service_ids if self._ingress_ids([self._reader.get(Node, node_id)]) else ():
+        for service_id in service_ids if is_ingress(self._reader, node_id) else ():
             if (service := self._reader.get(Service, service_id)) is not None and service.spec.idle_after_ms:
                 self._last_request_s[service_id] = self._clock.monotonic_s()
                 # Even if it is awake: the write that makes it idle may be on its way.
@@ -99,13 +99,9 @@ class TrafficTable:
         return max(self._gap_s, self._last_request_s.get(service_id, self._gap_s))
 
     def reported_until_s(self, nodes: Iterable[Node]) -> float:
-        """Returns the monotonic time up to which all ingress nodes among `nodes` have reported."""
-        reports = (self._reports.get(node_id) for node_id in self._ingress_ids(nodes))
+        """Returns the monotonic time up to which all these nodes have reported."""
+        reports = (self._reports.get(node.id) for node in nodes)
         return min((each[-1][0] if each else -math.inf for each in reports), default=-math.inf)
-
-    def _ingress_ids(self, nodes: Iterable[Node | None]) -> list[str]:
-        config = next(iter(self._reader.all(Cluster)), Cluster()).spec.ingress
-        return [node.id for node in nodes if node is not None and is_ingress_node(node, config)]
 
     def routes(self, services: Iterable[Service]) -> list[RouteTraffic]:
         """Returns the figures of the services' routes, by host and path."""

@@ -73,6 +73,10 @@ def _hosts(service: Service) -> Keys:
     return tuple(dict.fromkeys(route.host for route in service.spec.endpoint.routes))
 
 
+def _certified(service: Service) -> Keys:
+    return tuple(status.host for status in service.certificates)
+
+
 def _kept(certificate: HostCertificate) -> Keys:
     return (True,) if certificate.pem and not certificate.HasField("status") else ()
 
@@ -109,7 +113,9 @@ SCHEMA: dict[AnyKind, KindSchema] = {
     Cluster: KindSchema(ObjectKind.OBJECT_KIND_CLUSTER, "cluster", _NAMED, _BY_NAME),
     Node: KindSchema(ObjectKind.OBJECT_KIND_NODE, "node", {"hostname": _hostname, "role": _role}),
     Stack: KindSchema(ObjectKind.OBJECT_KIND_STACK, "stack", {NAME: _stack_name}, _BY_NAME),
-    Service: KindSchema(ObjectKind.OBJECT_KIND_SERVICE, "service", {**_OWNED, "host": _hosts}, _BY_NAME),
+    Service: KindSchema(
+        ObjectKind.OBJECT_KIND_SERVICE, "service", {**_OWNED, "host": _hosts, "certificate": _certified}, _BY_NAME
+    ),
     Task: KindSchema(
         ObjectKind.OBJECT_KIND_TASK,
         "task",

@@ -172,7 +172,7 @@ def test_routes_need_no_tasks() -> None:
     edge.put(service)
     assert edge.reached() == {}
     assigned = edge.agent.assigned
-    assert (assigned.services["web"].is_idle, assigned.services["web"].idle_after_ms) == (True, 1000)
+    assert assigned.services["web"].idle_after_ms == 1000
     assert assigned.networks.keys() == {"old"}
     service = edge.edit(Service, "web")
     service.spec.endpoint.routes[0].redirect = "example.com"

@@ -16,6 +16,7 @@ from orch_manager.control_loops.allocator.addresses import Address, AllocationEr
 from orch_manager.state import task_states
 from orch_manager.state.faults import tolerate
 from orch_manager.store.tables import StoreReader
+from orch_model.ingress.rules import routes_to_tasks
 from orch_model.network import features
 from orch_model.network.ingress import ingress_network, uses_ingress
 from orch_model.network.published_ports import is_interface_name
@@ -229,7 +230,7 @@ def check_attachments(
         _check_published(spec.endpoint.ports, min(routed, key=lambda network: network.internal))
     # A bridge network ends at its node.
     is_reachable = any(each.driver != "bridge" or len(reader.all(Node)) == 1 for each in routed)
-    if specs and not is_reachable and any(not route.redirect for route in spec.endpoint.routes):
+    if specs and not is_reachable and routes_to_tasks(spec):
         raise AllocationError(
             f"routes cannot reach its tasks through {specs[0].driver} network {specs[0].annotations.name}",
             "add an overlay network",

@@ -13,12 +13,13 @@ from orch_manager.clock import Clock
 from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt
+from orch_manager.state.routes import ingress_nodes
 from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import desired_tasks
-from orch_proto.objects_pb2 import NODE_STATE_DOWN, RELEASE_OUTCOME_SUCCEEDED, Node, Service, Task
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, RELEASE_OUTCOME_SUCCEEDED, Service, Task
 
 #: How often a service that is due is checked while it waits for reports or tasks.
 _RECHECK_S: Final = 1.0
@@ -80,7 +81,7 @@ class IdleScaler:
             if due_s > now_s:
                 continue
             if reported_s is None:
-                nodes = (node for node in transaction.all(Node) if node.status.state != NODE_STATE_DOWN)
+                nodes = (node for node in ingress_nodes(transaction) if node.status.state != NODE_STATE_DOWN)
                 reported_s = self._traffic.reported_until_s(nodes)
             if due_s <= reported_s and _has_settled(transaction, service) and transaction.has_room():
                 attempt(service, _set_idle_since, transaction, service, transaction.now_unix_ms)
