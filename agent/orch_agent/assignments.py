@@ -47,8 +47,6 @@ class AssignmentDelta:
     services: set[str] = field(default_factory=set)
     services_removed: dict[str, dispatcher.ServiceEndpoints] = field(default_factory=dict)
     ingress_changed: bool = False
-    #: The hosts whose certificates were added, replaced or removed.
-    certificates: set[str] = field(default_factory=set)
 
 
 class Assignments:
@@ -96,7 +94,6 @@ class Assignments:
             self.assigned.ingress = copy.deepcopy(policy.ingress) if policy.HasField("ingress") else None
         delta.ingress_changed = self.assigned.ingress != ingress_before
         if delta.complete:
-            delta.certificates |= before.certificates.keys()
             delta.tasks_removed |= before.tasks.keys() - self.assigned.tasks.keys()
             delta.networks_removed = before.networks.keys() - self.assigned.networks.keys()
             delta.services_removed = {
@@ -130,7 +127,6 @@ class Assignments:
                 _put(assigned.volumes, item.volume.id, item.volume, remove=remove)
             case "certificate":
                 _put(assigned.certificates, item.certificate.id, item.certificate, remove=remove)
-                delta.certificates.add(item.certificate.id)
             case "service":
                 key = item.service.service_id
                 old = assigned.services.get(key)

@@ -8,10 +8,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+import polling
 from network.conftest import Lab
 from network.netlab import BACK, FRONT, addresses, call_echo, resolve, task, tool, until
 from orch_agent.assignments import AssignedObjects, AssignmentDelta
-from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.errors import LinkRefused
 from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import JsonObject, PacketLink
@@ -284,15 +285,15 @@ def test_no_request_overtakes_its_network(lab: Lab, net: NetworkClient, monkeypa
 
 
 def test_an_assignment_is_confirmed_after_the_proxy_has_it(lab: Lab, net: NetworkClient) -> None:
-    """The hook can reach a new task. While it hangs or fails, the network goes on and nothing is confirmed."""
+    """The hook can reach a new task. While it waits, the network goes on and nothing is confirmed."""
 
     async def scenario() -> None:
-        agent, calls, replies = Agent(lab), asyncio.Queue[set[str]](), asyncio.Queue[str]()
+        agent, calls, replies = Agent(lab), asyncio.Queue[set[str]](), asyncio.Queue[None]()
 
         async def hook(changed: set[str]) -> None:
             calls.put_nowait(changed)
-            if changed and await replies.get() == "fail":
-                raise LinkLost("no answer")
+            if changed:
+                await replies.get()
 
         async def next_change() -> set[str]:
             return await calls.get() or await next_change()
@@ -312,13 +313,13 @@ def test_an_assignment_is_confirmed_after_the_proxy_has_it(lab: Lab, net: Networ
             reached = await agent.sync.set_route_targets("web", [("asker", 80), ("unknown", 80)])
             assert list(reached) == [("asker", 80)]
             await agent.expect_web(net)
-            replies.put_nowait("fail")
             agent.web.networks[0].ClearField("endpoints")
             agent.sync.apply(held, AssignmentDelta(services={"web"}))
-            assert await next_change() == {"web"}
+            await polling.until(lambda: not agent.sync.route_endpoints("web"))
             assert await agent.sync.set_route_targets("web", [("asker", 80)]) == reached
             assert not applied.done()
-            replies.put_nowait("succeed")
+            replies.put_nowait(None)
             assert await applied == "1"
+            assert await next_change() == {"web"}
 
     asyncio.run(scenario())

@@ -49,8 +49,8 @@ core.register_action("hold", {"http-req"}, function(txn)
   local backend, service = txn:get_var("txn.route"):match("([^:]*):([^:]*)")
   local deadline = txn.f:date(0, "ms") + HOLD_MS
   while txn.c:nbsrv(backend) == 0 and txn.f:date(0, "ms") < deadline do
-    if woken[service] ~= core.now().sec then
-      woken[service] = core.now().sec
+    if woken[backend] ~= core.now().sec then
+      woken[backend] = core.now().sec
       core.log(core.debug, "wake " .. service)
     end
     turns[backend] = nil

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from orch_agent.errors import CommandRefused
+from orch_agent.errors import CommandRefused, LinkRefused
 from orch_agent.ingress import config, desired
 from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_agent.ingress.launcher import BACKENDS_FILE
@@ -220,8 +220,12 @@ class Driver:
 
     async def set_service(
         self, service_id: str, routes: Mapping[RouteKey, Route], canary: dispatcher.CanaryShare | None
-    ) -> None:
-        """Applies a service's routes and tasks. There must be enough free backends."""
+    ) -> bool:
+        """Applies a service's routes and tasks. There must be enough free backends.
+
+        Returns:
+            False if the network refused its new tasks. It then keeps those of its tasks that HAProxy already has.
+        """
         present = {backend.route for backend in self._by_service.get(service_id, {}).values()}
         for key in routes.keys() - present:
             backend = self._use(self.free.pop(0), service_id)
@@ -231,7 +235,12 @@ class Driver:
         endpoints = desired.valid_endpoints(self._network.route_endpoints(service_id))
         ports = {route.port for route in routes.values() if not route.redirect}
         wanted = [(endpoint.task_id, port) for endpoint in endpoints for port in ports]
-        addresses = await self._network.set_route_targets(service_id, [*self._targets(service_id), *wanted])
+        addresses, is_complete = self._targets(service_id), True
+        try:
+            addresses = await self._network.set_route_targets(service_id, [*addresses, *wanted])
+        except LinkRefused as error:
+            log.warning("ingress.tasks_refused", service=service_id, why=str(error))
+            is_complete = False
         for backend in self._by_service.get(service_id, {}).values():
             route = routes.get(backend.route) if backend.route else None
             port = route.port if route is not None and not route.redirect else 0
@@ -252,10 +261,12 @@ class Driver:
                 await self._set_server(backend, server_key, Server(backend.servers[server_key].address))
             if backend.retiring or route is None:
                 self.retiring.add(service_id)
+        return is_complete
 
-    def _targets(self, service_id: str) -> set[tuple[str, int]]:
+    def _targets(self, service_id: str) -> dict[tuple[str, int], str]:
+        """Returns the addresses of a service's servers, by task ID and port."""
         backends = self._by_service.get(service_id, {}).values()
-        return {(key.task_id, key.port) for backend in backends for key in backend.servers}
+        return {(key.task_id, key.port): each.address for backend in backends for key, each in backend.servers.items()}
 
     async def _set_route(self, backend: Backend, route: Route | None) -> None:
         backend.removed_at_s = None if route is not None else backend.removed_at_s or time.monotonic()

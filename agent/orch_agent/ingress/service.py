@@ -210,10 +210,10 @@ class Ingress:
                 continue
             service = assigned.services.get(service_id)
             canary = service.canary if service is not None and service.HasField("canary") else None
-            await driver.set_service(service_id, routes, canary)
-            self.served[service_id] = list(routes.values())
-            if not routes:
-                del self.served[service_id]
+            if await driver.set_service(service_id, routes, canary) and routes:
+                self.served[service_id] = list(routes.values())
+            else:
+                self.served.pop(service_id, None)
         driver.save()  # before any address is given up
         for service_id in list(driver.retiring):
             await driver.retire(service_id)

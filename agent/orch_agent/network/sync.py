@@ -42,8 +42,6 @@ from orch_support import loggers
 SEND_INTERVAL_S = 0.02
 _SETTLE_INTERVAL_S = 0.005
 _ATTACH_TIMEOUT_S = 15.0
-#: The time after which `NetworkSync.on_flushed` is cancelled.
-HOOK_TIMEOUT_S = 30.0
 #: The interval between address checks for interfaces that have published ports.
 POLL_INTERVAL_S = 5.0
 log = loggers.get("network")
@@ -90,8 +88,8 @@ class NetworkSync:
         self._confirmed = ""
         self._has_confirmed = asyncio.Event()
         #: Awaited after any assignment has reached the network process, and before it is confirmed. It gets the IDs of
-        #: the changed services that have or had routes, which may be none. Calls do not overlap, and do not delay the
-        #: network. If one fails or is cancelled, nothing is confirmed, and the next one gets its services too.
+        #: the changed services that have or had routes, which may be none. It must limit its wait, but does not
+        #: delay the network.
         self.on_flushed: Callable[[set[str]], Awaitable[None]] | None = None
         #: The tasks of each routed service, as far as the network process can already reach them.
         self._route_endpoints: dict[str, list[RouteEndpoint]] = {}
@@ -360,26 +358,13 @@ class NetworkSync:
             await self._has_flushed.wait()
             self._has_flushed.clear()
             confirm, self._flushed = self._flushed, ""
-            changed, self._changed_routes = self._changed_routes, set()
-            if not await self._call_hook(changed):
-                self._changed_routes |= changed
-                self._flushed = self._flushed or confirm
-            elif confirm:
+            if self.on_flushed is not None and self._knows_routes:
+                changed, self._changed_routes = self._changed_routes, set()
+                with FaultBoundary("routes"):
+                    await self.on_flushed(changed)
+            if confirm:
                 self._confirmed = confirm
                 self._has_confirmed.set()
-
-    async def _call_hook(self, changed: set[str]) -> bool:
-        """Returns whether `on_flushed` succeeded."""
-        with FaultBoundary("routes"):
-            try:
-                async with asyncio.timeout(HOOK_TIMEOUT_S):
-                    if self.on_flushed is not None and self._knows_routes:
-                        await self.on_flushed(set(changed))
-            except (TimeoutError, LinkLost, LinkRefused) as error:
-                log.warning("network.routes_not_applied", why=str(error) or "it took too long")
-            else:
-                return True
-        return False
 
     def _record_routes(self, service_id: str, service: dispatcher.ServiceEndpoints | None) -> None:
         """Records a service as it was sent to the network process, or None if it was removed."""

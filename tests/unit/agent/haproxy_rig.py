@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from free_ports import free_ports
 from orch_agent.assignments import AssignedObjects
+from orch_agent.errors import LinkRefused
 from orch_agent.host.processes import haproxy_command
 from orch_agent.ingress.installation import Installation, find_haproxy
 from orch_agent.ingress.process import HaproxyOptions, HaproxyProcess
@@ -98,6 +99,7 @@ class Rig:
         self.assigned = AssignedObjects(ingress=dispatcher.AssignedIngress())
         self.endpoints: dict[str, list[RouteEndpoint]] = {}
         self.targets: dict[str, set[tuple[str, int]]] = {}
+        self.max_targets = 1000
         #: The open connections of each task, and the requests for /slow that wait for `release`.
         self.connections: Counter[str] = Counter()
         self.waiting = 0
@@ -158,6 +160,8 @@ class Rig:
 
     async def set_route_targets(self, service_id: str, targets: Collection[tuple[str, int]]) -> dict[Any, str]:
         """See `RouteTargets`."""
+        if len(set(targets)) > self.max_targets:
+            raise LinkRefused("limit", "too many targets")
         self.targets[service_id] = set(targets)
         return {each: f"127.0.0.1:{self._servers[each[0]].sockets[0].getsockname()[1]}" for each in targets}
 

@@ -205,6 +205,18 @@ async def test_retiring(rig: Rig) -> None:
 
 
 @with_rig()
+async def test_a_service_with_too_many_targets(rig: Rig) -> None:
+    """It keeps the tasks that it had and gives up those that leave. Other services go on changing."""
+    rig.max_targets = 2
+    await rig.assign("big", route("big.test"), tasks=["a", "b"])
+    await rig.assign("big", route("big.test"), route("new.test"), tasks=["b", "c", "d"])
+    await rig.assign("web", SHOP, tasks=["web"])
+    assert {(await rig.ask("big.test/")).seen["task"] for _ in range(4)} == {"b"}
+    assert (await rig.ask("shop.test/")).seen["task"] == "web"
+    await until(lambda: rig.targets["big"] == {("b", 80)})
+
+
+@with_rig()
 async def test_silent_node(rig: Rig) -> None:
     """Requests to a task on a silent node end at once, and it gets no others while another task exists."""
     await rig.assign("web", SHOP, tasks=["far"])

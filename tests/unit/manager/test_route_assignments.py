@@ -108,11 +108,12 @@ def test_a_certificate_is_sent_only_when_it_changes() -> None:
     """A new or renewed certificate is one change. A failed attempt is none."""
     edge = Edge()
     edge.put(HostCertificate(id=HOST))
-    assert not edge.deliver().certificates
+    edge.deliver()
+    assert not edge.agent.assigned.certificates
     for pem in (b"first", b"second"):
         edge.put(HostCertificate(id=HOST, pem=pem))
-        assert edge.deliver().certificates == {HOST}
-        assert len(edge.changes) == 1
+        edge.deliver()
+        assert (edge.agent.assigned.certificates[HOST].pem, len(edge.changes)) == (pem, 1)
     failed = edge.edit(HostCertificate, HOST)
     failed.status.error = "the CA is down"
     edge.put(failed)
@@ -129,10 +130,11 @@ def test_keys_follow_the_constraint_and_the_labels() -> None:
     cluster.spec.ingress.constraints.append("node.labels.edge == yes")
     edge.put(cluster)
     delta, assigned = edge.deliver(), edge.agent.assigned
-    assert (delta.ingress_changed, delta.certificates) == (True, {HOST})
+    assert delta.ingress_changed
     assert (assigned.ingress, assigned.certificates) == (None, {})
     edge.put(HostCertificate(id=HOST, pem=b"renewed"))
-    assert not edge.deliver().certificates
+    edge.deliver()
+    assert not assigned.certificates
     node = edge.edit(Node, "edge")
     node.spec.annotations.labels["edge"] = "yes"
     edge.put(node)
