@@ -19,7 +19,7 @@ from orch_manager.state import task_states
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_proto.control_pb2 import ApplyStackRequest
+from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest
 from orch_proto.objects_pb2 import Service, Stack, Task
 from orch_proto.specs_pb2 import StackSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
@@ -348,5 +348,46 @@ def test_random_histories_end_at_a_canary_or_converge(seed: int) -> None:
                 assert last.awaiting_promotion == ["shop_web"]
                 await request(cluster, **{rng.choice(("promote", "rollback")): True})
             await cluster.converge()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_what_the_stable_version_uses_cannot_be_removed(*, is_paused: bool) -> None:
+    """Its tasks need it, and so do their replacements."""
+
+    async def scenario() -> None:
+        first, second = version(1, 3, 'task {container {secrets {secret_name: "shop_key"}}}'), version(2)
+        removal = RemoveRequest(kind=types.OBJECT_KIND_SECRET, reference="shop_key")
+        for spec in (first, second):
+            spec.secrets.add(data=b"key").annotations.name = "shop_key"
+        async with deployed(first) as cluster:
+            if is_paused:
+                cluster.behaviour.broken_env = "V=2"
+                second.services[0].ClearField("canary")
+            await cluster.deploy(second)
+            with pytest.raises(FailedPrecondition, match="used by service shop_web"):
+                await cluster.manager.control._objects.remove(removal)
+            cluster.behaviour.broken_env = ""
+            await request(cluster, promote=not is_paused, resume=is_paused)
+            await cluster.manager.control._objects.remove(removal)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("joins", [False, True])
+def test_stable_tasks_are_replaced_on_their_own_networks(*, joins: bool) -> None:
+    """One of the versions has no networks, so only its tasks keep the ingress network."""
+
+    async def scenario() -> None:
+        specs = [version(number, 1, ROUTE) for number in (1, 2)]
+        specs[not joins].services[0].task.ClearField("networks")
+        async with deployed(*specs) as cluster:
+            held = serving(cluster)
+            host_of(cluster, 1).end_programs(task_states.FAILED)
+            await asyncio.sleep(20)
+            assert serving(cluster) == held
+            ends = [e for on in describe(cluster.store, cluster.web).networks for e in on.endpoints if e.takes_requests]
+            assert len(ends) == sum(held.values())
 
     run(scenario())

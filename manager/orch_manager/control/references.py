@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from orch_manager.control.nodes import removal_problem
 from orch_manager.control.stacks import pruning
+from orch_manager.control_loops.orchestrator.stable_version import is_held
 from orch_manager.state import task_states
 from orch_manager.state.objects import missing_references, used_ids
 from orch_manager.state.queries import label_of, name_of
@@ -30,9 +31,17 @@ def check_not_removed(reader: StoreReader, spec: ServiceSpec, old: ServiceSpec, 
             raise NotFound(what, f"{label_of(type(item))} {name_of(item)} has been removed", "create it again")
 
 
+def _specs_in_use(reader: StoreReader) -> Iterator[tuple[str, ServiceSpec]]:
+    """Yields the specs that tasks are created from, each with the name of its service."""
+    for service in reader.all(Service):
+        yield name_of(service), service.spec
+        if is_held(service):
+            yield name_of(service), service.previous_spec
+
+
 def users_of(reader: StoreReader, item: Network | Secret | Config) -> set[str]:
     """Returns the names of the services that use an object, including those that are being removed."""
-    users = {name_of(service) for service in reader.all(Service) if item.id in used_ids(service.spec)}
+    users = {name for name, spec in _specs_in_use(reader) if item.id in used_ids(spec)}
     if isinstance(item, Network):
         users |= {task.service_name for task in reader.all(Task) if item.id in task_states.networks_of(task)}
     return users
@@ -55,13 +64,8 @@ def removal_obstacle(reader: StoreReader, item: StoreObject, *, force: bool) -> 
         removed = {name_of(service) for service in reader.all(Service) if service.pending_delete}
         return _used_by(users_of(reader, item) - removed)
     if isinstance(item, Volume):
-        name = item.spec.annotations.name
-        users = {
-            service.spec.annotations.name
-            for service in reader.all(Service)
-            if any(mount.source == name for mount in service.spec.task.container.mounts)
-        }
-        return _used_by(users)
+        mounts = ((name, mount) for name, spec in _specs_in_use(reader) for mount in spec.task.container.mounts)
+        return _used_by({name for name, mount in mounts if mount.source == item.spec.annotations.name})
     if isinstance(item, Stack):
         return "stacks are removed with orch stack rm"
     if isinstance(item, Task):
