@@ -33,7 +33,6 @@ from orch_agent.image_jobs.pulls import ImagePulls
 from orch_agent.ingress.access_log import AccessLog
 from orch_agent.ingress.installation import find_haproxy, refuse_rootless
 from orch_agent.ingress.process import HaproxyOptions, HaproxyProcess
-from orch_agent.ingress.served import served_digest
 from orch_agent.ingress.service import Ingress
 from orch_agent.ingress.traffic import RouteTraffic
 from orch_agent.local_control.events import ContainerEventRecorder
@@ -79,7 +78,6 @@ from orch_network.host.features import can_encrypt
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto.daemon_pb2 import HostSummary
-from orch_proto.node_pb2 import RoutesServedCall
 from orch_proto.types_pb2 import GenericResource, TaskStatus
 from orch_proto.version import VERSION
 from orch_rpc.metrics_server import serve_metrics
@@ -291,7 +289,7 @@ class Agent:
         )
         self._usage = UsageRecorder(self._runtime, self._worker.controllers, paths.state_dir / "usage")
         self._calls = NodeCallHandler(
-            serves_routes=self._serves_routes,
+            serves_routes=self._ingress.serves,
             usage=self._usage,
             transfers=lambda: pulls.transfers | peers.transfers,
             doctor=self._doctor,
@@ -472,10 +470,6 @@ class Agent:
         await self._data_path.refresh_key()
         await self._ingress.process.check()
         await self._session.run()
-
-    def _serves_routes(self, call: RoutesServedCall) -> bool:
-        routes = (route for key in set(call.service_ids) for route in self._ingress.served.get(key, ()))
-        return served_digest(routes, self._ingress.certificates) == call.digest
 
     def _data_path_changed(self, local_node: LocalNode) -> None:
         self._network.set_local_node(local_node)

@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from orch_agent.ingress.launcher import CONFIG_FILE
+from orch_agent.ingress.launcher import CONFIG_FILE, SUCCESSOR_SOCKET
 from orch_proto import defaults
 
 #: ``HOST/PATH/`` to ``BACKEND:SERVICE:REDIRECT:PREFIX_TO_STRIP``. The longest key wins.
@@ -130,7 +130,7 @@ defaults relay
   timeout server 1h
 
 backend successor from relay
-  server successor "unix@$DIRECTORY/successor.sock" send-proxy-v2 pool-max-conn 0
+  server successor "unix@$DIRECTORY/{SUCCESSOR_SOCKET}" send-proxy-v2 pool-max-conn 0
 
 # Redirects and holding happen in the route's backend, which therefore counts them.
 defaults route

@@ -30,8 +30,10 @@ _ROUTE_ROW: Final = "BACKEND"
 _COLUMNS: Final = (*COUNTERS, "scur")
 
 
-class RouteTargets(Protocol):
+class RouteNetwork(Protocol):
     """The way to the tasks; see `orch_agent.network.sync.NetworkSync`."""
+
+    haproxy_user_id: int
 
     def route_endpoints(self, service_id: str) -> Sequence[RouteEndpoint]:
         """Returns the tasks of a service that may get new requests."""
@@ -81,7 +83,7 @@ class Driver:
         self,
         api: RuntimeApi,
         files: HaproxyFiles,
-        network: RouteTargets,
+        network: RouteNetwork,
         counted: dict[tuple[str, str], Counter[str]],
         on_final: Callable[[Sample], None],
     ) -> None:

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import functools
 import os
+import pwd
 import re
 import shutil
 import subprocess
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from orch_agent.errors import CannotServe
-from orch_agent.host.haproxy_account import haproxy_account
 
 #: ``add server`` was experimental before.
 _OLDEST: Final = (2, 6)
@@ -42,9 +43,11 @@ def find_haproxy() -> Installation:
         version = usable_version(_build_options(path, Path(path).stat().st_ctime_ns))
     except (OSError, subprocess.SubprocessError) as error:
         raise CannotServe(f"cannot run {path}: {error}; {_INSTALL} --reinstall") from error
-    if (account := haproxy_account()) is None or account.pw_uid == 0:
-        raise CannotServe("there is no unprivileged user for HAProxy; run useradd --system orch-proxy")
-    return Installation(os.path.realpath(path), version, account.pw_uid, account.pw_gid)
+    for name in ("orch-proxy", "haproxy"):  # the installer's user, or else the package's
+        with suppress(KeyError):
+            if (account := pwd.getpwnam(name)).pw_uid:
+                return Installation(os.path.realpath(path), version, account.pw_uid, account.pw_gid)
+    raise CannotServe("there is no unprivileged user for HAProxy; run useradd --system orch-proxy")
 
 
 def refuse_rootless() -> Installation:

@@ -22,6 +22,8 @@ LAUNCH_FILE: Final = "launch.json"
 CONFIG_FILE: Final = "orch-routes.cfg"
 BACKENDS_FILE: Final = "backends.cfg"
 RUNTIME_SOCKET: Final = "runtime.sock"
+#: It belongs to HAProxy's user.
+SUCCESSOR_SOCKET: Final = "successor.sock"
 _BACKLOG: Final = 4096
 
 
@@ -82,7 +84,7 @@ def main(directory: str) -> None:
         if name not in sockets:
             sockets[name] = [_listen(sock) for sock in bind_port(port)]
             keeper.put(name, sockets[name])
-    sockets["SUCCESSOR_SOCKET"] = _listen_at("successor.sock", launch["user_id"])
+    sockets["SUCCESSOR_SOCKET"] = _listen_at(SUCCESSOR_SOCKET, launch["user_id"])
     sockets["RUNTIME_SOCKET"] = _listen_at(RUNTIME_SOCKET, os.geteuid())
     # HAProxy's user may not be allowed to enter the directories above.
     os.set_inheritable(fd := os.open(".", os.O_PATH), True)  # noqa: FBT003 -- the standard library's signature

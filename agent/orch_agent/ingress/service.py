@@ -12,15 +12,20 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
+from cryptography import x509
+
 from orch_agent.assignments import AssignedObjects
 from orch_agent.errors import HaproxyError, LinkLost, LinkRefused
 from orch_agent.faults import FaultBoundary
 from orch_agent.ingress import config, desired
 from orch_agent.ingress.desired import RouteKey, ServerKey
-from orch_agent.ingress.driver import Driver, RouteTargets
+from orch_agent.ingress.driver import Driver, RouteNetwork
+from orch_agent.ingress.launcher import SUCCESSOR_SOCKET
 from orch_agent.ingress.process import POLL_S, HaproxyProcess
 from orch_agent.ingress.reports import Access, Observers, Sample
+from orch_model.ingress.digest import routes_digest
 from orch_proto import defaults
+from orch_proto.node_pb2 import RoutesServedCall
 from orch_proto.objects_pb2 import HostCertificate
 from orch_proto.types_pb2 import Route
 from orch_support import loggers
@@ -39,16 +44,16 @@ class Ingress:
         network: the way to the tasks.
     """
 
-    def __init__(self, process: HaproxyProcess, assigned: Callable[[], AssignedObjects], network: RouteTargets) -> None:
+    def __init__(self, process: HaproxyProcess, assigned: Callable[[], AssignedObjects], network: RouteNetwork) -> None:
         self.process = process
         self._assigned = assigned
         self._network = network
         self.observers = Observers()
         #: The routes that HAProxy has, by service, and its certificates, by host.
-        self.served: dict[str, list[Route]] = {}
-        self.certificates: dict[str, HostCertificate] = {}
-        #: Includes the certificates that HAProxy refused.
-        self._sent: dict[str, HostCertificate] = {}
+        self._served: dict[str, list[Route]] = {}
+        self._certificates: dict[str, HostCertificate] = {}
+        #: The certificates that were sent to it, including refused ones. None until the first are.
+        self._sent: dict[str, HostCertificate] | None = None
         #: Until the first assignments arrive, a running HAProxy is left as it is.
         self._has_assignments = False
         self._routed: set[str] = set()
@@ -57,8 +62,8 @@ class Ingress:
         self._driver: Driver | None = None
         self._checked_at_s = -_CHECK_S
         self._has_failed = False
-        #: The process that `_counted` describes. None for one that has counted for an earlier agent.
-        self._worker = None if process.is_enabled else ""
+        #: The PID of the process that `_counted` describes, or "". None if it has counted for an earlier agent.
+        self._counted_pid = None if process.is_enabled else ""
         self._counted: dict[tuple[str, str], Counter[str]] = {}
         self._lock = asyncio.Lock()
         self._wake = asyncio.Event()
@@ -79,12 +84,25 @@ class Ingress:
         """Whether the agent is connected to a running HAProxy."""
         return self._driver is not None
 
+    def serves(self, call: RoutesServedCall) -> bool:
+        """Returns whether HAProxy has the routes and certificates that a client waits for."""
+
+        def expiry_unix_ms(host: str) -> int:
+            if (found := self._certificates.get(host)) is None:
+                return 0
+            return int(x509.load_pem_x509_certificate(found.pem).not_valid_after_utc.timestamp()) * 1000
+
+        routes = (route for key in set(call.service_ids) for route in self._served.get(key, ()))
+        return routes_digest(routes, expiry_unix_ms) == call.digest
+
     async def apply(self, service_ids: Iterable[str]) -> None:
         """Applies the assignments, of which these services have changed. Waits for HAProxy, but not for long."""
         self._has_assignments = True
         for service_id in service_ids:
             self._changed.add(service_id)
             (self._routed.add if self._routes(service_id) else self._routed.discard)(service_id)
+        if not self._routed and not self._changed:
+            return  # without routes, no assignment waits for a round
         self._applied.clear()
         self._wake.set()
         with suppress(TimeoutError):
@@ -136,7 +154,7 @@ class Ingress:
             self._disconnect()
 
     async def _try_round(self) -> float:
-        """Runs a round, and returns the time until the next."""
+        """Runs a round, and returns the seconds until the next."""
         if is_due := time.monotonic() - self._checked_at_s >= _CHECK_S:
             self._checked_at_s = time.monotonic()
             await self.process.check()
@@ -184,9 +202,9 @@ class Ingress:
         return True
 
     async def _update(self, driver: Driver) -> bool:
-        if (missing := sum(driver.missing_backends(self._routes(key), key) for key in self._changed)) > len(
-            driver.free
-        ):
+        """Sends the changes. Returns False if HAProxy has reloaded instead."""
+        missing = sum(driver.missing_backends(self._routes(key), key) for key in self._changed)
+        if missing > len(driver.free):
             driver.save(extra_backends=max(missing, len(driver.backends)))
             if await self._reload(driver, "more routes"):
                 return False
@@ -195,14 +213,8 @@ class Ingress:
         if assigned.ingress is not None:
             await driver.set_map(config.SETTINGS_MAP, desired.settings(assigned.ingress))
             await driver.set_map(config.TRUSTED_MAP, desired.trusted_ranges(assigned.ingress))
-        certificates = dict(assigned.certificates)
-        for host in certificates.keys() | driver.certificates.keys():
-            if (new := certificates.get(host)) is None:
-                await driver.set_certificate(host, None)
-                self.certificates.pop(host, None)
-            elif new is not self._sent.get(host) and await driver.set_certificate(host, new.pem):
-                self.certificates[host] = new
-        self._sent = certificates
+        if assigned.certificates != self._sent:
+            await self._set_certificates(driver, dict(assigned.certificates))
         # A route that moves to another service is added there before it is removed here.
         for service_id, routes in sorted(changed.items(), key=lambda item: -driver.missing_backends(item[1], item[0])):
             if driver.missing_backends(routes, service_id) > len(driver.free):
@@ -211,13 +223,22 @@ class Ingress:
             service = assigned.services.get(service_id)
             canary = service.canary if service is not None and service.HasField("canary") else None
             if await driver.set_service(service_id, routes, canary) and routes:
-                self.served[service_id] = list(routes.values())
+                self._served[service_id] = list(routes.values())
             else:
-                self.served.pop(service_id, None)
+                self._served.pop(service_id, None)
         driver.save()  # before any address is given up
         for service_id in list(driver.retiring):
             await driver.retire(service_id)
         return True
+
+    async def _set_certificates(self, driver: Driver, certificates: dict[str, HostCertificate]) -> None:
+        for host in certificates.keys() | driver.certificates.keys():
+            if (new := certificates.get(host)) is None:
+                await driver.set_certificate(host, None)
+                self._certificates.pop(host, None)
+            elif new is not (self._sent or {}).get(host) and await driver.set_certificate(host, new.pem):
+                self._certificates[host] = new
+        self._sent = certificates
 
     async def _connect(self) -> Driver | None:
         if (api := await self.process.connect()) is None:
@@ -229,18 +250,19 @@ class Ingress:
         except HaproxyError:
             self._disconnect()
             return None
+        self._network.haproxy_user_id = (self.process.files.directory / SUCCESSOR_SOCKET).stat().st_uid
         await api.follow(config.LOG_RING, self._report_line)
         await driver.read()
         if not driver.backends:
             await api.ask("disable frontend web")  # clients wait for the routes and certificates, and get no errors
-        if self._worker is None:
+        if self._counted_pid is None:
             await driver.samples()
-        elif self._worker != info["Pid"]:
+        elif self._counted_pid != info["Pid"]:
             self._counted.clear()
-        if self._worker != info["Pid"]:
+        if self._counted_pid != info["Pid"]:
             log.info("ingress.connected", version=info["Version"], pid=info["Pid"], routes=len(driver.backends))
         self.process.has_answered()
-        self._worker, self._sent = info["Pid"], {}
+        self._counted_pid, self._sent = info["Pid"], None
         self._changed |= self._routed | driver.services
         return driver
 
@@ -263,7 +285,7 @@ class Ingress:
 
     async def _terminate(self) -> None:
         self._disconnect()
-        self._worker, self.served, self.certificates = "", {}, {}
+        self._counted_pid, self._served, self._certificates = "", {}, {}
         await self.process.terminate()
         while self._changed:
             await self._network.set_route_targets(self._changed.pop(), ())
@@ -271,7 +293,7 @@ class Ingress:
     def _disconnect(self) -> None:
         if self._driver is not None:
             self._driver.api.close()
-            self._changed |= self._driver.services | self.served.keys()  # the next process may not know them
+            self._changed |= self._driver.services | self._served.keys()  # the next process may not know them
             self._driver = None
 
     def _report_final(self, sample: Sample) -> None:

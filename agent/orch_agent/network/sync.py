@@ -16,7 +16,6 @@ from functools import partial
 from orch_agent.assignments import AssignedObjects, AssignmentDelta
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.faults import FaultBoundary
-from orch_agent.host.haproxy_account import haproxy_account
 from orch_agent.network.desired_state import (
     LocalNode,
     desired_network,
@@ -91,6 +90,8 @@ class NetworkSync:
         #: the changed services that have or had routes, which may be none. It must limit its wait, but does not
         #: delay the network.
         self.on_flushed: Callable[[set[str]], Awaitable[None]] | None = None
+        #: The only user that may connect to the addresses from `set_route_targets`.
+        self.haproxy_user_id = 0
         #: The tasks of each routed service, as far as the network process can already reach them.
         self._route_endpoints: dict[str, list[RouteEndpoint]] = {}
         self._services_with_targets: set[str] = set()
@@ -397,10 +398,9 @@ class NetworkSync:
         places = {each.task_id: (each.network_id, each.address) for each in self.route_endpoints(service_id)}
         wanted = list(dict.fromkeys(targets))
         (self._services_with_targets.add if wanted else self._services_with_targets.discard)(service_id)
-        account = haproxy_account()
         fields = {
             "service_id": service_id,
-            "user_id": account.pw_uid if account else 0,
+            "user_id": self.haproxy_user_id,
             "targets": [protocol.to_json(protocol.RouteTarget(*each, *places.get(each[0], ()))) for each in wanted],
         }
         addresses = (await self._link.call(protocol.OP_TARGETS_SET, fields))["addresses"]

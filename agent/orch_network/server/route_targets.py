@@ -64,6 +64,7 @@ class RouteTargets:
 
     def replace(self, service_id: str, targets: Sequence[RouteTarget], user_id: int) -> list[str]:
         """Replaces a service's targets, and returns the address and port of each, or "" if its task is unknown."""
+        user_id = user_id if targets else self._user_id  # without targets, HAProxy may not be running
         before, settings = self._entries.get(service_id, ()), (self._last_port, self._user_id)
         if len(self._used_ports) - len(before) + len(targets) > limits.MAX_ROUTE_TARGETS:
             raise NetworkLimitExceeded(f"routes can reach at most {limits.MAX_ROUTE_TARGETS} ports of tasks")

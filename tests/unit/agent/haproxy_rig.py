@@ -100,6 +100,7 @@ class Rig:
         self.endpoints: dict[str, list[RouteEndpoint]] = {}
         self.targets: dict[str, set[tuple[str, int]]] = {}
         self.max_targets = 1000
+        self.haproxy_user_id = 0
         #: The open connections of each task, and the requests for /slow that wait for `release`.
         self.connections: Counter[str] = Counter()
         self.waiting = 0
@@ -155,11 +156,11 @@ class Rig:
                 self.process = None
 
     def route_endpoints(self, service_id: str) -> list[RouteEndpoint]:
-        """See `RouteTargets`."""
+        """See `RouteNetwork`."""
         return self.endpoints.get(service_id, [])
 
     async def set_route_targets(self, service_id: str, targets: Collection[tuple[str, int]]) -> dict[Any, str]:
-        """See `RouteTargets`."""
+        """See `RouteNetwork`."""
         if len(set(targets)) > self.max_targets:
             raise LinkRefused("limit", "too many targets")
         self.targets[service_id] = set(targets)

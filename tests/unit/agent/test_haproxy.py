@@ -270,7 +270,7 @@ async def test_life_cycle(rig: Rig) -> None:
         status = await asyncio.to_thread(Path(f"/proc/{await rig.worker()}/status").read_text)
         assert all(line in status for line in ("NoNewPrivs:\t1", f"CapPrm:\t{0:016}", f"Uid:\t{installed().user_id}\t"))
         await rig.haproxy.check()
-        assert not rig.ingress.problem
+        assert (rig.ingress.problem, rig.haproxy_user_id) == ("", installed().user_id)
         rig.waiting, rig.release = 0, asyncio.Event()
         slow = asyncio.create_task(rig.ask("shop.test/slow"))
         await until(lambda: rig.waiting)
