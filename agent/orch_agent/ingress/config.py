@@ -10,7 +10,7 @@ from typing import Final
 from orch_agent.ingress.launcher import CONFIG_FILE, SUCCESSOR_SOCKET
 from orch_proto import defaults
 
-#: ``HOST/PATH/`` to ``BACKEND:SERVICE:REDIRECT:PREFIX_TO_STRIP``. The longest key wins.
+#: ``HOST/PATH/`` to ``BACKEND:SERVICE:REDIRECT:PREFIX_TO_STRIP:HAS_OWN_CERTIFICATE``. The longest key wins.
 ROUTES_MAP: Final = "routes.map"
 #: The routed hosts. A wildcard does not apply to them, whatever their paths.
 HOSTS_MAP: Final = "hosts.map"
@@ -21,7 +21,8 @@ CERTIFICATE_LIST: Final = "certificates.list"
 #: A buffer in HAProxy that the agent follows. A datagram socket would drop lines after a burst of ten.
 LOG_RING: Final = "events"
 #: Servers that are added at run time get no defaults, and without these they reuse no connections.
-SERVER_OPTIONS: Final = "pool-max-conn -1 pool-purge-delay 5s"
+#: Unused ones must go before the task closes them, often after 2 s, or a request on its way is lost.
+SERVER_OPTIONS: Final = "pool-max-conn -1 pool-purge-delay 150ms"
 #: The words of a line of the access log. "-" stands for a missing value. Only the target, which is last, is free text.
 ACCESS_FIELDS: Final = {
     "client": "%[var(txn.client)]",
@@ -68,6 +69,8 @@ _MAIN: Final = rf"""
 global
   fd-hard-limit 50000
   hard-stop-after 1h
+  tune.bufsize 32768
+  tune.http.maxhdr 256
   stats socket "$RUNTIME_SOCKET" level admin
   stats timeout 1h
   default-path origin "$DIRECTORY"
@@ -87,6 +90,8 @@ defaults clients
   timeout http-request 30s
   timeout http-keep-alive 2m
   option idle-close-on-response
+  # HAProxy 2.6 needs this on both sides to notice that a client has left during a silent response.
+  option abortonclose
 
 frontend web from clients
   bind "$HTTP_SOCKETS"
@@ -112,13 +117,14 @@ if trusted {{ req.hdr(x-forwarded-proto,-1) -i http https }}
 unless {{ req.fhdr(host) -m reg ^[-.A-Za-z0-9]+(:[0-9]+)?$ }}
   http-request set-var(txn.host) req.fhdr(host),field(1,:),lower,rtrim(.)
   http-request set-var(txn.path) path
-  http-request set-var(txn.thumbprint) str(thumbprint),map({SETTINGS_MAP}) if challenge
-  http-request return status 200 content-type text/plain lf-string "%[path,field(4,/)].%[var(txn.thumbprint)]" \
-if {{ var(txn.thumbprint) -m found }}
 
   http-request set-var(txn.key) var(txn.host)
   http-request set-var(txn.key) var(txn.host),regsub(^[^.]+,*) unless {{ var(txn.host),map({HOSTS_MAP}) -m found }}
   http-request set-var(txn.route) var(txn.key),concat(,txn.path,/),map_beg({ROUTES_MAP})
+  http-request set-var(txn.thumbprint) str(thumbprint),map({SETTINGS_MAP}) \
+if challenge !{{ var(txn.route),field(5,:) -m str True }}
+  http-request return status 200 content-type text/plain lf-string "%[path,field(4,/)].%[var(txn.thumbprint)]" \
+if {{ var(txn.thumbprint) -m found }}
   http-request return status 404 content-type text/plain string "no route for this host and path\n" \
 unless {{ var(txn.route) -m found }}
   use_backend %[var(txn.route),field(1,:)] if {{ var(txn.route) -m found }}

@@ -22,7 +22,7 @@ from orch_proto.types_pb2 import Route
 MAX_WEIGHT: Final = 256
 _WORD: Final = re.compile(r"[-_A-Za-z0-9]{1,128}")
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z ]+)-----\n(?:[A-Za-z0-9+/=]+\n)+-----END \1-----")
-#: A command must fit in HAProxy's buffer of 16 kB.
+#: A command must fit in HAProxy's buffer.
 _MAX_PATH_LENGTH: Final = 2048
 
 

@@ -68,6 +68,11 @@ class Backend:
     removed_at_s: float | None = None
 
 
+def _tls_names(host: str) -> str:
+    """Browsers keep a URL's final dot in the handshake."""
+    return f"{host} {host}."
+
+
 class Driver:
     """The state of one HAProxy process.
 
@@ -109,7 +114,7 @@ class Driver:
         """Reads the state from HAProxy."""
         for name in config.MAPS:
             self._maps[name] = {key: value for _, key, value in await self.api.rows(f"show map {name}")}
-        for name, host in await self.api.rows(f"show ssl crt-list {config.CERTIFICATE_LIST}"):
+        for name, host, *_ in await self.api.rows(f"show ssl crt-list {config.CERTIFICATE_LIST}"):
             self.certificates.setdefault(host, []).append(name)
         for key, value in self._maps[config.ROUTES_MAP].items():
             (name, service_id, *_), host = value.split(":"), key.partition("/")[0]
@@ -154,7 +159,7 @@ class Driver:
         for name in changed & self._maps.keys():
             self._files.write(name, config.lines_text(self._maps[name]))
         if config.CERTIFICATE_LIST in changed:
-            hosts = {name: host for host, names in self.certificates.items() for name in names}
+            hosts = {name: _tls_names(host) for host, names in self.certificates.items() for name in names}
             self._files.write(config.CERTIFICATE_LIST, config.lines_text(hosts))
             self._files.keep_certificates(hosts)
 
@@ -208,7 +213,7 @@ class Driver:
             await self.api.do(f"set ssl cert {name} <<\n{text}", "Transaction")
             await self.api.do(f"commit ssl cert {name}", "Success")
             # Naming the host keeps a certificate from being served for its other names, which may be another stack's.
-            await self.api.do(f"add ssl crt-list {config.CERTIFICATE_LIST} <<\n{name} {host}\n", "Success")
+            await self.api.do(f"add ssl crt-list {config.CERTIFICATE_LIST} <<\n{name} {_tls_names(host)}\n", "Success")
         except CommandRefused:
             await self.api.ask(f"abort ssl cert {name}")
             await self.api.ask(f"del ssl cert {name}")
@@ -279,7 +284,7 @@ class Driver:
         old = self._maps[config.ROUTES_MAP].get(key)
         if route is not None:
             value = f"{backend.name}:{service_id}:{route.redirect}:{path if route.strip_path else ''}"
-            await self._set_entry(config.ROUTES_MAP, key, value)
+            await self._set_entry(config.ROUTES_MAP, key, f"{value}:{bool(route.certificate_id)}")
             self._routes_of_host[host] += old is None
         elif old is not None and old.startswith(f"{backend.name}:"):  # otherwise another service has taken it over
             await self._set_entry(config.ROUTES_MAP, key, None)

@@ -145,6 +145,51 @@ async def test_certificates(rig: Rig) -> None:
 
 
 @with_rig()
+async def test_what_browsers_send(rig: Rig) -> None:
+    """A login's cookies fit, and a host may end in a dot, also for a process that starts from the files."""
+    await rig.assign("web", SHOP, route("*.shop.test"), tasks=["web"])
+    headers = {f"h{number}": "x" * 190 for number in range(150)}
+    assert headers.items() <= (await rig.ask("shop.test/", headers)).seen["headers"].items()
+    for _ in range(2):
+        assert [(await rig.ask(url)).status for url in ("shop.test./", "a.shop.test./")] == [200, 200]
+        await rig.restart_agent()
+        os.kill(await rig.worker(), signal.SIGKILL)
+        await until(lambda process=rig.process: rig.process not in (process, None))  # type: ignore[misc]
+
+
+@with_rig()
+async def test_challenges_for_an_own_certificate_reach_the_task(rig: Rig) -> None:
+    """Nothing is ordered for such a host, and an ACME client behind the route may renew the certificate."""
+    rig.assigned.ingress = dispatcher.AssignedIngress(acme_thumbprint="thumb")
+    await rig.assign("web", SHOP, route("mail.test", certificate_id="s"), tasks=["web"])
+    path = f"/.well-known/acme-challenge/{'t' * 43}"
+    assert (await rig.ask(f"http://shop.test{path}")).body.endswith(b".thumb")
+    assert (await rig.ask(f"http://mail.test{path}")).status == 308
+    assert (await rig.ask(f"mail.test{path}")).seen["target"] == path
+    await rig.assign("web", route("mail.test"), tasks=["web"])
+    assert (await rig.ask(f"http://mail.test{path}")).body.endswith(b".thumb")
+
+
+@with_rig()
+async def test_nothing_lingers(rig: Rig) -> None:
+    """Unused connections to a task close before it closes them, which would lose a request that is on its way.
+
+    A request ends when its client leaves, even if the task is silent.
+    """
+    await rig.assign("web", SHOP, tasks=["web"])
+    client = await rig.connect("shop.test")
+    await client.ask()
+    async with asyncio.timeout(5):
+        await until(lambda: not rig.connections["web"])
+    client.writer.write(b"GET /stream HTTP/1.1\r\nHost: shop.test\r\n\r\n")
+    await read_head(client.reader)
+    client.writer.transport.abort()
+    async with asyncio.timeout(20):
+        while any(sample.row["scur"] != "0" for sample in await rig.ingress.samples()):  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+
+
+@with_rig()
 async def test_holding(rig: Rig) -> None:
     """Requests wait for a task and ask for it. Redirects do neither."""
     await rig.assign("web", SHOP)
