@@ -174,16 +174,17 @@ class ClusterHandle:
             self._connection.allowing_stale(), info if info.no_leader_for_ms else await self.info(), self._past_events
         )
 
-    async def status(self, stack: str = "") -> list[ClusterProblem]:
+    async def status(self, stack: str = "", *, snapshot: Snapshot | None = None) -> list[ClusterProblem]:
         """Returns what needs attention, worst first. It works without a leader.
 
         Args:
             stack: only the problems of this stack, their causes, and a missing leader.
+            snapshot: the state to examine, if the caller has already read it with `snapshot`.
 
         Raises:
             NotFound: there is no such stack.
         """
-        return find_status(await self.snapshot(), stack)
+        return find_status(snapshot or await self.snapshot(), stack)
 
     async def explain(self, reference: str, *, kind: str = "") -> Explanation:
         """Returns what led to the state of a service, task, node or stack, and what it waits for.

@@ -52,7 +52,7 @@ async def _run(arguments: argparse.Namespace, *, etcd: bool, network: bool, rout
                 raise CliError("cannot examine etcd", "this cluster uses the embedded engine", "see orch cluster info")
         if network:
             await _add_network(report, cluster)
-        if network and routes:
+        if routes:
             _add_routes(report, await cluster.cluster.snapshot())
     problems = sum(not finding.note for finding in report.findings)
     if arguments.format == "json":

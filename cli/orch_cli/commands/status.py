@@ -41,8 +41,8 @@ def _configure_status(parser: argparse.ArgumentParser) -> None:
 async def _run_status(arguments: argparse.Namespace) -> int:
     try:
         async with connect(arguments) as cluster:
-            problems = await cluster.cluster.status(arguments.stack)
-            services = await cluster.services.list(**({"stack": arguments.stack} if arguments.stack else {}))
+            snapshot = await cluster.cluster.snapshot()
+            problems = await cluster.cluster.status(arguments.stack, snapshot=snapshot)
     except orch.OrchError as error:
         if arguments.format == "json":
             print(json.dumps({"status": _STATUSES[_UNKNOWN], "error": str(error), "problems": []}))
@@ -51,6 +51,7 @@ async def _run_status(arguments: argparse.Namespace) -> int:
             note(error.advice)
         return _UNKNOWN
     status = max((int(each.severity) for each in problems), default=0)
+    services = (each for each in snapshot.services.values() if arguments.stack in ("", snapshot.stack_name(each)))
     canaries = sorted(service.spec.annotations.name for service in services if awaits_promotion(service))
     if arguments.format == "json":
         document = {"status": _STATUSES[status], "problems": [*map(_as_json, problems)]}

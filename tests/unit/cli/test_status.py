@@ -3,12 +3,15 @@
 import asyncio
 import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from orch import ClusterProblem, Severity
 from orch_cli.commands.status import print_problems
-from unit.cli.fake_control import orch
+from orch_proto.control_pb2 import ClusterInfoResponse
+from orch_rpc.errors import FailedPrecondition
+from unit.cli.fake_control import FakeControl, orch, serving
 
 
 def test_consequences_follow_their_cause_and_foreign_text_forges_no_line(capsys: pytest.CaptureFixture[str]) -> None:
@@ -36,3 +39,21 @@ def test_the_status_is_unknown_without_a_manager(tmp_path: Path) -> None:
     """A monitor reads the exit status and standard output."""
     result = asyncio.run(orch("--host", f"unix://{tmp_path}/none.sock", "status", "--format=json"))
     assert (result.status, json.loads(result.out)["status"]) == (3, "unknown")
+
+
+def test_the_status_needs_no_leader(tmp_path: Path) -> None:
+    """It makes no call that only a leader answers."""
+
+    class Leaderless(FakeControl):
+        async def ClusterInfo(self, *_: Any) -> Any:  # noqa: N802 -- gRPC's name
+            return ClusterInfoResponse(no_leader_for_ms=60_000)
+
+        async def List(self, *_: Any) -> Any:  # noqa: N802 -- gRPC's name
+            raise FailedPrecondition("cannot list", "there is no leader")
+
+    async def scenario() -> None:
+        async with serving(tmp_path, Leaderless()) as host:
+            result = await orch("--host", host, "status")
+        assert (result.status, "has no leader" in result.out) == (2, True)
+
+    asyncio.run(scenario())
