@@ -32,6 +32,7 @@ def read_own_certificate(data: bytes, host: str) -> OwnCertificate:
     try:
         chain = x509.load_pem_x509_certificates(data)
         public_keys: list[object] = [item.public_key() for item in chain]
+        is_weak = any(map(_is_weak, chain))
     except _UNREADABLE:
         raise ValueError("has no certificate in PEM format") from None
     try:
@@ -39,20 +40,45 @@ def read_own_certificate(data: bytes, host: str) -> OwnCertificate:
         key = load_pem_private_key(data, None, unsafe_skip_rsa_key_validation=True)
     except _UNREADABLE:
         raise ValueError("has no private key in PEM format without a passphrase") from None
-    is_rsa = isinstance(key, rsa.RSAPrivateKey) and 2048 <= key.key_size <= 8192
+    is_rsa = isinstance(key, rsa.RSAPrivateKey) and 2048 <= key.key_size <= 4096
     is_ecdsa = isinstance(key, ec.EllipticCurvePrivateKey) and key.curve.name in ("secp256r1", "secp384r1", "secp521r1")
     if not is_rsa and not is_ecdsa:
-        raise ValueError("has a key that is neither RSA with 2048 to 8192 bits nor ECDSA with a NIST curve")
+        raise ValueError("has a key that is neither RSA with 2048 to 4096 bits nor ECDSA with a NIST curve")
+    if isinstance(key, rsa.RSAPrivateKey) and not _is_consistent(key):
+        raise ValueError("has a damaged RSA key")
     if key.public_key() not in public_keys:
         raise ValueError("has a private key that does not belong to its certificate")
     leaf = chain.pop(public_keys.index(key.public_key()))
     if not any(serves(name, host) for name in _names(leaf)):
         raise ValueError(f"has a certificate that is not valid for {host}")
+    if is_weak:
+        raise ValueError("has a certificate in its chain whose key or signature is too weak")
     pem = b"".join(item.public_bytes(Encoding.PEM) for item in (leaf, *chain))
     pem += key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     if len(pem) > defaults.OWN_CERTIFICATE_BYTES:
         raise ValueError(f"has a chain and key of more than {defaults.OWN_CERTIFICATE_BYTES} bytes")
     return OwnCertificate(pem, leaf)
+
+
+def _is_weak(certificate: x509.Certificate) -> bool:
+    """Returns whether HAProxy would refuse a certificate, as OpenSSL's security level 2 demands."""
+    key, digest = certificate.public_key(), certificate.signature_hash_algorithm
+    least_bits = 224 if isinstance(key, ec.EllipticCurvePublicKey) else 2048
+    is_root = certificate.issuer == certificate.subject
+    has_weak_signature = digest is not None and digest.digest_size < 28 and not is_root
+    return has_weak_signature or getattr(key, "key_size", least_bits) < least_bits
+
+
+def _is_consistent(key: rsa.RSAPrivateKey) -> bool:
+    """Checks what is cheap to check. The private numbers decide how long a handshake blocks the proxy."""
+    it, size = key.private_numbers(), key.key_size
+    return (
+        all(1 < factor.bit_length() <= size // 2 + 64 for factor in (it.p, it.q))
+        and it.p * it.q == it.public_numbers.n > it.d
+        and (it.dmp1, it.dmq1, it.iqmp * it.q % it.p) == (it.d % (it.p - 1), it.d % (it.q - 1), 1)
+        and it.iqmp < it.p
+        and it.public_numbers.e.bit_length() <= 64
+    )
 
 
 def _names(certificate: x509.Certificate) -> list[str]:
