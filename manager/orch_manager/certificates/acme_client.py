@@ -8,8 +8,8 @@ import re
 import secrets
 import sys
 import tempfile
+import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict
 from email.utils import parsedate_to_datetime
@@ -77,8 +77,9 @@ def _wait_for_nodes(order: Order, thumbprint: str) -> None:
     """Asks each node what the CA will ask. A firewall may hide nodes from the leader, so silence only delays."""
     deadline_s, token = time.monotonic() + order.wait_ms / 1000, secrets.token_urlsafe(32)
     expected = f"{token}.{thumbprint}".encode()
+    answered = threading.Event()
 
-    def answers(node: str) -> bool:
+    def ask(node: str) -> None:
         url, headers = f"http://{node}/.well-known/acme-challenge/{token}", {"Host": order.host}
         with requests.Session() as session:
             session.trust_env = False  # no proxy
@@ -88,13 +89,18 @@ def _wait_for_nodes(order: Order, thumbprint: str) -> None:
                     session.get(url, headers=headers, timeout=2, stream=True, allow_redirects=False) as response,
                 ):
                     if next(response.iter_content(len(expected)), b"") == expected:
-                        return True
+                        answered.set()
+                        return
                 time.sleep(_POLL_S)
-        return False
 
-    with ThreadPoolExecutor(32) as pool:
-        if not any(list(pool.map(answers, order.nodes))) and order.needs_node:
-            raise _NotReadyError
+    # No timeout of Requests ends an answer that keeps dripping, so such a thread is left behind.
+    threads = [threading.Thread(target=ask, args=(node,), daemon=True) for node in order.nodes]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(0, deadline_s - time.monotonic()))
+    if order.needs_node and not answered.is_set():
+        raise _NotReadyError
 
 
 def _sign_in(acme: client.ClientV2, email: str) -> None:

@@ -11,7 +11,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -180,3 +180,21 @@ def test_the_cas_renewal_window_is_passed_on(ca: Authority) -> None:
     outcome = ca.ask(directory=f"{ca.responder_url}/dir", check_pem=pem.decode())
     assert (outcome.error, round(outcome.suggested_unix_ms, -4)) == ("", 2_000_000_000_000)
     assert round(outcome.retry_after_ms / 3_600_000) == 2
+
+
+def test_a_node_that_answers_for_ever_does_not_stall_the_order(ca: Authority) -> None:
+    done = threading.Event()
+
+    def drip() -> None:
+        with suppress(OSError), listener.accept()[0] as connection:
+            for _ in range(100):
+                connection.sendall(b"H")
+                if done.wait(0.2):
+                    return
+            done.set()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=drip, daemon=True).start()
+        outcome = ca.ask(nodes=(f"127.0.0.1:{listener.getsockname()[1]}", *ca.order.nodes), wait_ms=300)
+        assert (outcome.error, done.is_set()) == ("", False)
+        done.set()
