@@ -310,7 +310,7 @@ def test_an_assignment_is_confirmed_after_the_proxy_has_it(lab: Lab, net: Networ
             agent.requests += agent.sync.apply(held, AssignmentDelta(complete=True), confirm="1")
             assert await next_change() == {"web"}
             assert [endpoint.task_id for endpoint in agent.sync.route_endpoints("web")] == ["asker"]
-            reached = await agent.sync.set_route_targets("web", [("asker", 80), ("unknown", 80)])
+            reached = await agent.sync.set_route_targets("web", [("asker", 80), ("asker", 22), ("unknown", 80)])
             assert list(reached) == [("asker", 80)]
             await agent.expect_web(net)
             agent.web.networks[0].ClearField("endpoints")

@@ -20,12 +20,15 @@ class RouteEndpoint:
     network_id: str = ""
     #: Its address on that network, which only the network's router can reach.
     address: str = ""
+    #: The ports that routes lead to.
+    ports: frozenset[int] = frozenset()
 
 
 def route_endpoints(
     service: dispatcher.ServiceEndpoints, local_node: LocalNode, spanning: Collection[str]
 ) -> list[RouteEndpoint]:
     """Returns the reachable tasks of a routed service. `spanning` holds the networks that extend to other nodes."""
+    ports = frozenset(route.port for route in service.routes)
     return [
         RouteEndpoint(
             endpoint.task_id,
@@ -33,6 +36,7 @@ def route_endpoints(
             endpoint.data_path_address in local_node.silent,
             attachment.network_id,
             endpoint.address.split("/")[0] or endpoint.address6,
+            ports,
         )
         for attachment in service.networks
         for endpoint in attachment.endpoints

@@ -389,19 +389,23 @@ class NetworkSync:
 
         Returns:
             The address of each target, as ``IPV4:PORT`` or ``[IPV6]:PORT``. A new target is left out if its task is
-            not in `route_endpoints`, or if this node could not create the task's network.
+            not in `route_endpoints` with that port, or if this node could not create the task's network.
 
         Raises:
             LinkLost: the network process does not respond. `on_flushed` is called when it is back.
             LinkRefused: the node has too many targets.
         """
-        places = {each.task_id: (each.network_id, each.address) for each in self.route_endpoints(service_id)}
+        places = {
+            (each.task_id, port): (each.network_id, each.address)
+            for each in self.route_endpoints(service_id)
+            for port in each.ports  # a compromised HAProxy may claim to have servers on others
+        }
         wanted = list(dict.fromkeys(targets))
         (self._services_with_targets.add if wanted else self._services_with_targets.discard)(service_id)
         fields = {
             "service_id": service_id,
             "user_id": self.haproxy_user_id,
-            "targets": [protocol.to_json(protocol.RouteTarget(*each, *places.get(each[0], ()))) for each in wanted],
+            "targets": [protocol.to_json(protocol.RouteTarget(*each, *places.get(each, ()))) for each in wanted],
         }
         addresses = (await self._link.call(protocol.OP_TARGETS_SET, fields))["addresses"]
         return {target: address for target, address in zip(wanted, addresses, strict=True) if address}
