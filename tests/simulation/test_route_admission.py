@@ -7,6 +7,7 @@ import copy
 import datetime as dt
 from collections.abc import Awaitable, Callable
 from functools import wraps
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -489,3 +490,43 @@ async def test_dockers_clients_keep_routes_and_set_them_by_label(world: World) -
         await docker_update(routes="blog.test")
     assert len(await docker_update(routes=None, idle_after="0", canary="2")) == 2
     assert (world.routes(), world.spec().idle_after_ms, world.spec().canary.replicas) == ({}, 0, 2)
+
+
+@simulated
+async def test_an_attackers_redirects_block_nobody(world: World) -> None:
+    """A long chain that ends at another stack's host is not that stack's loop."""
+    await world.deploy(web=web("www.test"))
+    hosts = [*(f"h{number}.test" for number in range(defaults.ROUTE_REDIRECTS)), "www.test"]
+    await world.deploy("evil", web=web(", ".join(f"{{host: {a}, redirect: {b}}}" for a, b in pairwise(hosts))))
+    await world.deploy(web=web("a.test, {host: www.test, redirect: a.test}"))
+
+
+@simulated
+async def test_an_attacker_does_not_fill_the_proxy_with_servers(world: World) -> None:
+    """Each route has a server, and perhaps a router's port, for each task."""
+    await world.grant(evil="*.test")
+    await world.deploy("evil", EVIL, web=web(", ".join(f"{{host: a.test/{n}, port: {n}}}" for n in range(1, 257))))
+    spec = world.spec("evil_web")
+    spec.mode.replicated.replicas = 125
+    with pytest.raises(PermissionDenied, match="would have 32000"):
+        await world.update(spec, EVIL)
+
+
+@simulated
+async def test_an_automatic_rollback_evades_no_limit_and_no_grant(world: World) -> None:
+    """The hosts that it could restore still count, and it leaves out those that are now granted to others."""
+    settings = "deploy: {update_config: {failure_action: rollback}}"
+    first, second = (", ".join(f"h{n}.{name}.test" for n in range(defaults.LIMITED_USER_HOSTS)) for name in "ab")
+    await world.grant(evil="*.test")
+    await world.deploy("evil", EVIL, web=web(first, settings))
+    await world.settle()
+    world.cluster.behaviour.broken_env, world.cluster.behaviour.stop_s = "BROKEN=1", 5
+    broken = web("", f"{settings}, environment: [BROKEN=1]")
+    with pytest.raises(PermissionDenied, match="hosts in total"):
+        await world.deploy("evil", EVIL, web=broken, more=web(second))
+    await world.deploy("evil", EVIL, web=broken)
+    with pytest.raises(PermissionDenied, match="hosts in total"):
+        await world.deploy("evil-2", EVIL, web=web(second))
+    await world.grant(shop="h0.a.test")
+    await asyncio.sleep(120)
+    assert [*world.routes("evil_web")] == first.split(", ")[1:]

@@ -102,6 +102,11 @@ frontend web from clients
   acl trusted var(txn.client),map_ip({TRUSTED_MAP}) -m found
   acl challenge path_reg ^/[.]well-known/acme-challenge/[-_A-Za-z0-9]{{22,128}}$
 
+  # Counts each client's connections and open requests.
+  stick-table type ipv6 size 100k expire 10s store conn_cur
+  tcp-request connection track-sc0 src,ipmask(32,64) unless {{ src,map_ip({TRUSTED_MAP}) -m found }}
+  tcp-request connection reject if {{ sc0_conn_cur gt CROWD }}
+
   # After a reload, the old process cannot be updated. It passes the requests of its clients on to the new one.
   http-request set-log-level silent
   http-request allow if {{ stopping }}
@@ -113,6 +118,9 @@ frontend web from clients
   http-request set-var(txn.proto) req.hdr(x-forwarded-proto,-1),lower \
 if trusted {{ req.hdr(x-forwarded-proto,-1) -i http https }}
 {_FORWARDED}
+  http-request track-sc1 var(txn.client),ipmask(32,64) unless trusted
+  http-request return status 429 content-type text/plain string "too many open requests\n" \
+if {{ sc1_conn_cur gt CROWD }}
   http-request return status 400 content-type text/plain string "invalid host\n" \
 unless {{ req.fhdr(host) -m reg ^[-.A-Za-z0-9]+(:[0-9]+)?$ }}
   http-request set-var(txn.host) req.fhdr(host),field(1,:),lower,rtrim(.)
@@ -161,27 +169,27 @@ hdr Retry-After 5 hdr Cache-Control no-store
   http-request set-path "%[var(txn.route),field(4,:),concat(:,txn.path),regsub('^([^:]*):\\1/?',/)]" if strips
   http-request redirect prefix https://%[var(txn.route),field(3,:)] code 308 if redirects
   http-request del-header Forwarded
-  http-request del-header X-Forwarded -m beg
-  # Many frameworks do not tell "_" from "-".
-  http-request del-header X_Forwarded -m beg
-  http-request del-header X_Real_IP
-  http-request del-header X-Real_IP
-  http-request del-header X_Real-IP
-  http-request set-header X-Real-IP %[var(txn.client)]
+  # Many frameworks do not tell "-" from other punctuation.
+  http-request del-header '^x[^a-z0-9](forwarded|real[^a-z0-9]ip$)' -m reg
+  # A proxy in the task would drop the headers that "Connection" names, and a tunnel to HTTP/2 would bypass these rules.
+  http-request del-header Connection if {{ req.hdr(connection) -i -m beg x- }}
+  http-request del-header Upgrade if {{ req.hdr(upgrade) -i -m beg h2 }}
+  http-request add-header X-Real-IP %[var(txn.client)]
   http-request add-header X-Forwarded-For %[var(txn.client)]
   http-request add-header X-Forwarded-Proto https
   http-request add-header X-Forwarded-Host %[req.fhdr(host)]
   http-request add-header X-Forwarded-Prefix %[var(txn.route),field(4,:)] if strips
+  http-request deny deny_status 503 if {{ be_name,nbsrv eq 0 }} {{ be_conn gt CROWD }}
   http-request lua.hold if {{ be_name,nbsrv eq 0 }}
 """.replace("\\\n", "")
 
 
-def fixed_files(hold_ms: int = defaults.ROUTE_HOLD_MS) -> dict[str, str]:
+def fixed_files(hold_ms: int = defaults.ROUTE_HOLD_MS, crowd: int = defaults.PROXY_CROWD) -> dict[str, str]:
     """Returns the files that do not depend on the routes, by name."""
-    hold = _HOLD.replace("HOLD_MS", str(hold_ms))
+    hold, main = _HOLD.replace("HOLD_MS", str(hold_ms)), _MAIN.replace("CROWD", str(crowd))
     threads = min(len(os.sched_getaffinity(0)), _MAX_THREADS)
-    checksum = zlib.crc32((hold + _MAIN).encode())
-    return {"hold.lua": hold, CONFIG_FILE: f"global\n  description {checksum}\n  nbthread {threads}\n{_MAIN}"}
+    checksum = zlib.crc32((hold + main).encode())
+    return {"hold.lua": hold, CONFIG_FILE: f"global\n  description {checksum}\n  nbthread {threads}\n{main}"}
 
 
 def backends_text(servers: Mapping[str, Iterable[tuple[str, str, int]]]) -> str:

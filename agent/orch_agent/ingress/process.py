@@ -38,6 +38,7 @@ class HaproxyOptions:
     ports: tuple[int, int] = (defaults.HTTP_PORT, defaults.HTTPS_PORT)
     backends: int = defaults.PROXY_BACKENDS
     hold_ms: int = defaults.ROUTE_HOLD_MS
+    crowd: int = defaults.PROXY_CROWD
     start_ms: int = defaults.PROXY_START_MS
     #: Raises `CannotServe` if the node cannot run HAProxy.
     find: Callable[[], Installation] = find_haproxy
@@ -92,7 +93,7 @@ class HaproxyProcess:
         self.files = HaproxyFiles(directory)
         self._keep_running = keep_running
         self._options = options
-        self._fixed = config.fixed_files(options.hold_ms)
+        self._fixed = config.fixed_files(options.hold_ms, options.crowd)
         #: Why this node cannot serve routes, and what to do about it. Empty if it can.
         self.problem = ""
         self._haproxy: Installation | None = None

@@ -15,9 +15,10 @@ from orch_model.ingress.domains import domain_covers, is_granted
 from orch_model.ingress.syntax import is_valid_host, route_name
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Cluster, Secret, Service
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED as SUCCEEDED
+from orch_proto.objects_pb2 import Cluster, Node, Secret, Service
 from orch_proto.specs_pb2 import DomainGrant, ServiceSpec
-from orch_proto.types_pb2 import Route
+from orch_proto.types_pb2 import FAILURE_ACTION_ROLLBACK, Route
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import STACK_PREFIX, UserRole
 from orch_rpc.errors import Denial, FailedPrecondition, InvalidArgument, PermissionDenied
@@ -68,11 +69,11 @@ def admit_routes(
                 warnings += _check_certificate(reader, claim, before, what, request)
                 _check_same_certificate(claim, after, what)
             after.add(claim)
-        _check_totals(before, after, what)
         _check_redirects(after, {claim.route.host for claim in (*old, *new)}, what)
         if request.is_rollback:
             lost = (claim.route for claim in old if claim.route.path not in after.hosts.get(claim.route.host, ()))
             warnings += (f"{route_name(route)} is no longer routed: that version does not have it" for route in lost)
+    _check_totals(reader, writes, request.pruned, what)
     return warnings + check_route_nodes(reader, writes, request.pruned, what)
 
 
@@ -109,18 +110,43 @@ def _check_grant(reader: StoreReader, claim: Claim, before: Claims, what: str) -
         )
 
 
-def _check_totals(before: Claims, after: Claims, what: str) -> None:
+def _check_totals(
+    reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], pruned: Collection[str], what: str
+) -> None:
     """Leaves room for other stacks in the CA's rate limits and in the proxy. Only increases are checked."""
-    if not (prefix := current_call().caller.stack_prefix):
+    prefix = current_call().caller.stack_prefix
+    written = {spec.annotations.name: _load(reader, spec, current) for spec, current in writes if prefix}
+    if not any(routes for routes, _ in written.values()):
         return
-    old, new = ([c.route.host for c in claims if prefix_covers(prefix, c.owner.name)] for claims in (before, after))
-    for noun, had, has, limit in (
-        ("hosts", len(set(old)), len(set(new)), defaults.LIMITED_USER_HOSTS),
-        ("routes", len(old), len(new), defaults.LIMITED_USER_ROUTES),
-    ):
+    stored = {
+        item.spec.annotations.name: _load(reader, item.spec, item)
+        for item in reader.all(Service)
+        if not item.pending_delete and prefix_covers(prefix, owner_of(reader, item).name)
+    }
+    kept = {name: load for name, load in stored.items() if name not in pruned}
+    before, after = (
+        (
+            len({host for routes, _ in loads for host, _ in routes}),
+            len({route for routes, _ in loads for route in routes}),
+            sum(len(routes) * tasks for routes, tasks in loads),
+        )
+        for loads in (stored.values(), (kept | written).values())
+    )
+    limits = (defaults.LIMITED_USER_HOSTS, defaults.LIMITED_USER_ROUTES, defaults.LIMITED_USER_SERVERS)
+    for noun, had, has, limit in zip(("hosts", "routes", "routes times tasks"), before, after, limits, strict=True):
         if has > max(limit, had):
             reason = f"your stacks may have {limit} {noun} in total, and would have {has}"
-            raise PermissionDenied(what, reason, "remove some, or ask an admin to deploy it", denial=Denial.QUOTA)
+            advice = "remove some first, or ask an admin to deploy it"
+            raise PermissionDenied(what, reason, advice, denial=Denial.QUOTA)
+
+
+def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None) -> tuple[set[tuple[str, str]], int]:
+    """Returns a service's hosts and paths, with those that an automatic rollback could restore, and its tasks."""
+    specs = [spec]
+    if current is not None and spec.update.failure_action == FAILURE_ACTION_ROLLBACK:
+        specs += [current.spec] if current.outcome == SUCCEEDED else [current.spec, current.previous_spec]
+    tasks = len(reader.all(Node)) if spec.mode.WhichOneof("mode") == "global" else spec.mode.replicated.replicas
+    return {(route.host, route.path) for each in specs for route in each.endpoint.routes}, tasks
 
 
 def _check_certificate(
@@ -171,6 +197,8 @@ def _check_redirects(claims: Claims, changed: Collection[str], what: str) -> Non
                 break
             chain.append(route)
         else:
+            if first.host not in changed and chain[-1] not in chain[:-1]:
+                continue  # anybody can point a long chain at a host
             if own := next((route for route in chain if route.host in changed or route.redirect in changed), None):
                 reason = f"the redirect from {route_name(own)} to {own.redirect} leads into a loop"
                 raise InvalidArgument(what, reason, "redirect to a host that a service answers")

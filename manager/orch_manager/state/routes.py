@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from orch_manager.store.tables import StoreReader
+from orch_model.ingress.domains import domain_covers, is_granted
 from orch_model.ingress.nodes import is_ingress_node
 from orch_model.ingress.rules import routes_to_tasks
 from orch_model.ingress.syntax import is_wildcard, wildcard_of
@@ -104,7 +105,7 @@ class Claims:
 def fit_restored_routes(reader: StoreReader, service: Service, restored: ServiceSpec) -> None:
     """Edits the spec of an automatic rollback, which nobody could refuse, so that its routes conflict with no others.
 
-    It loses the routes that have been taken since, and its hosts keep the certificates that they have now.
+    It loses the routes that others have taken or been granted since, and its hosts keep their present certificates.
     """
     routes, name = restored.endpoint.routes, restored.annotations.name
     if not routes or routes == service.spec.endpoint.routes:
@@ -112,8 +113,11 @@ def fit_restored_routes(reader: StoreReader, service: Service, restored: Service
     others, owner = Claims(reader, {name}), owner_of(reader, service)
     present = (*service.spec.endpoint.routes, *(claim.route for claim in others.certificates.values()))
     certified = {route.host: route for route in present if route.certificate_id}
+    held = {route.host for route in service.spec.endpoint.routes} | others.hosts.keys()
+    grants = [grant for cluster in reader.all(Cluster) for grant in cluster.spec.domain_grants]
     for index, route in reversed([*enumerate(routes)]):
-        if others.rival(Claim(owner, name, route)):
+        covering = [grant for grant in grants if route.host not in held and domain_covers(grant.domain, route.host)]
+        if others.rival(Claim(owner, name, route)) or (covering and not is_granted(covering, owner.name, route.host)):
             del routes[index]
         elif route.certificate_id and (now := certified.get(route.host)):
             route.certificate, route.certificate_id = now.certificate, now.certificate_id

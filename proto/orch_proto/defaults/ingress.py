@@ -67,6 +67,12 @@ LIMITED_USER_HOSTS: Final = _group.add(
 LIMITED_USER_ROUTES: Final = _group.add(
     "routes of a user with a stack prefix", 256, "count", "limit", "all stacks share the proxy"
 )
+LIMITED_USER_SERVERS: Final = _group.add(
+    "routes times tasks of a user with a stack prefix", 2000, "count", "limit", "each is a server in every proxy"
+)
+PROXY_CROWD: Final = _group.add(
+    "connections and requests of one client, or held for one route", 4000, "count", "limit", "on each ingress node"
+)
 PROXY_BACKENDS: Final = _group.add(
     "routes for which the proxy has room at first", 256, "count", "default", "it reloads to double the room"
 )

@@ -410,3 +410,38 @@ async def test_upgrade_of_the_configuration(rig: Rig) -> None:
         workers.append(await rig.worker())
     assert workers[0] != workers[1] == workers[2]
     assert (await client.ask()).status == 200
+
+
+@with_rig()
+async def test_no_spelling_of_a_header_forges_the_client(rig: Rig) -> None:
+    """Frameworks turn all punctuation into "_". In an h2c tunnel, the client would write all headers itself."""
+    await rig.assign("web", SHOP, tasks=["web"])
+    plain = (await rig.ask("shop.test/")).seen["headers"]
+    forged = dict.fromkeys(("X.Forwarded.For", "x~forwarded-host", "X.Real_IP"), "x")
+    for headers in (forged, {"Connection": "X-Forwarded-For"}, {"Connection": "upgrade", "Upgrade": "foo, H2C"}):
+        seen = (await rig.ask("shop.test/", headers)).seen["headers"]
+        assert seen | {"connection": ""} == plain | {"connection": ""}
+        assert "forwarded" not in seen.get("connection", "").lower()
+
+
+@with_rig(crowd=6)
+async def test_floods(rig: Rig) -> None:
+    """One client cannot use up the proxy, and neither can the requests that wait for one route."""
+    await rig.assign("web", SHOP, tasks=["web"])
+    await rig.assign("idle", route("idle.test"))
+    first, *others = [await rig.connect("shop.test") for _ in range(5)]
+    for _ in range(10):
+        assert (await first.ask()).status == 200
+    slow = asyncio.create_task(others[0].ask("/slow"))
+    await until(lambda: rig.waiting)
+    assert (await first.ask()).status == 429
+    with pytest.raises((ssl.SSLError, ConnectionError)):
+        await rig.connect("shop.test")
+    assert (await (await rig.connect("shop.test", address="::1")).ask()).status == 200
+    rig.assigned.ingress = dispatcher.AssignedIngress(trusted_proxies=["127.0.0.1/32"])
+    await rig.ingress.apply([])
+    held = [asyncio.create_task(rig.ask("idle.test/")) for _ in range(7)]
+    assert (await next(asyncio.as_completed(held))).headers["retry-after"] == "5"
+    await rig.assign("idle", route("idle.test"), tasks=["idle"])
+    rig.release.set()
+    assert Counter(each.status for each in await asyncio.gather(slow, *held)) == {200: 7, 503: 1}
