@@ -403,3 +403,11 @@ def test_a_certificate_that_arrives_during_an_update_is_no_conflict(*, is_scaled
         assert world.status().source == CERTIFICATE_SOURCE_ACME
 
     simulated()(scenario)()
+
+
+@simulated()
+async def test_one_stacks_slow_orders_do_not_hold_up_another(world: World) -> None:
+    """Its names may point at a server that keeps the CA waiting."""
+    await world.deploy(routed(*(f"h{number}.example.org" for number in range(40)), name="evil"), wait_s=1)
+    await world.deploy(routed(HOST), wait_s=8)
+    assert world.status().source == CERTIFICATE_SOURCE_ACME

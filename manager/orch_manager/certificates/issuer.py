@@ -72,14 +72,14 @@ class Issuer:
         self.run_order = run_order
         #: When to visit each host next.
         self._due: dict[str, int] = {}
-        #: The hosts that wait for a process, in order, and those that have one.
-        self._waiting: dict[str, None] = {}
-        self._running: set[str] = set()
+        #: The hosts that wait for a process, in order, and those that have one. Each has its owner.
+        self._waiting: dict[str, str] = {}
+        self._running: dict[str, str] = {}
         self._wake = asyncio.Event()
 
     async def run(self) -> None:
         """Runs until cancelled."""
-        self._waiting, self._running = {}, set()
+        self._waiting, self._running = {}, {}
         with self._store.watch(Service, Cluster) as watch:
             self._visit_all()
             async with asyncio.TaskGroup() as group:
@@ -93,8 +93,7 @@ class Issuer:
                         await self._visit(hosts)
                     while self._waiting and len(self._running) < defaults.ACME_ORDERS_AT_ONCE:
                         host = min(self._waiting, key=self._urgency)
-                        del self._waiting[host]
-                        self._running.add(host)
+                        self._running[host] = self._waiting.pop(host)
                         group.create_task(self._work(host))
                     wait_s = min((min(self._due.values()) - now_ms) / 1000, _LONGEST_WAIT_S) if self._due else None
                     with suppress(TimeoutError):
@@ -162,7 +161,7 @@ class Issuer:
             if (due_ms := decisions.due_ms(item, wanted, now_ms)) is not None:
                 self._mark([host], due_ms)
             if host not in self._running and any(_due_work(item, wanted, now_ms)):
-                self._waiting[host] = None
+                self._waiting[host] = wanted.owner
 
     def _wanted(self, reader: StoreReader, host: str, keys: IssuerKeys) -> Wanted | None:
         """Returns None for a host without routes."""
@@ -223,10 +222,10 @@ class Issuer:
     def _record(self, host: str) -> AcmeRecord:
         return (self._store.get(HostCertificate, host) or HostCertificate()).acme
 
-    def _urgency(self, host: str) -> tuple[bool, int]:
-        """Renewals go first, and hosts that keep failing last."""
+    def _urgency(self, host: str) -> tuple[int, bool, int]:
+        """Owners share the processes. Then renewals go first, and hosts that keep failing last."""
         record = self._record(host)
-        return not record.pem, record.failures
+        return [*self._running.values()].count(self._waiting[host]), not record.pem, record.failures
 
     async def _work(self, host: str) -> None:
         due_ms = 0
@@ -243,7 +242,7 @@ class Issuer:
         except Exception as error:
             _log.exception("certificates.host_failed", error, host=host)
             due_ms = self._clock.unix_ms() + _FAULT_RETRY_MS
-        self._running.discard(host)
+        self._running.pop(host, None)
         self._mark([host], due_ms)
 
     def _request(self, host: str, wanted: Wanted) -> partial[Order]:
