@@ -16,8 +16,7 @@ from orch._convergence.wait import WAIT_TIMEOUT_S
 from orch._node_calls import ask_nodes
 from orch._nodes import Nodes
 from orch._services import Services
-from orch_model.ingress.digest import routes_digest
-from orch_model.ingress.listing import ServiceRoute, service_routes
+from orch_model.ingress.listing import ServiceRoute, routes_digest, service_routes
 from orch_model.status.problem import ClusterProblem
 from orch_model.status.route_problems import NO_INGRESS, route_problems, serving_nodes
 from orch_model.status.snapshot import Snapshot

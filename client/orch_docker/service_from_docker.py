@@ -12,7 +12,7 @@ from orch_docker.merging import apply_changes
 from orch_docker.networks import INGRESS, LOCAL_NETWORKS
 from orch_docker.service_fields import SERVICE, TASK
 from orch_docker.service_to_docker import service_spec_document, with_defaults
-from orch_model.ingress.one_line import SETTINGS, label_of, set_from_text
+from orch_model.ingress.one_line import SETTINGS, set_from_text, setting_label
 from orch_model.ingress.parsing import tcp_targets
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL
@@ -63,19 +63,19 @@ def read_service_spec(
 def _apply_labels(body: Document, spec: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
     """Replaces each ``x-orch`` setting whose label has been added, changed or removed. Yields warnings."""
     for setting in SETTINGS:
-        old, new = (item.annotations.labels.get(label_of(setting)) for item in (stored, spec))
+        old, new = (item.annotations.labels.get(setting_label(setting)) for item in (stored, spec))
         # A route without a port follows the published one.
         follows = new and setting == "routes" and tcp_targets(spec.endpoint.ports) - tcp_targets(stored.endpoint.ports)
         try:
             if old != new or follows:
                 set_from_text(spec, setting, new or "")
         except ValueError as error:
-            raise body.error("Labels", f"{label_of(setting)}={new}: {error}") from error
-        if label_of(setting) in spec.task.container.labels and new is None:
-            yield f"{label_of(setting)} has no effect on a container: make it a service label (deploy.labels)"
+            raise body.error("Labels", f"{setting_label(setting)}={new}: {error}") from error
+        if setting_label(setting) in spec.task.container.labels and new is None:
+            yield f"{setting_label(setting)} has no effect on a container: make it a service label (deploy.labels)"
     kept = {*map(route_name, spec.endpoint.routes)}
     for name in (name for name in map(route_name, stored.endpoint.routes) if name not in kept):
-        yield f"{name} is no longer routed to this service: the label {label_of('routes')} does not list it"
+        yield f"{name} is no longer routed to this service: the label {setting_label('routes')} does not list it"
 
 
 def _mark_image_platforms(spec: ServiceSpec, stored: ServiceSpec) -> None:

@@ -1179,7 +1179,7 @@ class CanaryShare(_message.Message):
     STABLE_VERSION_FIELD_NUMBER: _builtins.int
     TRAFFIC_FIELD_NUMBER: _builtins.int
     stable_version: _builtins.int
-    """The canaries are the tasks with any other version, including those of an abandoned one."""
+    """Tasks of any other version are canaries, even if a later release has replaced that version."""
     traffic: _builtins.float
     """From 0 to 1."""
     def __init__(
@@ -1303,7 +1303,7 @@ class TaskEndpoint(_message.Message):
     spec_version: _builtins.int
     """Only set if the service has routes."""
     takes_requests: _builtins.bool
-    """Routes reach the task at this endpoint. That is the same one of its endpoints for as long as it runs."""
+    """Routes reach the task at this endpoint, and at no other, for as long as it runs."""
     def __init__(
         self,
         *,

@@ -1674,7 +1674,7 @@ class RoutesServedCall(_message.Message):
     SERVICE_IDS_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
-    """See orch_model.ingress.digest."""
+    """See routes_digest in orch_model.ingress.listing."""
     @_builtins.property
     def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(

@@ -987,7 +987,7 @@ class Service(_message.Message):
     def job_status(self) -> Global___JobStatus: ...
     @_builtins.property
     def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___CertificateStatus]:
-        """The certificates for the hosts of its routes, by host. A host is missing until it has one or an error."""
+        """The certificates for the hosts of its routes, sorted by host. A new host is missing until the issuer has seen it."""
 
     def __init__(
         self,
@@ -1955,7 +1955,7 @@ class CertificateStatus(_message.Message):
     terms_url: _builtins.str
     """The CA's terms of service, if the host's last order was the cluster's first one there, which accepted them."""
     terms_unix_ms: _builtins.int
-    """When that was."""
+    """When they were accepted."""
     certificate_id: _builtins.str
     """Only in a service: the secret that its routes named for the host. If they name another, this status is out of date."""
     failures: _builtins.int

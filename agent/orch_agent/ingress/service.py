@@ -23,7 +23,7 @@ from orch_agent.ingress.driver import Driver, RouteNetwork
 from orch_agent.ingress.launcher import SUCCESSOR_SOCKET
 from orch_agent.ingress.process import POLL_S, HaproxyProcess
 from orch_agent.ingress.reports import Access, Observers, Sample
-from orch_model.ingress.digest import routes_digest
+from orch_model.ingress.listing import routes_digest
 from orch_proto import defaults
 from orch_proto.node_pb2 import RoutesServedCall
 from orch_proto.objects_pb2 import HostCertificate

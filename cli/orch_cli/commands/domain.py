@@ -10,8 +10,8 @@ from orch_cli.errors import EXIT_OK, UsageError, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, print_listing
 from orch_model.access.stack_prefix import prefix_covers
-from orch_model.ingress.domains import domain_covers, is_granted
 from orch_model.ingress.parsing import parse_host
+from orch_model.ingress.rules import domain_covers, is_domain_granted
 from orch_model.labels import NAMESPACE_LABEL
 
 _GRANTS: Final = Listing(columns=(("Domain", "DOMAIN"), ("Prefix", "PREFIX")), quiet="Domain")
@@ -35,7 +35,7 @@ async def _change(arguments: argparse.Namespace, *, is_grant: bool) -> int:
     for spec in (service.spec for service in services if not service.pending_delete):
         owner = spec.annotations.labels.get(NAMESPACE_LABEL, spec.annotations.name)
         for host in sorted({route.host for route in spec.endpoint.routes if domain_covers(domain, route.host)}):
-            if prefix_covers(arguments.prefix, owner) != is_grant and not is_granted(grants, owner, host):
+            if prefix_covers(arguments.prefix, owner) != is_grant and not is_domain_granted(grants, owner, host):
                 name = spec.annotations.name
                 warn(f"service {name} keeps {host} until you run: orch service update --route-rm '{host}' {name}")
     print(domain)

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError
 from orch_cli.service_flags.table import FlagType, ServiceFlag
-from orch_model.ingress.one_line import label_of, parse_routes, set_from_text
+from orch_model.ingress.one_line import parse_routes, set_from_text, setting_label
 from orch_model.ingress.syntax import route_name
 from orch_proto.specs_pb2 import ServiceSpec
 
@@ -24,7 +24,7 @@ ROUTE_FLAGS: Final = (
 
 def apply_route_flag(spec: ServiceSpec, flag: ServiceFlag, given: Mapping[str, Any]) -> Iterator[str]:
     """Applies one of `ROUTE_FLAGS`, and yields warnings."""
-    if (label := label_of(flag.path)) in spec.annotations.labels:
+    if (label := setting_label(flag.path)) in spec.annotations.labels:
         del spec.annotations.labels[label]
         yield f"{flag.names} replaces the label {label}, which has been removed"
     for text in given[flag.names] if flag.type.collection else [given[flag.names]]:

@@ -8,9 +8,9 @@ from typing import TypeVar
 from orch_compose.project import Project
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
-from orch_model.ingress.one_line import SETTINGS, label_of, set_from_text
+from orch_model.ingress.one_line import SETTINGS, set_from_text, setting_label
 from orch_model.ingress.parsing import parse_address, parse_host, parse_path, parse_share, tcp_ports, tcp_targets
-from orch_model.ingress.rules import route_problem, unknown_port
+from orch_model.ingress.rules import invalid_route_reason, unknown_port
 from orch_model.ingress.syntax import route_name
 from orch_proto.specs_pb2 import CanaryConfig, ServiceSpec
 from orch_proto.types_pb2 import PortConfig, Route
@@ -31,7 +31,7 @@ def read_routes(service: MappingView, ports: Sequence[PortConfig], project: Proj
         if (route := _read_route(view, project)) is None:
             continue
         name = route_name(route)
-        if problem := route_problem(route):
+        if problem := invalid_route_reason(route):
             view.error("", problem)
         elif (other := project.routes.setdefault(name, path)) != path:
             view.error("", f"{name} is routed twice", f"{other} also has it", "remove one, or give one a path")
@@ -72,7 +72,7 @@ def read_canary(extension: MappingView) -> CanaryConfig | None:
 def read_labels(service: MappingView, spec: ServiceSpec) -> None:
     """Applies the labels that stand in for missing ``x-orch`` keys, so that one file serves both clients."""
     for setting in SETTINGS:
-        label = label_of(setting)
+        label = setting_label(setting)
         if label in spec.task.container.labels and label not in spec.annotations.labels:
             service.warn("labels", f"{label} has no effect on a container", "", "move it to deploy.labels")
         if label in spec.annotations.labels and not service.view("x-orch").has(setting):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import hashlib
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from orch_model.ingress.syntax import route_name
@@ -63,3 +64,15 @@ def service_routes(services: Iterable[Service]) -> list[ServiceRoute]:
             by_host = {each.host: each for each in service.certificates if each.certificate_id == named.get(each.host)}
             found += [ServiceRoute(route, service, by_host.get(route.host, CertificateStatus())) for route in routes]
     return sorted(found, key=lambda each: (each.route.host, each.route.path))
+
+
+def routes_digest(routes: Iterable[Route], expiry_unix_ms: Callable[[str], int]) -> str:
+    """Returns a digest of routes in any order, with which a client asks whether a node serves what it has read.
+
+    A host's certificate is identified by its expiry, or 0 without one.
+    """
+    lines = (
+        f"{each.host}{each.path} {each.port} {each.strip_path} {each.redirect} {expiry_unix_ms(each.host) // 1000}"
+        for each in routes
+    )
+    return hashlib.sha256("\n".join(sorted(lines)).encode()).hexdigest()

@@ -16,7 +16,7 @@ SETTINGS: Final = ("routes", "idle_after", "canary")
 _OFF: Final = ("", "0", "off")
 
 
-def label_of(setting: str) -> str:
+def setting_label(setting: str) -> str:
     """Returns the service label that stands in for a setting."""
     return f"orch.{setting}"
 

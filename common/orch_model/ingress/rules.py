@@ -1,14 +1,15 @@
-"""What a service's routes, canary and idle time must satisfy, whatever else runs in the cluster."""
+"""What a service's routes, canary and idle time must satisfy, and which hosts a domain grant covers."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
+from orch_model.access.stack_prefix import prefix_covers
 from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard, route_name
 from orch_model.network.features import HOST, NONE
 from orch_model.services.canary import exclusive_volume
 from orch_proto import defaults
-from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.specs_pb2 import DomainGrant, ServiceSpec
 from orch_proto.types_pb2 import Route
 
 
@@ -17,7 +18,7 @@ def routes_to_tasks(spec: ServiceSpec) -> bool:
     return any(not route.redirect for route in spec.endpoint.routes)
 
 
-def route_problem(route: Route) -> str:
+def invalid_route_reason(route: Route) -> str:
     """Returns what is wrong with a route and what to do about it, or an empty string."""
     name = route_name(route)
     if not is_valid_host(route.host) or not is_valid_path(route.path):
@@ -50,11 +51,12 @@ def unknown_port(route: Route, candidates: Collection[int], source: str) -> str:
 def mismatches(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     """Yields the key below ``x-orch`` and the problem of each setting that does not fit the rest of the service."""
     mode = (spec.mode.WhichOneof("mode") or "replicated").replace("_", "-")
-    kind = "a standalone container" if spec.task.HasField("standalone") else f"a {mode} service"
-    kind = "a job" if mode.endswith("job") else kind
-    is_replicated = kind == "a replicated service"
+    is_job, is_standalone = mode.endswith("job"), spec.task.HasField("standalone")
+    kind = "a job" if is_job else "a standalone container" if is_standalone else f"a {mode} service"
+    is_service = not is_job and not is_standalone
+    is_replicated = is_service and mode == "replicated"
     is_routed = routes_to_tasks(spec)
-    if spec.endpoint.routes and not kind.endswith("service"):
+    if spec.endpoint.routes and not is_service:
         yield "routes", f"{kind} cannot have routes: remove them, or make it a replicated service"
     elif is_routed and (network_mode := spec.task.container.namespaces.network) in (HOST, NONE):
         yield "routes", f"routes cannot reach tasks with network_mode {network_mode}: remove one of them"
@@ -64,7 +66,7 @@ def mismatches(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
         yield "idle_after", "only a request to a route wakes an idle service: add a route, or remove idle_after"
     elif 0 < spec.idle_after_ms < defaults.IDLE_AFTER_MIN_MS:
         yield "idle_after", f"idle_after is too short: write {defaults.IDLE_AFTER_MIN_MS // 1000}s or more"
-    if spec.HasField("canary") and not kind.endswith("service"):
+    if spec.HasField("canary") and not is_service:
         yield "canary", f"{kind} has no rolling updates: remove canary"
     elif spec.HasField("canary") and not spec.canary.replicas:
         yield "canary", "a canary needs at least 1 replica: raise it, or remove canary"
@@ -73,3 +75,13 @@ def mismatches(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     elif spec.HasField("canary") and spec.mode.replicated.replicas == 1 and (volume := exclusive_volume(spec)):
         advice = "remove canary, or set update_config.order to start-first if that is safe"
         yield "canary", f"a canary would write to volume {volume} at the same time as the only replica: {advice}"
+
+
+def domain_covers(domain: str, host: str) -> bool:
+    """Returns whether a host is the domain, or is at any depth below a domain that starts with ``*.``."""
+    return host.endswith(domain[1:]) if is_wildcard(domain) else host == domain
+
+
+def is_domain_granted(grants: Iterable[DomainGrant], owner: str, host: str) -> bool:
+    """Returns whether a stack, or a service outside any stack, has been granted a host."""
+    return any(prefix_covers(grant.prefix, owner) and domain_covers(grant.domain, host) for grant in grants)

@@ -11,7 +11,7 @@ from orch_manager.state.own_certificates import read_own_certificate
 from orch_manager.state.routes import Claim, Claims, Owner, owner_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
-from orch_model.ingress.domains import domain_covers, is_granted
+from orch_model.ingress.rules import domain_covers, is_domain_granted
 from orch_model.ingress.syntax import is_valid_host, route_name
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import defaults
@@ -101,7 +101,9 @@ def _check_grant(reader: StoreReader, claim: Claim, before: Claims, what: str) -
     prefix, host = current_call().caller.stack_prefix, claim.route.host
     if not prefix or ((holder := before.holder(host)) and holder.owner == claim.owner):
         return
-    if not any(is_granted(cluster.spec.domain_grants, claim.owner.name, host) for cluster in reader.all(Cluster)):
+    if not any(
+        is_domain_granted(cluster.spec.domain_grants, claim.owner.name, host) for cluster in reader.all(Cluster)
+    ):
         raise PermissionDenied(
             what,
             f"cannot route {host}: it has not been granted to {' '.join(claim.owner)}",
@@ -189,7 +191,7 @@ def _check_same_certificate(claim: Claim, claims: Claims, what: str) -> None:
 
 
 def _check_redirects(claims: Claims, changed: Collection[str], what: str) -> None:
-    """Follows every redirect with its own path, because the longest path in a loop takes the same way."""
+    """Refuses loops. Trying each redirect's own path is enough: a loop's longest path matches all its routes."""
     for first in (claim.route for claim in claims if claim.route.redirect):
         chain = [first]
         while len(chain) <= defaults.ROUTE_REDIRECTS:

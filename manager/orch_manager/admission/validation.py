@@ -22,7 +22,7 @@ from orch_model.access.paths import path_problems
 from orch_model.access.task_access import API_ROLES, socket_access
 from orch_model.generic_resources import reservation_problems
 from orch_model.images.registries import login_name, stack_of
-from orch_model.ingress.rules import mismatches, route_problem
+from orch_model.ingress.rules import invalid_route_reason, mismatches
 from orch_model.ingress.syntax import route_name
 from orch_model.limits import STACK_NAME, spec_size_problems, stack_size_problems
 from orch_model.network.published_ports import ClusterPorts, PortIndex, host_port_of, is_interface_name
@@ -126,7 +126,7 @@ def service(spec: ServiceSpec) -> Problems:
     if (spec.task.networks or spec.endpoint.ports) and concurrent_tasks(spec) > defaults.MAX_NETWORKED_TASKS:
         yield f"a service with networks or ports can run at most {defaults.MAX_NETWORKED_TASKS} tasks: split it"
     yield from _endpoint(spec.endpoint)
-    yield from filter(None, map(route_problem, spec.endpoint.routes))
+    yield from filter(None, map(invalid_route_reason, spec.endpoint.routes))
     yield from (f"{name} is routed twice" for name in _duplicates(map(route_name, spec.endpoint.routes)))
     yield from (problem for _, problem in mismatches(spec))
     yield from _task(spec.task)

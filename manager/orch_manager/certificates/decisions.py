@@ -163,10 +163,10 @@ def finish(record: AcmeRecord, outcome: Outcome, directory: str, now_ms: int) ->
     """Records the outcome of the last order."""
     issued, error = describe(outcome.pem.encode()), outcome.error
     if not error and issued.not_after_unix_ms > now_ms:
-        del record.unfinished_unix_ms[:]  # the host validates, so the interrupted orders have not failed at that
+        del record.unfinished_unix_ms[:]  # the host validates, so interrupted orders did not fail to
         record.pem, record.directory, record.error, record.failures = outcome.pem.encode(), directory, "", 0
         record.suggested_unix_ms, record.check_unix_ms = 0, now_ms + _CHECK_MS
-        record.retry_unix_ms = now_ms + min(HOUR_MS, (issued.not_after_unix_ms - now_ms) // 2)  # however it is dated
+        record.retry_unix_ms = now_ms + min(HOUR_MS, (issued.not_after_unix_ms - now_ms) // 2)  # never in a loop
         return
     del record.unfinished_unix_ms[-1:]
     if outcome.is_unvalidated or not error:

@@ -290,7 +290,7 @@ class Issuer:
 
         started_ms = await self._write([host], begin)
         if self._record(host).unfinished_unix_ms[-1:] != [started_ms]:
-            return  # concurrent orders have used up the owner's
+            return  # concurrent orders have reached the owner's limit
         if nodes := _serving_nodes(self._store):
             wait_ms = defaults.ACME_NODE_WAIT_MS // (1 if is_new else 3)
             order = request(nodes=nodes, wait_ms=wait_ms, needs_node=is_new and not item.acme.failures)

@@ -40,8 +40,9 @@ class Outcome:
     pem: str = field(default="", repr=False)
     #: Why there is no certificate, and what to do about it.
     error: str = ""
-    #: The CA has opened an order, and has been asked to validate the host without having confirmed it.
+    #: The CA has opened an order.
     is_opened: bool = False
+    #: The CA was asked to validate the host, and has not confirmed it.
     is_unvalidated: bool = False
     #: How long the CA wants no further request.
     retry_after_ms: int = 0

@@ -6,9 +6,8 @@ from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from orch_manager.store.tables import StoreReader
-from orch_model.ingress.domains import domain_covers, is_granted
 from orch_model.ingress.nodes import is_ingress_node
-from orch_model.ingress.rules import routes_to_tasks
+from orch_model.ingress.rules import domain_covers, is_domain_granted, routes_to_tasks
 from orch_model.ingress.syntax import is_wildcard, wildcard_of
 from orch_proto.objects_pb2 import Cluster, Node, Service, Stack
 from orch_proto.specs_pb2 import IngressConfig, ServiceSpec
@@ -117,7 +116,9 @@ def fit_restored_routes(reader: StoreReader, service: Service, restored: Service
     grants = [grant for cluster in reader.all(Cluster) for grant in cluster.spec.domain_grants]
     for index, route in reversed([*enumerate(routes)]):
         covering = [grant for grant in grants if route.host not in held and domain_covers(grant.domain, route.host)]
-        if others.rival(Claim(owner, name, route)) or (covering and not is_granted(covering, owner.name, route.host)):
+        if others.rival(Claim(owner, name, route)) or (
+            covering and not is_domain_granted(covering, owner.name, route.host)
+        ):
             del routes[index]
         elif route.certificate_id and (now := certified.get(route.host)):
             route.certificate, route.certificate_id = now.certificate, now.certificate_id

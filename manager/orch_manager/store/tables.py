@@ -45,7 +45,7 @@ class Table:
         old_keys = self._keys.get(item_id, self._no_keys)
         new_keys = self._keys[item_id] = tuple(keys_of(item) for keys_of in self._key_functions)
         for index, before, now in zip(self._indexes.values(), old_keys, new_keys, strict=True):
-            for key in before:
+            for key in () if before == now else before:
                 if key not in now:
                     _drop(index, key, item_id)
             for key in now:

@@ -433,9 +433,9 @@ def _match_count(slots: Slots, decisions: Decisions) -> None:
 
 
 def _remove_slots(slots: Slots, decisions: Decisions, occupied: set[Slot], surplus: int) -> None:
-    """Removes surplus slots: idle ones first, then those on the most crowded nodes, highest slot first.
+    """Removes surplus slots, but no canaries.
 
-    Outdated tasks go before the others, and canaries stay.
+    Slots without a running task go first, then outdated ones, then those on the most crowded nodes, highest first.
     """
     per_node: Counter[str] = Counter()
     best: dict[Slot, Task] = {}
@@ -446,13 +446,13 @@ def _remove_slots(slots: Slots, decisions: Decisions, occupied: set[Slot], surpl
             if best[slot].status.state == task_states.RUNNING:
                 per_node[best[slot].node_id] += 1
     removed: set[Slot] = set()
-    idle = sorted(
+    stopped = sorted(
         (slot for slot in occupied if slot not in best or best[slot].status.state != task_states.RUNNING), reverse=True
     )
     # Scaling up fills the lowest slots first, so keep those slots and their volumes in use.
     canaries = (slots.updated or set()) if has_canary(slots.context.service) and not _is_paused(slots) else set()
-    idle = [slot for slot in idle if slot not in canaries]
-    first_to_go = sorted(occupied, reverse=True) if stays_with_volumes(slots.spec.task) else idle
+    stopped = [slot for slot in stopped if slot not in canaries]
+    first_to_go = sorted(occupied, reverse=True) if stays_with_volumes(slots.spec.task) else stopped
     removed.update(first_to_go[:surplus])
     outdated = {slot for slot, live in slots.live.items() if all(map(slots.is_outdated, live))}
     while len(removed) < surplus:
