@@ -290,7 +290,7 @@ class Keeper:
             managed.delay_s = 0.0
         managed.start_at = now + managed.delay_s
         restart = f"{managed.delay_s:.2f}s" if managed.enabled else "disabled"
-        priority = INFO if status in (0, signal.SIGTERM) else ERROR
+        priority = INFO if managed.is_closed or status in (0, signal.SIGTERM) else ERROR
         log(priority, "process.exited", name=managed.name, status=status, restart=restart)
         managed.delay_s = min(max(managed.delay_s * 2, BACKOFF_FIRST_S), managed.longest_delay_s)
 

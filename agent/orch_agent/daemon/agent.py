@@ -34,7 +34,7 @@ from orch_agent.ingress.access_log import AccessLog
 from orch_agent.ingress.installation import find_haproxy, refuse_rootless
 from orch_agent.ingress.process import HaproxyOptions, HaproxyProcess
 from orch_agent.ingress.service import Ingress
-from orch_agent.ingress.traffic import RouteTraffic
+from orch_agent.ingress.traffic import TrafficCounter
 from orch_agent.local_control.events import ContainerEventRecorder
 from orch_agent.local_control.view import LocalView
 from orch_agent.network.data_path import DataPath
@@ -199,7 +199,7 @@ class Agent:
             self._network,
         )
         self._network.on_flushed = self._ingress.apply
-        self._traffic = RouteTraffic(self._ingress, self._assigned_objects)
+        self._traffic = TrafficCounter(self._ingress, self._assigned_objects)
         fetch_key = self._data_path_key if local_node.data_path_address and can_encrypt() else None
         self._data_path = DataPath(local_node, self._network.peers, self._data_path_changed, fetch_key)
         self._doctor = NetworkDoctor(

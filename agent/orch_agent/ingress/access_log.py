@@ -70,8 +70,7 @@ class AccessLog:
         service = self._assigned().services.get(access.route.service_id) if access.route else None
         record = {
             "time": now,
-            **{name: fields[name] for name in ("client", "method", "host")},
-            "path": fields["target"],
+            **{name: fields[name] for name in ("client", "method", "host", "path")},
             **{name: int(fields[name]) for name in ("status", "bytes", "duration_ms")},
             "service": "" if service is None else service.name,
             "version": server.spec_version if server else 0,

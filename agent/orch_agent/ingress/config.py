@@ -23,7 +23,7 @@ LOG_RING: Final = "events"
 #: Servers that are added at run time get no defaults, and without these they reuse no connections.
 #: Unused ones must go before the task closes them, often after 2 s, or a request on its way is lost.
 SERVER_OPTIONS: Final = "pool-max-conn -1 pool-purge-delay 150ms"
-#: The words of a line of the access log. "-" stands for a missing value. Only the target, which is last, is free text.
+#: The words of a line of the access log. "-" stands for a missing value. Only the path, which is last, is free text.
 ACCESS_FIELDS: Final = {
     "client": "%[var(txn.client)]",
     "backend": "%b",
@@ -33,7 +33,7 @@ ACCESS_FIELDS: Final = {
     "duration_ms": "%Ta",
     "method": "%HM",
     "host": "%[var(txn.host)]",
-    "target": "%[var(txn.path)]",
+    "path": "%[var(txn.path)]",
 }
 _MAX_THREADS: Final = 8
 #: The longest chain of trusted proxies.
@@ -42,8 +42,8 @@ _FORWARDED: Final = "".join(
     f"  http-request set-var(txn.client) req.hdr_ip(x-forwarded-for,-{hop}) if trusted\n" for hop in range(1, _HOPS + 1)
 )
 
-# Only messages at the level "debug" stay off the standard error.
-# Held requests leave in turn. All at once would overflow a small listen queue, and so would each of their retries.
+# Holds a request until its backend has a server. It logs at the level "debug", because others also go to stderr.
+# Held requests are released 10 ms apart, because a burst would overflow a small listen queue.
 _HOLD: Final = """\
 local woken, turns = {}, {}
 core.register_action("hold", {"http-req"}, function(txn)

@@ -27,7 +27,7 @@ _MAX_PATH_LENGTH: Final = 2048
 
 
 class RouteKey(NamedTuple):
-    """What a backend serves."""
+    """Identifies the route of a backend."""
 
     service_id: str
     host: str
@@ -35,7 +35,7 @@ class RouteKey(NamedTuple):
 
 
 class ServerKey(NamedTuple):
-    """What a server stands for. All of it is in the server's name, from which a restarted agent reads it."""
+    """Identifies a server. A restarted agent reads these fields back from the server's name."""
 
     service_id: str
     task_id: str
@@ -73,7 +73,7 @@ def valid_endpoints(endpoints: Sequence[RouteEndpoint]) -> list[RouteEndpoint]:
 
 
 def weights(endpoints: Sequence[RouteEndpoint], canary: dispatcher.CanaryShare | None) -> dict[str, int]:
-    """Returns the weights of the tasks that get requests, by ID. Those on silent nodes only do if there is no other."""
+    """Returns the weights of the tasks that get requests, by ID. Tasks on silent nodes are a last resort."""
     usable = [endpoint for endpoint in endpoints if not endpoint.is_silent] or endpoints
     new = [each.task_id for each in usable if canary is not None and each.spec_version != canary.stable_version]
     old = [each.task_id for each in usable if canary is None or each.spec_version == canary.stable_version]
@@ -112,7 +112,7 @@ def trusted_ranges(ingress: dispatcher.AssignedIngress) -> dict[str, str]:
 
 
 def certificate_file(host: str, pem: bytes) -> tuple[str, str] | None:
-    """Returns a file name that depends on the content, and the PEM blocks alone. None if they cannot be sent."""
+    """Returns a file name that depends on the content, and the text of the PEM blocks. None if they are not valid."""
     text = "\n".join(filter(None, map(str.strip, pem.decode("ascii", "replace").splitlines())))
     text = "".join(f"{block[0]}\n" for block in _PEM_BLOCK.finditer(text))
     if not is_valid_host(host) or not 0 < len(text) <= defaults.OWN_CERTIFICATE_BYTES:

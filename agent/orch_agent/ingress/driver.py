@@ -31,7 +31,7 @@ _COLUMNS: Final = (*COUNTERS, "scur")
 
 
 class RouteNetwork(Protocol):
-    """The way to the tasks; see `orch_agent.network.sync.NetworkSync`."""
+    """Connects HAProxy to the tasks; see `orch_agent.network.sync.NetworkSync`."""
 
     haproxy_user_id: int
 
@@ -64,7 +64,7 @@ class Backend:
     servers: dict[ServerKey, Server] = field(default_factory=dict)
     #: The servers that are to be deleted.
     retiring: set[ServerKey] = field(default_factory=set)
-    #: When the route was removed, or None.
+    #: When the route was removed, on the monotonic clock, or None.
     removed_at_s: float | None = None
 
 
@@ -259,7 +259,7 @@ class Driver:
                 )
                 for each in reachable
             }
-            # A request finds servers as soon as it finds the route, and for as long.
+            # Servers are enabled before the route is added, and disabled after it is removed.
             for server_key, server in sorted(servers.items(), key=lambda item: not item[1].weight):
                 await self._set_server(backend, server_key, server)
             await self._set_route(backend, route)
@@ -368,7 +368,7 @@ class Driver:
         now = Counter({name: int(row[name]) for name in COUNTERS if row[name] not in ("", "0")})
         key = (backend.name, server.name if server else _ROUTE_ROW)
         before, self._counted[key] = self._counted.get(key, Counter()), now
-        return Sample(backend.route, server, now - before, row) if backend.route else None
+        return Sample(backend.route, server, now - before, int(row["scur"])) if backend.route else None
 
     def _report_final(self, backend: Backend, server: ServerKey | None, row: Mapping[str, str]) -> None:
         if (sample := self._sample(backend, server, row)) is not None:

@@ -26,7 +26,7 @@ from orch_support import loggers
 from orch_support.state_files import replacing
 
 log = loggers.get("ingress")
-#: How long a failed start or reload is not repeated, and how long the name of a port's holder is remembered.
+#: The pause after repeated failures to start, and the time for which the name of a port's holder is cached.
 _PAUSE_S: Final = 60.0
 POLL_S: Final = 0.02
 
@@ -35,6 +35,7 @@ POLL_S: Final = 0.02
 class HaproxyOptions:
     """How HAProxy is run."""
 
+    #: For HTTP and for HTTPS.
     ports: tuple[int, int] = (defaults.HTTP_PORT, defaults.HTTPS_PORT)
     backends: int = defaults.PROXY_BACKENDS
     hold_ms: int = defaults.ROUTE_HOLD_MS
@@ -137,18 +138,18 @@ class HaproxyProcess:
         """Returns a connection, or None if HAProxy is not running."""
         return await RuntimeApi.connect(self.files.directory / RUNTIME_SOCKET)
 
-    def has_answered(self) -> None:
+    def record_answer(self) -> None:
         """Records that HAProxy works."""
         self._silent_since_s, self._failed_starts = None, 0
 
     async def start(self) -> None:
-        """Has the keeper start HAProxy, unless there is a problem. Call it for as long as HAProxy does not answer."""
+        """Asks the keeper to start HAProxy, unless there is a problem. Call it until HAProxy answers."""
         now_s = time.monotonic()
         if self._silent_since_s is not None and now_s - self._silent_since_s > self._options.start_ms / 1000:
             log.error("ingress.not_answering", then="starting HAProxy afresh")
             self._failed_starts += 1
             self._no_start_until_s = now_s + _PAUSE_S if self._failed_starts > 1 else 0.0
-            await self.terminate(signal.SIGKILL)
+            await self.terminate()
         if not self.is_enabled:
             await self.check()
             if self._haproxy is None or self.problem:
@@ -174,7 +175,7 @@ class HaproxyProcess:
 
     @property
     def needs_restart(self) -> bool:
-        """Whether HAProxy has lost its ports, or another user or program should run."""
+        """Whether HAProxy has no ports, or its program or user has changed."""
         if not self.is_enabled:
             return True
         launch = (self.files.directory / LAUNCH_FILE).read_text()
@@ -185,10 +186,10 @@ class HaproxyProcess:
         if self._haproxy is not None and info["Version"] != self._haproxy.version:
             return "another version is installed"
         is_same = f"description {info.get('description')}\n" in self._fixed[CONFIG_FILE]
-        return "" if is_same else "orch has another configuration"
+        return "" if is_same else "orch's configuration has changed"
 
     async def reload(self, api: RuntimeApi, reason: str) -> bool:
-        """Returns whether a new process has taken over. If it fails, the old one goes on."""
+        """Reloads HAProxy, and returns whether a new process has taken over. If not, the old one keeps serving."""
         if time.monotonic() < self._no_reload_until_s:
             return False
         log.info("ingress.reloading", why=reason)
@@ -212,15 +213,15 @@ class HaproxyProcess:
             self._has_told_keeper_to_close = True
         (self.files.directory / LAUNCH_FILE).unlink(missing_ok=True)
 
-    async def terminate(self, number: signal.Signals = signal.SIGTERM) -> None:
-        """Frees the ports, ends HAProxy and deletes its files."""
+    async def terminate(self) -> None:
+        """Frees the ports, kills HAProxy and deletes its files. One that ignored a signal could not be found again."""
         try:
             await self.close_ports()
         finally:
             if (api := await self.connect()) is not None:
                 api.close()
                 with suppress(ProcessLookupError):
-                    os.killpg(api.pid, number)
+                    os.killpg(api.pid, signal.SIGKILL)
                 log.info("ingress.stopped")
             shutil.rmtree(self.files.directory, ignore_errors=True)
             self._silent_since_s = None

@@ -22,10 +22,10 @@ class Sample:
     route: RouteKey
     #: None for the route as a whole, which includes redirects, held requests and those that no task answered.
     server: ServerKey | None
-    #: How much each of `COUNTERS` has grown since the previous sample of this row. Restarts need no attention.
+    #: How much each of `COUNTERS` has grown since the previous sample of this row, also across restarts.
     increase: Mapping[str, int]
-    #: Those columns as they are, and ``scur``: the number of requests in flight, including held ones and WebSockets.
-    row: Mapping[str, str]
+    #: The number of open requests, including held ones and WebSockets.
+    in_flight: int
 
 
 @dataclass(frozen=True, slots=True)

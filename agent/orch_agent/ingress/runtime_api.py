@@ -1,4 +1,4 @@
-"""A connection to HAProxy's runtime API. It ends with the process, so no command reaches a successor unnoticed."""
+"""A connection to HAProxy's runtime API. It belongs to one process, so the agent notices when that is replaced."""
 
 from __future__ import annotations
 
@@ -38,7 +38,11 @@ class RuntimeApi:
             return None
 
     async def ask(self, command: str) -> str:
-        """Returns the answer to a command. The first must be ``prompt``, which keeps the connection open."""
+        """Returns the answer to a command. The first must be ``prompt``, which keeps the connection open.
+
+        Raises:
+            HaproxyError: there was no answer in time. The connection is closed.
+        """
         try:
             async with asyncio.timeout(_TIMEOUT_S):
                 self._writer.write(f"{command}\n".encode())
@@ -52,7 +56,7 @@ class RuntimeApi:
         return answer.removesuffix(_PROMPT).decode(errors="replace").lstrip("+ ").strip()
 
     async def do(self, command: str, success: str = "") -> None:
-        """Runs a command whose answer is empty or contains `success`."""
+        """Runs a command whose answer is empty or contains `success`. Raises `CommandRefused` otherwise."""
         answer = await self.ask(command)
         if not (success in answer if success else not answer):
             first_line = command.partition("\n")[0]  # a key may follow

@@ -41,7 +41,7 @@ class Ingress:
     Args:
         process: starts and stops HAProxy.
         assigned: returns the node's assignments.
-        network: the way to the tasks.
+        network: connects HAProxy to the tasks.
     """
 
     def __init__(self, process: HaproxyProcess, assigned: Callable[[], AssignedObjects], network: RouteNetwork) -> None:
@@ -96,7 +96,7 @@ class Ingress:
         return routes_digest(routes, expiry_unix_ms) == call.digest
 
     async def apply(self, service_ids: Iterable[str]) -> None:
-        """Applies the assignments, of which these services have changed. Waits for HAProxy, but not for long."""
+        """Applies the assignments, of which these services have changed. Waits up to `PROXY_CONFIRM_MS` for that."""
         self._has_assignments = True
         for service_id in service_ids:
             self._changed.add(service_id)
@@ -261,7 +261,7 @@ class Ingress:
             self._counted.clear()
         if self._counted_pid != info["Pid"]:
             log.info("ingress.connected", version=info["Version"], pid=info["Pid"], routes=len(driver.backends))
-        self.process.has_answered()
+        self.process.record_answer()
         self._counted_pid, self._sent = info["Pid"], None
         self._changed |= self._routed | driver.services
         return driver

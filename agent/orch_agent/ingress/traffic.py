@@ -1,6 +1,6 @@
 """Counts the requests of each route and version, for Prometheus and for the leader.
 
-HAProxy's own counters go with a server and stay with a backend, so the agent adds up their increases instead.
+HAProxy deletes a server's counters with the server, and cannot reset a backend's. So the agent adds up their increases.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class _Series:
     sampled_at_s: float = 0.0
 
 
-class RouteTraffic:
+class TrafficCounter:
     """This node's requests since the agent started.
 
     Args:
@@ -67,7 +67,7 @@ class RouteTraffic:
         return RequestsHeld(service_ids=islice(held, defaults.TRAFFIC_REPORT_ITEMS))
 
     async def report(self) -> TrafficReport | None:
-        """Returns what has happened since the last report. None without routes, or if that is not known."""
+        """Returns what has happened since the last report. None without routes, or while HAProxy does not answer."""
         await self._read()
         if not self._ingress.has_routes or not (self._ingress.is_serving or self._ingress.problem):
             return None
@@ -126,7 +126,7 @@ class RouteTraffic:
         key = (sample.route, sample.server.spec_version if sample.server else 0)
         series = self._series.get(key) or self._series.setdefault(key, _Series())
         series.sampled_at_s = time.monotonic()
-        series.in_flight += int(sample.row["scur"])
+        series.in_flight += sample.in_flight
         if not sample.increase:
             return
         sums = series.sums

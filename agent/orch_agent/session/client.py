@@ -16,7 +16,7 @@ import grpc
 
 from orch_agent.assignments import AssignmentSequenceError
 from orch_agent.faults import FaultBoundary
-from orch_agent.ingress.traffic import RouteTraffic
+from orch_agent.ingress.traffic import TrafficCounter
 from orch_agent.observability.metrics import SessionStatus
 from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.managers import ManagerQueue
@@ -86,7 +86,7 @@ class SessionClient:
         handler: SessionHandler,
         applied: Callable[[], Awaitable[str]],
         version: str,
-        traffic: RouteTraffic | None = None,
+        traffic: TrafficCounter | None = None,
         random_source: random.Random | None = None,
     ) -> None:
         self._node_id = node_id
@@ -338,7 +338,7 @@ class SessionClient:
                 async with asyncio.timeout_at(started_s + max(wait_ms, 100) / 1000):
                     await self._period_received.wait()
 
-    async def _send_traffic(self, traffic: RouteTraffic, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
+    async def _send_traffic(self, traffic: TrafficCounter, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         """Reports as often as heartbeats are sent, but apart from them, so that a slow HAProxy cannot delay one."""
         while True:
             await self._wait_one_period()
@@ -386,7 +386,7 @@ class SessionClient:
         await outgoing.put(message)
 
 
-async def _send_held(traffic: RouteTraffic, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
+async def _send_held(traffic: TrafficCounter, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
     while True:
         await outgoing.put(dispatcher.AgentMessage(requests_held=await traffic.next_held()))
 

@@ -3,7 +3,7 @@
 The leader reports when all nodes have removed the task from load balancing. Without a leader, the task waits for
 `defaults.STOP_DELAY_MS`. A task with a fixed stop delay waits for that instead.
 
-Requests to routes get longer. After that time, a task that has some waits only for clients outside its own networks.
+A task with routes may wait longer than that, but only for clients outside its own networks, such as HAProxy.
 """
 
 from __future__ import annotations

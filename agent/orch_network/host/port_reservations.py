@@ -21,7 +21,7 @@ from orch_network.addresses import IPV4, IPV6, Family, format_address
 PortKey = tuple[str, str, int]
 _KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _LISTENING = "0A"
-#: These identify the command lines of the proxy, of orch's HAProxy and of the keeper, whose listeners are no conflicts.
+#: These identify the command lines of the proxy, the keeper and orch's HAProxy. Their listeners are not conflicts.
 _OWN_COMMANDS = (b"orch_network.proxy.main", b"orch_agent.ingress.launcher", b"orch-routes.cfg")
 
 

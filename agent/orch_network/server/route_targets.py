@@ -1,4 +1,4 @@
-"""Gives each task that HAProxy sends requests to a port at its router. See "From the proxy to a task" in the docs."""
+"""Maps ports of the routers to the tasks that HAProxy uses. See "From the proxy to a task" in docs/routes.md."""
 
 from __future__ import annotations
 

@@ -115,7 +115,7 @@ async def test_forwarded_headers_and_settings(rig: Rig) -> None:
     await until(lambda: len(rig.accesses) == 3)
     (access,) = (each for each in rig.accesses if each.server)
     assert access.route == RouteKey("web", "shop.test", "")
-    assert [access.fields[name] for name in ("client", "status", "target")] == ["2001:db8::7", "200", "/a"]
+    assert [access.fields[name] for name in ("client", "status", "path")] == ["2001:db8::7", "200", "/a"]
     rig.assigned.ingress = dispatcher.AssignedIngress()
     await rig.ingress.apply([])
     assert (await rig.ask("http://shop.test/", forged)).status == 308
@@ -325,6 +325,20 @@ async def test_life_cycle(rig: Rig) -> None:
         assert (await slow).status == 200
         await until(lambda: rig.process is None and not rig.directory.exists())
         assert not rig.targets["web"]
+
+
+@with_rig()
+async def test_a_frozen_process_is_ended(rig: Rig) -> None:
+    """It could not be found again once its files are gone, and the keeper would never start another."""
+    await rig.assign("web", SHOP, tasks=["web"])
+    await rig.stop_agent()
+    os.kill(worker := await rig.worker(), signal.SIGSTOP)
+    try:
+        await rig.haproxy.terminate()
+        await until(lambda: rig.process is None)
+    finally:
+        with suppress(ProcessLookupError):
+            os.kill(worker, signal.SIGKILL)
 
 
 @pytest.mark.long

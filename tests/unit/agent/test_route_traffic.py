@@ -14,7 +14,7 @@ from typing import cast
 import pytest
 
 from orch_agent.ingress.access_log import AccessLog
-from orch_agent.ingress.traffic import RouteTraffic
+from orch_agent.ingress.traffic import TrafficCounter
 from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -23,7 +23,7 @@ from unit.agent.haproxy_rig import Rig, read_head
 from unit.agent.test_haproxy import SHOP, UPGRADE, route, with_rig
 
 
-async def scrape(traffic: RouteTraffic) -> dict[str, float]:
+async def scrape(traffic: TrafficCounter) -> dict[str, float]:
     """Returns the values above 0, by name and labels, such as "requests_total shop shop_web shop.test / 2xx"."""
     return {
         " ".join([sample.name.removeprefix("orch_route_"), *filter(None, sample.labels.values())]): sample.value
@@ -33,7 +33,7 @@ async def scrape(traffic: RouteTraffic) -> dict[str, float]:
     }
 
 
-async def reported(traffic: RouteTraffic) -> set[tuple[int, int, int, int]]:
+async def reported(traffic: TrafficCounter) -> set[tuple[int, int, int, int]]:
     report = await traffic.report()
     assert report is not None
     return {(each.spec_version, each.requests, each.errors, each.in_flight) for each in report.counts}
@@ -42,7 +42,7 @@ async def reported(traffic: RouteTraffic) -> set[tuple[int, int, int, int]]:
 @with_rig(backends=2)
 async def test_counters_equal_the_clients_count(rig: Rig) -> None:
     """They outlast their servers. A version's series end with it, and a new route inherits nothing."""
-    traffic, web = RouteTraffic(rig.ingress, lambda: rig.assigned), {"name": "shop_web", "stack_name": "shop"}
+    traffic, web = TrafficCounter(rig.ingress, lambda: rig.assigned), {"name": "shop_web", "stack_name": "shop"}
     assert await traffic.report() is None
     await rig.assign("keep", route("keep.test"))
     for version in (1, 2, 3):
@@ -81,7 +81,7 @@ async def test_a_canarys_errors_show_apart(rig: Rig) -> None:
             writer.write(answers.pop())
         writer.close()
 
-    traffic = RouteTraffic(rig.ingress, lambda: rig.assigned)
+    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
     canary = rig._servers["new"] = await asyncio.start_server(fail, "127.0.0.1")
     await rig.assign("web", SHOP, tasks=[RouteEndpoint("old", 1), RouteEndpoint("new", 2)])
     assert Counter([(await rig.ask("shop.test/")).status for _ in range(6)]) == {200: 3, 500: 1, 502: 2}
@@ -94,7 +94,7 @@ async def test_a_canarys_errors_show_apart(rig: Rig) -> None:
 @with_rig()
 async def test_held_requests_and_websockets_are_reported(rig: Rig) -> None:
     """A held request asks for its service at once. Both are in every report until they end."""
-    traffic = RouteTraffic(rig.ingress, lambda: rig.assigned)
+    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
     await rig.assign("web", SHOP, idle_after_ms=1000)
     connection = await rig.connect("shop.test")
     upgrade = asyncio.create_task(connection.ask("/", UPGRADE))
@@ -150,7 +150,7 @@ async def test_held_requests_do_not_overrun_a_small_listen_queue(rig: Rig) -> No
             self.send_response(204)
             self.end_headers()
 
-    traffic = RouteTraffic(rig.ingress, lambda: rig.assigned)
+    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
     await rig.assign("web", SHOP)
     held = [asyncio.create_task(rig.ask("shop.test/")) for _ in range(200)]
     while await reported(traffic) != {(0, 0, 0, 200)}:  # noqa: ASYNC110 -- the rig has a deadline
