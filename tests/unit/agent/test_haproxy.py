@@ -185,7 +185,7 @@ async def test_nothing_lingers(rig: Rig) -> None:
     await read_head(client.reader)
     client.writer.transport.abort()
     async with asyncio.timeout(20):
-        while any(sample.row["scur"] != "0" for sample in await rig.ingress.samples()):  # noqa: ASYNC110
+        while any(sample.in_flight for sample in await rig.ingress.samples()):  # noqa: ASYNC110
             await asyncio.sleep(0.02)
 
 
