@@ -241,15 +241,20 @@ class Ingress:
         self._sent = certificates
 
     async def _connect(self) -> Driver | None:
+        """Returns None if HAProxy does not answer, or if its state cannot be read. If that lasts, it is replaced."""
         if (api := await self.process.connect()) is None:
             return None
         self._driver = driver = Driver(api, self.process.files, self._network, self._counted, self._report_final)
-        try:
-            await api.do("prompt")
-            info = await api.info()
-        except HaproxyError:
-            self._disconnect()
-            return None
+        with FaultBoundary("routes"), suppress(HaproxyError):
+            await self._take_over(driver)
+            return driver
+        self._disconnect()
+        return None
+
+    async def _take_over(self, driver: Driver) -> None:
+        api = driver.api
+        await api.do("prompt")
+        info = await api.info()
         self._network.haproxy_user_id = (self.process.files.directory / SUCCESSOR_SOCKET).stat().st_uid
         await api.follow(config.LOG_RING, self._report_line)
         await driver.read()
@@ -264,7 +269,6 @@ class Ingress:
         self.process.record_answer()
         self._counted_pid, self._sent = info["Pid"], None
         self._changed |= self._routed | driver.services
-        return driver
 
     async def _is_current(self, driver: Driver) -> bool:
         """Returns whether the process is the one that should run. If not, it is being replaced."""

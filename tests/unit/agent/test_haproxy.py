@@ -412,6 +412,21 @@ async def test_started_afresh(rig: Rig) -> None:
 
 
 @pytest.mark.long
+@with_rig(start_ms=3000)
+async def test_unreadable_state(rig: Rig) -> None:
+    """An HAProxy whose state the agent cannot read, such as one from another version of orch, is replaced."""
+    await rig.assign("web", SHOP, tasks=["old"])
+    api = await rig.haproxy.connect()
+    assert api is not None
+    await api.do("prompt")
+    await api.do("add server b9/foreign 127.0.0.1:1", "New server")
+    api.close()
+    await rig.restart_agent()
+    await rig.assign("web", SHOP, tasks=["new"])
+    assert (await rig.ask("shop.test/")).seen["task"] == "new"
+
+
+@pytest.mark.long
 @with_rig()
 async def test_upgrade_of_the_configuration(rig: Rig) -> None:
     """An agent with another fixed configuration reloads HAProxy once."""
