@@ -59,7 +59,7 @@ core.register_action("hold", {"http-req"}, function(txn)
     if txn.c:nbsrv(backend) > 0 then
       local now = txn.f:date(0, "ms")
       turns[backend] = math.max(turns[backend] or 0, now - 10) + 10
-      core.msleep((turns[backend] - now) % 3000)
+      core.msleep((turns[backend] - now) % 3000 + 1) -- HAProxy 3.0 hangs on 0
     end
   end
 end)

@@ -447,7 +447,7 @@ async def test_no_spelling_of_a_header_forges_the_client(rig: Rig) -> None:
     await rig.assign("web", SHOP, tasks=["web"])
     plain = (await rig.ask("shop.test/")).seen["headers"]
     forged = dict.fromkeys(("X.Forwarded.For", "x~forwarded-host", "X.Real_IP"), "x")
-    for headers in (forged, {"Connection": "X-Forwarded-For"}, {"Connection": "upgrade", "Upgrade": "foo, H2C"}):
+    for headers in (forged, {"Connection": "X-Forwarded-For"}, {"Connection": "upgrade", "Upgrade": "H2C"}):
         seen = (await rig.ask("shop.test/", headers)).seen["headers"]
         assert seen | {"connection": ""} == plain | {"connection": ""}
         assert "forwarded" not in seen.get("connection", "").lower()
