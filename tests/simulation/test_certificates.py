@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from orch_consensus.errors import DatastoreFull
-from orch_manager.certificates.orders import Order, Outcome
+from orch_manager.certificates.orders import Order, Outcome, thumbprint_of
 from orch_manager.clock import SystemClock
 from orch_manager.observability.metrics import StateCollector
 from orch_manager.store.schema import copy_of
@@ -410,4 +410,20 @@ async def test_one_stacks_slow_orders_do_not_hold_up_another(world: World) -> No
     """Its names may point at a server that keeps the CA waiting."""
     await world.deploy(routed(*(f"h{number}.example.org" for number in range(40)), name="evil"), wait_s=1)
     await world.deploy(routed(HOST), wait_s=8)
+    assert world.status().source == CERTIFICATE_SOURCE_ACME
+
+
+@simulated()
+async def test_a_closed_account_is_replaced(world: World) -> None:
+    """The CA never reopens an account, and no command replaces its key."""
+    world.failure = Outcome(error="the CA refused", is_account_closed=True)
+    await world.deploy(routed(HOST, "b.example.com"))
+    world.failure = None
+    await asyncio.sleep(30)
+    old, new = dict.fromkeys(order.account_key_pem for _, order in world.orders)
+    assert (
+        world.cluster.store.all(Cluster)[0].acme_thumbprint
+        == thumbprint_of(new.encode())
+        != thumbprint_of(old.encode())
+    )
     assert world.status().source == CERTIFICATE_SOURCE_ACME

@@ -178,6 +178,7 @@ hdr Retry-After 5 hdr Cache-Control no-store
   http-request add-header X-Forwarded-For %[var(txn.client)]
   http-request add-header X-Forwarded-Proto https
   http-request add-header X-Forwarded-Host %[req.fhdr(host)]
+  http-request add-header X-Forwarded-Port %[req.fhdr(host),concat(:443),field(2,:)]
   http-request add-header X-Forwarded-Prefix %[var(txn.route),field(4,:)] if strips
   http-request deny deny_status 503 if {{ be_name,nbsrv eq 0 }} {{ be_conn gt CROWD }}
   http-request lua.hold if {{ be_name,nbsrv eq 0 }}

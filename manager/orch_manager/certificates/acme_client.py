@@ -145,7 +145,11 @@ def _serve(order: Order, network: _Network, account: JWK, outcome: Outcome) -> N
         suggested, next_check = acme.renewal_time(order.check_pem.encode())
         outcome.suggested_unix_ms = round(suggested.timestamp() * 1000) if suggested else 0
         outcome.retry_after_ms = round((next_check.timestamp() - time.time()) * 1000)
-    _sign_in(acme, order.email)
+    try:
+        _sign_in(acme, order.email)
+    except messages.Error as error:
+        outcome.is_account_closed = error.code == "unauthorized"
+        raise
     if not order.check_pem:
         outcome.terms_url = _plain(acme.directory.meta.terms_of_service or "")
         _issue(acme, account, order, outcome)
@@ -159,8 +163,10 @@ def _reason(error: Exception, order: Order) -> str:
         problem = next(each.error for each in error.failed_authzrs[0].body.challenges if each.error)
     if isinstance(problem, messages.Error):
         detail = _plain(re.sub(r"/\.well-known/acme-challenge/[-\w]+", "", problem.detail or problem.typ))
-        found = re.search(r"(\d+\.){3}\d+|\[[0-9a-f:]+\]", detail)
+        found = re.search(r"(\d+\.){3}\d+", detail)
         address = f"{found[0] if found else order.host}:{defaults.HTTP_PORT}"
+        if found := re.search(r"(?<![\w:])([0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}(?=\]|: )", detail):
+            address = f"[{found[0]}]:{defaults.HTTP_PORT} (the name's AAAA record)"
         code = "dns" if "could not resolve" in detail.lower() else problem.code or ""
         text = _PROBLEMS.get(code) if code != "unauthorized" or problem is not error else None  # not the account's
         return (text or "the CA refused: {detail}").format(address=address, detail=detail)

@@ -264,6 +264,7 @@ class Issuer:
             not decisions.is_renewal(item.acme, wanted.directory),
             self._request(item.id, wanted),
         )
+        account_key_pem = _keys(self._store).acme_account_key_pem
 
         def begin(record: AcmeRecord, keys: IssuerKeys, now_ms: int) -> None:
             recent = [
@@ -284,6 +285,8 @@ class Issuer:
             entry = NewOrder(owner=wanted.owner, started_unix_ms=started_ms)
             if is_new and not outcome.is_opened and entry in keys.new_orders:
                 keys.new_orders.remove(entry)
+            if outcome.is_account_closed and keys.acme_account_key_pem == account_key_pem:
+                keys.acme_account_key_pem = b""  # the next order gets a new account
             if outcome.terms_url and keys.accepted_directory != wanted.directory:
                 keys.accepted_directory = wanted.directory
                 record.terms_url, record.terms_unix_ms = outcome.terms_url, now_ms

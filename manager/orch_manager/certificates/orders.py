@@ -44,6 +44,8 @@ class Outcome:
     is_opened: bool = False
     #: The CA was asked to validate the host, and has not confirmed it.
     is_unvalidated: bool = False
+    #: The CA no longer accepts the account's key.
+    is_account_closed: bool = False
     #: How long the CA wants no further request.
     retry_after_ms: int = 0
     terms_url: str = ""

@@ -78,7 +78,7 @@ async def test_routing(rig: Rig) -> None:
         assert (response.status, response.headers["location"]) == (308, "https://shop.test/a?b=c")
     for url in ("own.shop.test/", "http://other.test/", "http://x.y.shop.test/"):
         assert (await rig.ask(url)).status == 404, url
-    assert (await rig.ask("shop.test/", {"Host": "shop.test:443"})).status == 200
+    assert (await rig.ask("shop.test/", {"Host": "shop.test:8443"})).seen["headers"]["x-forwarded-port"] == "8443"
     for host in ("shop.test/api", "*.shop.test", "shop.test,x"):
         assert (await rig.ask("shop.test/", {"Host": host})).status == 400
     with pytest.raises((ssl.SSLError, ConnectionError)):
@@ -100,6 +100,7 @@ async def test_forwarded_headers_and_settings(rig: Rig) -> None:
             "x-forwarded-for": address,
             "x-forwarded-proto": "https",
             "x-forwarded-host": "shop.test",
+            "x-forwarded-port": "443",
         }
     assert (await rig.ask("http://shop.test/", forged)).status == 308
     assert (await rig.ask(f"http://shop.test/.well-known/acme-challenge/{token}")).status == 308

@@ -20,10 +20,14 @@ from typing import Any
 
 import pytest
 import requests
+from acme import client, messages
+from josepy.jwa import ES256
+from josepy.jwk import JWK
 
 from cluster.pebble import self_signed
 from cluster.playground_driver import wait_for
 from free_ports import free_ports
+from orch_manager.certificates.acme_client import _Network, _reason
 from orch_manager.certificates.orders import Order, Outcome, run_order, thumbprint_of
 from orch_manager.state.own_certificates import read_own_certificate
 from orch_rpc.certificates import new_authority, new_key, new_request
@@ -133,6 +137,23 @@ def test_failed_validations_say_what_to_do(ca: Authority) -> None:
         assert outcome.error.startswith(reason)
         assert "point the name at a node and open port 80" in outcome.error
         assert outcome.is_unvalidated
+
+
+@pytest.mark.parametrize("detail", ["2001:db8::7: Fetching http://a.example/: 404", "dial tcp [2001:db8::7]:80: no"])
+def test_a_forgotten_ipv6_address_is_named(detail: str) -> None:
+    """CAs prefer IPv6, so the order fails although the user's own checks over IPv4 succeed."""
+    reason = _reason(messages.Error.with_code("connection", detail=detail), Order("a.example", "", ""))
+    assert reason.startswith("the CA could not connect to [2001:db8::7]:80 (the name's AAAA record); point")
+
+
+@pytest.mark.long
+def test_a_deactivated_account_is_recognised(ca: Authority) -> None:
+    key = new_key()
+    network = _Network(JWK.load(key), alg=ES256, verify_ssl=str(ca.folder / "server.pem"))  # type: ignore[arg-type]
+    acme = client.ClientV2(client.ClientV2.get_directory(ca.order.directory, network), network)
+    acme.deactivate_registration(acme.new_account(messages.NewRegistration.from_data(terms_of_service_agreed=True)))
+    assert ca.ask(account_key_pem=key.decode(), wait_ms=0).is_account_closed
+    assert not ca.ask(host="wrong.example.com", wait_ms=0).is_account_closed
 
 
 @pytest.mark.long
