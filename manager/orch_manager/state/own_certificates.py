@@ -64,8 +64,8 @@ def _is_weak(certificate: x509.Certificate) -> bool:
     """Returns whether HAProxy would refuse a certificate, as OpenSSL's security level 2 demands."""
     key, digest = certificate.public_key(), certificate.signature_hash_algorithm
     least_bits = 224 if isinstance(key, ec.EllipticCurvePublicKey) else 2048
-    is_root = certificate.issuer == certificate.subject
-    has_weak_signature = digest is not None and digest.digest_size < 28 and not is_root
+    # A root's signature does not matter. The subject is read last, because a long common name causes a warning.
+    has_weak_signature = digest is not None and digest.digest_size < 28 and certificate.issuer != certificate.subject
     return has_weak_signature or getattr(key, "key_size", least_bits) < least_bits
 
 
