@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+import select
 import signal
 import socket
 import ssl
 import sys
+import threading
 from collections.abc import Mapping
 from contextlib import suppress
 from subprocess import DEVNULL, Popen
@@ -52,7 +54,7 @@ async def run_child(module: str, request: bytes) -> tuple[int, bytes]:
 
 def prepare_child(timeout_ms: int, library: ModuleType) -> None:
     """Limits the child's life and makes it nobody, unless only root can read the modules that are imported later."""
-    signal.alarm(2 * timeout_ms // 1000)  # in case the manager is killed meanwhile
+    signal.alarm(2 * timeout_ms // 1000)  # in case the manager hangs
     if authorities := ssl.get_default_verify_paths().cafile:  # the host's, not those that come with Requests
         os.environ.setdefault("REQUESTS_CA_BUNDLE", authorities)
     with suppress(OSError):  # a rootless manager may have no other user
@@ -61,6 +63,15 @@ def prepare_child(timeout_ms: int, library: ModuleType) -> None:
         os.setresuid(_NOBODY, 0, 0)  # access(2) checks the real user
         user = _NOBODY if all(os.access(module.__file__ or "", os.R_OK) for module in (os, library)) else 0
         os.setresuid(user, user, user)
+    threading.Thread(target=_exit_with_manager, daemon=True).start()
+
+
+def _exit_with_manager() -> None:
+    """Waits until nobody can read the output. An order that went on would use up the CA's limits for nothing."""
+    poller = select.poll()
+    poller.register(sys.stdout, select.POLLHUP)
+    poller.poll()
+    os._exit(1)
 
 
 def network_reason(error: BaseException | None, more: Mapping[Any, str] | None = None) -> str:
