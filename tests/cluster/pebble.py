@@ -51,9 +51,9 @@ class Pebble:
         """Returns how many orders it has accepted."""
         return self._count(r"Added order ")
 
-    def downloads(self) -> int:
-        """Returns how often a certificate has been fetched."""
-        return self._count(r"POST /certZ/")
+    def issued(self) -> int:
+        """Returns how many certificates it has issued."""
+        return self._count(r"Issued certificate serial ")
 
     def validations(self, host: str) -> int:
         """Returns how many challenges for a name it has been asked to validate."""

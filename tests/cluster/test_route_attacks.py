@@ -35,7 +35,10 @@ class Attacker:
     folder: Path
 
     def orch(self, *args: str) -> Result:
-        return self.lab.playground.orch(*args, ok=False, env={"XDG_CONFIG_HOME": str(self.folder), "ORCH_HOST": "eve"})
+        env = {"XDG_CONFIG_HOME": str(self.folder), "ORCH_HOST": "eve"}
+        result = self.lab.playground.orch(*args, ok=False, env=env)
+        print(args[0], result.status, result.stderr.strip())
+        return result
 
     def deploy(self, web: object, **sections: object) -> Result:
         file = self.lab.playground.file(json.dumps({"services": {"web": web}, **sections}))
@@ -163,12 +166,12 @@ def test_no_key_can_be_read(attacker: Attacker) -> None:
     seen = asyncio.run(list_everything())
     assert any(ATTACKER.encode() in response for response in seen)
     assert not any(VICTIM.encode() in response for response in seen)
-    for command in ("route ls", "status", "events --all --no-follow", "secret inspect bank_pem", "stack config bank"):
+    for command in ("route ls", "status", "events --all --no-follow", "secret inspect bank_pem", "stack inspect bank"):
         result = attacker.orch(*command.split())
         assert VICTIM not in result.stdout, command
         seen += [(result.stdout + result.stderr).encode(), playground.orch(*command.split(), ok=False).stdout.encode()]
     seen += [node.log_file.read_bytes() for node in playground.nodes]
-    seen += [path.read_bytes() for path in worker.state_dir.glob("agent/**/*") if path.is_file()]
+    seen += [path.read_bytes() for path in worker.state_dir.rglob("*") if path.is_file()]
     assert not [text for text in seen if b"PRIVATE KEY" in text and VICTIM.encode() in text]
     assert not [text for text in seen if any(fragment in text for fragment in fragments)]
 

@@ -21,16 +21,16 @@ WRONG = "wrong.example.com"
 
 
 def kill_leader_during_an_order(lab: Lab) -> None:
-    """Kills the leader's orchd and manager after the CA has accepted an order, before its certificate is fetched."""
+    """Kills the leader's orchd and manager after the CA has accepted an order, before it issues the certificate."""
     pebble, playground = lab.pebble, lab.playground
     leader = playground.leader()
     victims = [playground.process(part, leader) for part in ("orchd", "manager")]
-    finished = pebble.orders() - pebble.downloads()
+    finished = pebble.orders() - pebble.issued()
 
     def caught() -> bool:
         # The CA runs only in short steps, so that it cannot finish an order unseen.
         pebble.process.send_signal(signal.SIGSTOP)
-        if pebble.orders() - pebble.downloads() > finished:
+        if pebble.orders() - pebble.issued() > finished:
             return True
         pebble.process.send_signal(signal.SIGCONT)
         return False
@@ -76,9 +76,7 @@ def test_ten_renewals_lose_nothing_although_leaders_are_killed(tmp_path: Path, b
                     wait_for_renewals(count)
             validations = lab.pebble.validations(WRONG)
             print(f"kept connections: {kept}\nnew connections: {new}")
-            print(
-                f"{lab.pebble.orders()} orders, {lab.pebble.downloads()} issued, {validations} validations of {WRONG}"
-            )
+            print(f"{lab.pebble.orders()} orders, {lab.pebble.issued()} issued, {validations} validations of {WRONG}")
             assert not kept.failures
             assert not new.failures
             assert 1 <= validations <= 4
