@@ -8,7 +8,7 @@ CHILD = """
 import os, signal, sys
 from orch_manager.children import prepare_child
 prepare_child(600_000, os)
-print(sys.stdin.read(), flush=True)
+os.write(1, sys.stdin.buffer.read())
 signal.pause()
 """
 
