@@ -8,26 +8,34 @@ from contextlib import suppress
 from socket import socket
 from typing import Literal, get_args
 
+from orch_playground import record
 from orch_playground.layout import Layout
 from orch_playground.processes import ProcessId, identify
+from orch_playground.tools import PYTHON_MODULE
 
 Name = Literal["page", "routes"]
 
 
-def start(layout: Layout, name: Name, command: Sequence[str], sockets: Sequence[socket]) -> None:
-    """Starts a process that inherits listening sockets, the first also as standard input. Needs `record.lock`."""
-    numbers = [each.fileno() for each in sockets]
+def start(layout: Layout, name: Name, command: Sequence[str], listening: socket | None = None) -> None:
+    """Starts a process, with a listening socket as its standard input if there is one. Needs `record.lock`."""
+    stdin = listening.fileno() if listening else subprocess.DEVNULL
     with (layout.state_root / f"{name}.log").open("ab") as log:
-        process = subprocess.Popen(
-            command, stdin=numbers[0], pass_fds=numbers, stdout=log, stderr=log, cwd="/", start_new_session=True
-        )
+        process = subprocess.Popen(command, stdin=stdin, stdout=log, stderr=log, cwd="/", start_new_session=True)
     if identity := identify(process.pid):
-        text = f"{identity.pid} {identity.start_time} {sockets[0].getsockname()[1]}"
+        text = f"{identity.pid} {identity.start_time} {listening.getsockname()[1] if listening else 0}"
         (layout.run_root / name).write_text(text, encoding="ascii")
 
 
+def follow_routes(layout: Layout) -> None:
+    """Starts the process that forwards the host's ports while there are routes, unless it is running."""
+    with record.lock(layout):
+        if not _running(layout, "routes"):
+            addresses = (str(node.address) for node in layout.nodes)
+            start(layout, "routes", [*PYTHON_MODULE, "orch_playground.routes", str(layout.run_root), *addresses])
+
+
 def port(layout: Layout, name: Name) -> int:
-    """Returns the port of a process's first socket, or 0 if it is not running."""
+    """Returns the port of a process's socket, or 0 if it is not running."""
     return running[1] if (running := _running(layout, name)) else 0
 
 

@@ -46,6 +46,7 @@ def up(playground: PlaygroundRecord, *, make_cluster: bool, make_disks: bool, on
             network.create_node(layout, node)
             make_disks = make_disks and _try_create_disk(node)
             daemon.start(playground, node)
+        host_process.follow_routes(layout)
         asyncio.run(cluster.wait_for_etcd(playground))
         if make_cluster:
             asyncio.run(cluster.bootstrap(playground, on_etcd=on_etcd))

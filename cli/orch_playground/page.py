@@ -40,5 +40,5 @@ def start(layout: Layout) -> str:
             command = page_command("--sockets", *(str(node.manager_socket) for node in layout.nodes))
             with socket.create_server(("127.0.0.1", 0)) as listening:
                 port = listening.getsockname()[1]
-                host_process.start(layout, "page", command, [listening])
+                host_process.start(layout, "page", command, listening)
     return f"http://127.0.0.1:{port}"

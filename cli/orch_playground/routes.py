@@ -1,6 +1,7 @@
 """Forwards ports 80 and 443 of the host's loopback addresses to a playground, so that ``shop.localhost`` answers.
 
-The process copies bytes to the first node that accepts the connection. It exits when the last route is gone.
+``python -m orch_playground.routes RUN_ROOT ADDRESS...`` runs as long as the playground, and holds the ports while any
+node serves routes. It sees that from the nodes' files, so it needs no manager and only the standard library.
 """
 
 from __future__ import annotations
@@ -10,31 +11,15 @@ import socket
 import sys
 from contextlib import ExitStack, suppress
 from functools import partial
+from pathlib import Path
 from typing import Final
 
-import orch
-from orch_playground import host_process, record
-from orch_playground.layout import Layout
-from orch_playground.tools import PYTHON_MODULE
-from orch_proto.defaults import HTTP_PORT, HTTPS_PORT
-
+#: Exists in the playground's run directory while the ports are forwarded.
+FORWARDING_FILE: Final = "forwarding"
+_PORTS: Final = (443, 80)
 _CONNECT_TIMEOUT_S: Final = 1
-_CHECK_EVERY_S: Final = 2
-
-
-def forward(layout: Layout) -> bool:
-    """Starts the process unless it is running. Returns False if this user cannot have the ports."""
-    with suppress(OSError), record.lock(layout), ExitStack() as stack:
-        if not host_process.port(layout, "routes"):
-            sockets = [
-                stack.enter_context(socket.create_server((address, port), family=family))
-                for family, address in _loopback_addresses()
-                for port in (HTTPS_PORT, HTTP_PORT)
-            ]
-            command = [*PYTHON_MODULE, __name__, layout.name, *(str(each.fileno()) for each in sockets)]
-            host_process.start(layout, "routes", command, sockets)
-        return True
-    return False
+#: Less than HAProxy takes to start.
+_CHECK_EVERY_S: Final = 0.1
 
 
 def _loopback_addresses() -> list[tuple[int, str]]:
@@ -67,17 +52,30 @@ async def _relay(addresses: list[str], reader: asyncio.StreamReader, writer: asy
                 return
 
 
-async def _serve(layout: Layout, descriptors: list[str]) -> None:
-    relay = partial(_relay, [str(node.address) for node in layout.nodes])
-    for number in descriptors:
-        await asyncio.start_server(relay, sock=socket.socket(fileno=int(number)))
-    async with orch.connect([node.manager_socket for node in layout.nodes], on_notice=lambda _: None) as cluster:
-        while layout.record.exists():
+def _has_routes(run_root: Path) -> bool:
+    return any(run_root.glob("*/ingress"))
+
+
+async def _forward(run_root: Path, addresses: list[str]) -> None:
+    """Forwards until the last route has gone. Raises OSError if another program has a port."""
+    with ExitStack() as stack:
+        for family, address in _loopback_addresses():
+            for port in _PORTS:
+                sock = stack.enter_context(socket.create_server((address, port), family=family))
+                stack.callback((await asyncio.start_server(partial(_relay, addresses), sock=sock)).close)
+        (run_root / FORWARDING_FILE).touch()
+        stack.callback((run_root / FORWARDING_FILE).unlink)
+        while _has_routes(run_root):  # noqa: ASYNC110 -- there is no event to wait for
             await asyncio.sleep(_CHECK_EVERY_S)
-            with suppress(orch.OrchError):  # routes are served without a manager too
-                if not await cluster.routes.list():
-                    return
+
+
+async def _follow(run_root: Path, addresses: list[str]) -> None:
+    while run_root.exists():  # noqa: ASYNC240 -- it is on a tmpfs
+        with suppress(OSError):
+            if _has_routes(run_root):
+                await _forward(run_root, addresses)
+        await asyncio.sleep(_CHECK_EVERY_S)
 
 
 if __name__ == "__main__":
-    asyncio.run(_serve(record.load(sys.argv[1]).layout, sys.argv[2:]))
+    asyncio.run(_follow(Path(sys.argv[1]), sys.argv[2:]))

@@ -14,7 +14,19 @@ from orch import FailedPrecondition, InvalidArgument, PermissionDenied
 from orch_cli.errors import UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import table_lines
-from orch_playground import cluster, delays, etcd, faults, lifecycle, partition, power, record, status, tools
+from orch_playground import (
+    cluster,
+    delays,
+    etcd,
+    faults,
+    host_process,
+    lifecycle,
+    partition,
+    power,
+    record,
+    status,
+    tools,
+)
 from orch_playground.layout import DEFAULT_NAME, DEFAULT_SUBNET, NAME_VARIABLE, Layout, NodeLayout, selected_name
 from orch_playground.record import PlaygroundRecord
 
@@ -269,6 +281,7 @@ def _start(options: argparse.Namespace) -> int:
     playground = record.load(options.name)
     nodes = [playground.layout.node(name) for name in options.nodes]
     started = {node: power.start(playground, node) for node in nodes or playground.layout.hosts}
+    host_process.follow_routes(playground.layout)
     asyncio.run(
         cluster.wait_for_daemons(playground, [node for node, identity in started.items() if identity is not None])
     )

@@ -30,7 +30,7 @@ from orch_cli.output.routes import explain_routes, url_lines
 from orch_cli.terminal import handling_signals
 from orch_model.services.canary import next_steps
 from orch_playground.page import playground_of
-from orch_playground.routes import forward
+from orch_playground.routes import FORWARDING_FILE
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service
 from orch_support.clock import now_unix_ms
@@ -136,15 +136,9 @@ class Waiter:
             await asyncio.gather(waiting, return_exceptions=True)
 
     async def wait_for_routes(self, cluster: orch.Client, changed: str | Sequence[Service]) -> int:
-        """Waits until the routes of a converged stack or of services answer, prints them, and returns the exit status.
-
-        In a playground, it first forwards this machine's ports, even if detached.
-        """
+        """Waits until the routes of a stack or of services answer, prints them, and returns the exit status."""
         stack = changed if isinstance(changed, str) else ""
         where: Any = {"stack": changed} if isinstance(changed, str) else {"service": [each.id for each in changed]}
-        target = orch.find_target(self._arguments.host)
-        playground = playground_of(target) if isinstance(target, str) else None
-        is_forwarded = bool(playground and await cluster.routes.list(**where) and forward(playground))
         if self._arguments.detach or self._is_interrupted:
             return EXIT_OK
         noted = {""}
@@ -163,6 +157,9 @@ class Waiter:
         for url in {each.terms_url for each in statuses if each.terms_unix_ms >= self._started_unix_ms} - {""}:
             note(f"With its first order, the cluster has accepted the CA's terms of service: {url}")
         if not self._arguments.quiet:
+            target = orch.find_target(self._arguments.host)
+            playground = playground_of(target) if isinstance(target, str) else None
+            is_forwarded = bool(playground and (playground.run_root / FORWARDING_FILE).exists())
             for line in url_lines(report, stack, is_playground=bool(playground), is_forwarded=is_forwarded):
                 # The output of a command for services is their name or ID, which scripts read.
                 print(line, file=sys.stdout if stack else sys.stderr, flush=True)
