@@ -201,11 +201,14 @@ def _package_proxy(namespace: Path, image: Path) -> Iterator[None]:
 
 
 def _configure(host: Host) -> None:
-    """Writes the host name as Debian's installer does, and points apt and pip at the proxy."""
+    """Writes the host name as Debian's installer does, points apt and pip at the proxy, and turns ACME off."""
     proxy = f"http://{_GATEWAY}:{_PROXY_PORT}"
     host.write("/etc/apt/apt.conf.d/90proxy", f'Acquire::http {{ Proxy "{proxy}"; Pipeline-Depth 0; }};\n')
     host.write("/etc/pip-ca.crt", _CA_BUNDLE.read_text())
     host.write("/etc/pip.conf", f"[global]\ncert = /etc/pip-ca.crt\nproxy = {proxy}\n")
+    host.run("mkdir -p /etc/systemd/system.conf.d")
+    host.write("/etc/systemd/system.conf.d/acme.conf", "[Manager]\nDefaultEnvironment=ORCH_ACME_DIRECTORY=off\n")
+    host.run("systemctl set-environment ORCH_ACME_DIRECTORY=off")  # until the next boot
     # These hosts boot without an initramfs, and rebuilding it after a package installation takes minutes.
     host.run("sed -i s/=yes/=no/ /etc/initramfs-tools/update-initramfs.conf", check=False)
     host.run(f"echo {host.name} >/etc/hostname && echo 127.0.1.1 {host.name} >>/etc/hosts && sync")

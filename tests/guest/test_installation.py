@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
 LIMIT_S = 300
 #: On systemd-analyze's scale from 0 to 100.
-MAX_EXPOSURE = 60
+MAX_EXPOSURE = 63
 INSTALL = "umask 027 && chmod -R o-rwx orch && orch/deploy/install.sh"
 SHELL_FILES = (
     "/usr/local/share/man/man1/orch.1 /usr/local/share/bash-completion/completions/orch "
@@ -174,7 +174,7 @@ def remove(manager: Host, worker: Host) -> None:
     for host, leave in ((worker, "orch cluster leave"), (manager, "orch cluster leave --force")):
         host.run(f"{leave} && systemctl disable --now orchd")
         host.run("rm -r /opt/orch /usr/local/bin/orch /etc/systemd/system/orchd.service* /run/orch /var/lib/orch")
-        host.run(f"rm {SHELL_FILES} && systemctl daemon-reload && groupdel orch")
+        host.run(f"rm {SHELL_FILES} && systemctl daemon-reload && groupdel orch && userdel orch-proxy")
         state = host.run(
             "ps -eo args; cat /proc/mounts; find /sys/fs/cgroup -type d; ip link; nft list tables; systemctl --all"
         )

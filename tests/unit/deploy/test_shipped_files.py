@@ -73,6 +73,12 @@ def test_stopping_the_daemon_leaves_containers_alone() -> None:
         assert re.search(rf"^{line}$", unit, re.MULTILINE), line
 
 
+def test_the_sandbox_lets_children_give_up_root() -> None:
+    """`orch_manager.children` would silently stay root otherwise."""
+    allowed = " ".join(re.findall(r"^CapabilityBoundingSet=(.*)", (DEPLOY / "orchd.service").read_text(), re.MULTILINE))
+    assert {"CAP_SETGID", "CAP_SETUID"} <= set(allowed.split())
+
+
 @pytest.mark.parametrize("script", sorted(DEPLOY.glob("*.sh")), ids=lambda path: path.name)
 def test_scripts_reject_unknown_options(script: Path) -> None:
     """Each script rejects an unknown option by name before it changes anything."""
