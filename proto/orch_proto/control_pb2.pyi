@@ -447,6 +447,7 @@ class PlacementPlan(_message.Message):
     REPLACED_FIELD_NUMBER: _builtins.int
     STOPPED_FIELD_NUMBER: _builtins.int
     STOP_FIRST_REASON_FIELD_NUMBER: _builtins.int
+    STOPS_AT_CANARY_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     placed: _builtins.int
@@ -459,6 +460,8 @@ class PlacementPlan(_message.Message):
     """Existing tasks that stop without a replacement."""
     stop_first_reason: _builtins.str
     """Why some old tasks stop before their replacements start, although the service asks for start-first."""
+    stops_at_canary: _builtins.bool
+    """The update stops at its canaries, and the other figures describe only that step."""
     @_builtins.property
     def by_node(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
     @_builtins.property
@@ -476,11 +479,12 @@ class PlacementPlan(_message.Message):
         replaced: _builtins.int = ...,
         stopped: _builtins.int = ...,
         stop_first_reason: _builtins.str = ...,
+        stops_at_canary: _builtins.bool = ...,
         leaving: _abc.Iterable[Global___LeavingTask] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_node", b"by_node", "explanation", b"explanation", "leaving", b"leaving", "placed", b"placed", "replaced", b"replaced", "service_name", b"service_name", "stop_first_reason", b"stop_first_reason", "stopped", b"stopped", "unplaced", b"unplaced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_node", b"by_node", "explanation", b"explanation", "leaving", b"leaving", "placed", b"placed", "replaced", b"replaced", "service_name", b"service_name", "stop_first_reason", b"stop_first_reason", "stopped", b"stopped", "stops_at_canary", b"stops_at_canary", "unplaced", b"unplaced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1098,6 +1098,26 @@ class ServiceEndpoints(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class PreviousPortsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SERVICE_ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
@@ -1112,6 +1132,8 @@ class ServiceEndpoints(_message.Message):
     CANARY_FIELD_NUMBER: _builtins.int
     IDLE_AFTER_MS_FIELD_NUMBER: _builtins.int
     STACK_NAME_FIELD_NUMBER: _builtins.int
+    PREVIOUS_PORTS_FIELD_NUMBER: _builtins.int
+    PREVIOUS_SPEC_VERSION_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     name: _builtins.str
     """For example "shop_web"."""
@@ -1126,6 +1148,7 @@ class ServiceEndpoints(_message.Message):
     """If it is not 0, the node reports held requests at once."""
     stack_name: _builtins.str
     """For the labels of metrics. Empty outside a stack."""
+    previous_spec_version: _builtins.int
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceOnNetwork]: ...
     @_builtins.property
@@ -1146,6 +1169,10 @@ class ServiceEndpoints(_message.Message):
     def canary(self) -> Global___CanaryShare:
         """Present while an update holds its canary tasks at a share of the requests."""
 
+    @_builtins.property
+    def previous_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """By host and path, the ports of the routes that differ for the tasks of the previous version."""
+
     def __init__(
         self,
         *,
@@ -1163,10 +1190,12 @@ class ServiceEndpoints(_message.Message):
         canary: Global___CanaryShare | None = ...,
         idle_after_ms: _builtins.int = ...,
         stack_name: _builtins.str = ...,
+        previous_ports: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        previous_spec_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "data_path_keys", b"data_path_keys", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "mesh_addresses", b"mesh_addresses", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "proxy_protocol", b"proxy_protocol", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "data_path_keys", b"data_path_keys", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "mesh_addresses", b"mesh_addresses", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "previous_ports", b"previous_ports", "previous_spec_version", b"previous_spec_version", "proxy_protocol", b"proxy_protocol", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1285,6 +1314,7 @@ class TaskEndpoint(_message.Message):
     STOPPING_FIELD_NUMBER: _builtins.int
     SPEC_VERSION_FIELD_NUMBER: _builtins.int
     TAKES_REQUESTS_FIELD_NUMBER: _builtins.int
+    ENDS_STREAMS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     slot: _builtins.int
     address: _builtins.str
@@ -1304,6 +1334,8 @@ class TaskEndpoint(_message.Message):
     """Only set if the service has routes."""
     takes_requests: _builtins.bool
     """Routes reach the task at this endpoint, and at no other, for as long as it runs."""
+    ends_streams: _builtins.bool
+    """The task stops as soon as it has no connections, so the proxy closes those that would never end."""
     def __init__(
         self,
         *,
@@ -1319,10 +1351,11 @@ class TaskEndpoint(_message.Message):
         stopping: _builtins.bool = ...,
         spec_version: _builtins.int = ...,
         takes_requests: _builtins.bool = ...,
+        ends_streams: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "data_path_address", b"data_path_address", "domainname", b"domainname", "given_hostname", b"given_hostname", "hostname", b"hostname", "node_id", b"node_id", "slot", b"slot", "spec_version", b"spec_version", "stopping", b"stopping", "takes_requests", b"takes_requests", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "data_path_address", b"data_path_address", "domainname", b"domainname", "ends_streams", b"ends_streams", "given_hostname", b"given_hostname", "hostname", b"hostname", "node_id", b"node_id", "slot", b"slot", "spec_version", b"spec_version", "stopping", b"stopping", "takes_requests", b"takes_requests", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

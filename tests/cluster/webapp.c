@@ -1,5 +1,5 @@
 /*
- * A web application for the tests of routes. It listens on port 8080, and exits at once on SIGTERM.
+ * A web application for the tests of routes. It listens on $PORT (8080 by default), and exits at once on SIGTERM.
  *
  * A response has the status $STATUS (200 by default), and the request's head as its body. Its headers are Version
  * ($VERSION), Task ($HOSTNAME), Received (the size of the request's body) and Healthy-Since (when /health was first
@@ -18,7 +18,7 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { PORT = 8080, LONGEST = 16384 };
+enum { LONGEST = 16384 };
 
 static const char UPGRADE[] = "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
                               "Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n";
@@ -78,9 +78,9 @@ int main(void)
 {
     signal(SIGTERM, die); /* a container's first process has no default action */
     signal(SIGPIPE, SIG_IGN);
-    int off = 0, listener = socket(AF_INET6, SOCK_STREAM, 0);
-    struct sockaddr_in6 all = {.sin6_family = AF_INET6, .sin6_port = htons(PORT)};
-    struct sockaddr_in all4 = {.sin_family = AF_INET, .sin_port = htons(PORT)};
+    int port = atoi(setting("PORT", "8080")), off = 0, listener = socket(AF_INET6, SOCK_STREAM, 0);
+    struct sockaddr_in6 all = {.sin6_family = AF_INET6, .sin6_port = htons(port)};
+    struct sockaddr_in all4 = {.sin_family = AF_INET, .sin_port = htons(port)};
     setsockopt(listener, IPPROTO_IPV6, IPV6_V6ONLY, &off, sizeof off);
     if (bind(listener, (struct sockaddr *)&all, sizeof all)) { /* no IPv6 here */
         listener = socket(AF_INET, SOCK_STREAM, 0);

@@ -11,6 +11,7 @@ import pytest
 
 import orch
 from orch._convergence.wait import last_progress
+from orch_cli.output.plan import format_plan
 from orch_cli.output.services import replicas_text
 from orch_cli.output.tasks import task_rows
 from orch_docker.service_to_docker import service_document
@@ -19,9 +20,9 @@ from orch_manager.state import task_states
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest
-from orch_proto.objects_pb2 import Service, Stack, Task
-from orch_proto.specs_pb2 import StackSpec
+from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest
+from orch_proto.objects_pb2 import Stack, Task
+from orch_proto.specs_pb2 import ClusterSpec, Quota, StackSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
 from simulation.agents import SimulatedAgent
 from simulation.cluster import service
@@ -80,6 +81,7 @@ def test_an_update_waits_for_promotion(
             assert serving(cluster) == {1: replicas}
             plan = await cluster.manager.control._stacks.plan(ApplyStackRequest(spec=second))
             assert plan.placements[0].placed == held[2]
+            assert "the update stops at its canary" in format_plan("shop", plan)[-1]
             await cluster.deploy(second)
             tasks = cluster.running()
             await cluster.stop()
@@ -135,8 +137,6 @@ def test_the_share_and_the_counts_change_without_a_restart() -> None:
     async def scenario() -> None:
         async with deployed(shared(1, 0.1)) as cluster:
             assert not describe(cluster.store, cluster.web).HasField("canary")
-            with pytest.raises(FailedPrecondition, match="from port 80 to 81"):
-                await cluster.apply(version(2, 3, ROUTE.replace("80", "81")))
             await cluster.apply(shared(2, 0.1))
             assert describe(cluster.store, cluster.web).canary.traffic == 0.1
             await asyncio.sleep(15)
@@ -264,17 +264,85 @@ def test_dependants_wait_for_the_promotion() -> None:
         spec, front = version(number), service("front", 1)
         front.task.container.env.append(f"V={number}")
         front.depends_on.add(service="shop_web", required=True)
-        spec.services.append(front)
+        spec.services.extend([front, service("edge", 1)])
+        spec.services[-1].task.container.env.append(f"V={number}")
+        spec.services[-1].depends_on.add(service="shop_front", required=True)
         return spec
 
     async def scenario() -> None:
         async with deployed(with_dependant(1), with_dependant(2), with_dependant(2)) as cluster:
             last = await last_progress(client(cluster).services.wait("shop_web", "shop_front"))
             assert (last.outcome, last.awaiting_promotion) == (orch.Outcome.CONVERGED, ["shop_web"])
-            assert "canary of shop_web" in cluster.store.find(Service, name="shop_front")[0].waits_for
+            for name in ("shop_front", "shop_edge"):
+                alone = await last_progress(client(cluster).services.wait(name))
+                assert (alone.outcome, "canary of shop_web" in alone.services[0].reason) == (last.outcome, True)
             await request(cluster, promote=True)
             await cluster.converge()
             assert outcome(cluster) == objects.RELEASE_OUTCOME_SUCCEEDED
+
+    run(scenario())
+
+
+def test_each_version_keeps_its_port() -> None:
+    """A port that changes on its own applies to the present version at once."""
+
+    def ports(cluster: Cluster) -> tuple[int, dict[str, int]]:
+        described = describe(cluster.store, cluster.web)
+        return described.routes[0].port, dict(described.previous_ports)
+
+    async def scenario() -> None:
+        async with deployed(version(1, 3, ROUTE.replace("80", "79")), version(1, 3, ROUTE)) as cluster:
+            assert ports(cluster) == (80, {})
+            for port in (81, 82):
+                await cluster.deploy(version(2, 3, ROUTE.replace("80", str(port))))
+                assert (serving(cluster), ports(cluster)) == ({1: 2, 2: 1}, (port, {"shop.test": 80}))
+            await cluster.roll_back()
+            assert ports(cluster) == (80, {"shop.test": 82})
+
+    run(scenario())
+
+
+def test_a_service_stays_reachable_for_a_while_after_its_last_route() -> None:
+    """The requests in flight need its network on the ingress nodes."""
+
+    async def scenario() -> None:
+        async with deployed(version(1, 3, ROUTE)) as cluster:
+            await cluster.apply(version(1))
+            for expected in (True, False):
+                await asyncio.sleep(20)
+                assert any(on.carries_routes for on in describe(cluster.store, cluster.web).networks) == expected
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_a_full_quota_leaves_room_for_a_canary(replicas: int) -> None:
+    """An additional canary shares its replica's part."""
+
+    async def scenario() -> None:
+        async with deployed(version(1, replicas)) as cluster:
+            quota = Spec(cluster=ClusterSpec(quotas=[Quota(prefix="shop", tasks=replicas)]))
+            update = UpdateRequest(kind=types.OBJECT_KIND_CLUSTER, id="cluster", spec=quota)
+            await cluster.manager.control.Update(update, None)
+            await cluster.deploy(version(2, replicas))
+            assert serving(cluster) == {1: max(1, replicas - 1), 2: 1}
+            await request(cluster, promote=True)
+            assert serving(cluster) == {2: replicas}
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("replicas", "mode"), [(1, ""), (3, ""), (3, GLOBAL)])
+def test_a_canary_with_a_host_port(replicas: int, mode: str) -> None:
+    """It gets a node of its own: a free one, or that of the task that it replaces."""
+    fields = f"{mode} endpoint {{ports {{target_port: 80 published_port: 8080 mode: PUBLISH_MODE_HOST}}}}"
+
+    async def scenario() -> None:
+        async with deployed(version(1, replicas, fields), version(2, replicas, fields)) as cluster:
+            assert serving(cluster) == {1: max(1, replicas - 1), 2: 1}
+            assert len({task.node_id for task in live(cluster)}) == len(live(cluster))
+            await request(cluster, promote=True)
+            assert serving(cluster) == {2: replicas}
 
     run(scenario())
 

@@ -17,12 +17,14 @@ from orch_proto.dispatcher_pb2 import RouteCounts, TrafficReport
 from orch_proto.objects_pb2 import Cluster as ClusterObject
 from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import StackSpec
+from orch_proto.types_pb2 import CANARY_STAGE_WAITING
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
 from orch_rpc.errors import NotFound
 from simulation.cluster import service
 from simulation.test_deploy_changes import V2, Cluster, shop
 from simulation.test_events import read
+from simulation.test_releases import request
 from simulation.test_status import keys_during
 from simulation.test_waits import _virtual_clocks, client, listed  # noqa: F401 -- an automatic fixture
 from simulation.virtual_time import run
@@ -366,5 +368,21 @@ def test_a_deploy_warns_of_connections_that_cannot_wake_a_service() -> None:
         for spec, others in ((sleepy(), []), (dependent, ["shop_api"]), (published, ["its published ports"])):
             response = await cluster.manager.control._stacks.apply(ApplyStackRequest(spec=spec))
             assert [text.partition(", not ")[2] for text in response.warnings if "idle_after" in text] == others
+
+    simulate(scenario)
+
+
+def test_a_canary_of_an_idle_service() -> None:
+    """Both versions start and stay awake. After the promotion, the service sleeps again."""
+
+    async def scenario(cluster: Routed) -> None:
+        await cluster.fall_asleep()
+        await cluster.apply(sleepy(f"{V2} canary {{replicas: 1}}"))
+        await cluster.stay_awake()
+        assert cluster.web.update_status.canary == CANARY_STAGE_WAITING
+        assert len({task.spec_version for task in cluster.store.find(Task, service_id=cluster.web.id)}) == 2
+        await request(cluster, promote=True)
+        await asyncio.sleep(ASLEEP_S)
+        await cluster.fall_asleep()
 
     simulate(scenario)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import datetime as dt
+import re
 from collections.abc import Awaitable, Callable
 from functools import wraps
 from itertools import pairwise
@@ -278,8 +279,12 @@ async def test_an_automatic_rollback_takes_no_host(world: World) -> None:
     world.cluster.behaviour.broken_env, world.cluster.behaviour.stop_s = "BROKEN=1", 5
     await world.deploy(web=web("a.test", f"{settings}, environment: [BROKEN=1]"))
     await world.deploy("blog", web=web("b.test"))
-    await asyncio.sleep(120)
+    messages = set[str]()  # the reason of the rollback's event
+    for _ in range(240):
+        await asyncio.sleep(0.5)
+        messages.update(each.update_status.message for each in world.cluster.store.all(Service))
     assert [*world.routes()] == ["a.test", "c.test"]
+    assert any(re.fullmatch("rolled back: .*belongs to others: b.test", each) for each in messages)
 
 
 @simulated

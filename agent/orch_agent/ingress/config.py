@@ -16,7 +16,13 @@ ROUTES_MAP: Final = "routes.map"
 HOSTS_MAP: Final = "hosts.map"
 SETTINGS_MAP: Final = "settings.map"
 TRUSTED_MAP: Final = "trusted.map"
-MAPS: Final = (SETTINGS_MAP, TRUSTED_MAP, ROUTES_MAP, HOSTS_MAP)
+#: The backends that have a stopping task. Its replacement may have to wait for it, so requests are held twice as long.
+DRAINING_MAP: Final = "draining.map"
+MAPS: Final = (SETTINGS_MAP, TRUSTED_MAP, ROUTES_MAP, HOSTS_MAP, DRAINING_MAP)
+#: Counts the open WebSockets and event streams of each ``BACKEND/SERVER``.
+STREAMS_TABLE: Final = "successor"
+#: The name of the backend, and of a server in each backend, that lead to the process that took over in a reload.
+SUCCESSOR: Final = "successor"
 CERTIFICATE_LIST: Final = "certificates.list"
 #: A buffer in HAProxy that the agent follows. A datagram socket would drop lines after a burst of ten.
 LOG_RING: Final = "events"
@@ -36,6 +42,7 @@ ACCESS_FIELDS: Final = {
     "path": "%[var(txn.path)]",
 }
 _MAX_THREADS: Final = 8
+_SUCCESSOR_SERVER: Final = f'server {SUCCESSOR} "unix@$DIRECTORY/{SUCCESSOR_SOCKET}" send-proxy-v2 pool-max-conn 0'
 #: The longest chain of trusted proxies.
 _HOPS: Final = 4
 _FORWARDED: Final = "".join(
@@ -49,7 +56,7 @@ local woken, turns = {}, {}
 core.register_action("hold", {"http-req"}, function(txn)
   local backend, service = txn:get_var("txn.route"):match("([^:]*):([^:]*)")
   local deadline = txn.f:date(0, "ms") + HOLD_MS
-  while txn.c:nbsrv(backend) == 0 and txn.f:date(0, "ms") < deadline do
+  while txn.c:nbsrv(backend) == 0 and txn.f:date(0, "ms") < deadline and txn.sf:stopping() == "0" do
     if woken[backend] ~= core.now().sec then
       woken[backend] = core.now().sec
       core.log(core.debug, "wake " .. service)
@@ -144,7 +151,9 @@ defaults relay
   timeout server 1h
 
 backend successor from relay
-  server successor "unix@$DIRECTORY/{SUCCESSOR_SOCKET}" send-proxy-v2 pool-max-conn 0
+  {_SUCCESSOR_SERVER}
+  # It has nothing to do with this backend, but each section can have only one.
+  stick-table type string len 128 size 50k expire 1m store conn_cur
 
 # Redirects and holding happen in the route's backend, which therefore counts them.
 defaults route
@@ -166,6 +175,11 @@ hdr Retry-After 5 hdr Cache-Control no-store
   acl redirects var(txn.route),field(3,:) -m len 1:
   acl strips var(txn.route),field(4,:) -m len 1:
   http-request redirect prefix https://%[var(txn.host)] code 308 if !redirects {{ var(txn.proto) -m str http }}
+  http-request deny deny_status 503 if !redirects {{ be_name,nbsrv eq 0 }} {{ be_conn gt CROWD }}
+  http-request lua.hold if !redirects {{ be_name,nbsrv eq 0 }} {{ be_name,map({DRAINING_MAP}) -m found }}
+  http-request lua.hold if !redirects {{ be_name,nbsrv eq 0 }}
+  http-request set-var(txn.is_passed_on) bool(1) if {{ stopping }}
+  http-request allow if {{ var(txn.is_passed_on) -m found }}
   http-request set-path "%[var(txn.route),field(4,:),concat(:,txn.path),regsub('^([^:]*):\\1/?',/)]" if strips
   http-request redirect prefix https://%[var(txn.route),field(3,:)] code 308 if redirects
   http-request del-header Forwarded
@@ -180,8 +194,10 @@ hdr Retry-After 5 hdr Cache-Control no-store
   http-request add-header X-Forwarded-Host %[req.fhdr(host)]
   http-request add-header X-Forwarded-Port %[req.fhdr(host),concat(:443),field(2,:)]
   http-request add-header X-Forwarded-Prefix %[var(txn.route),field(4,:)] if strips
-  http-request deny deny_status 503 if {{ be_name,nbsrv eq 0 }} {{ be_conn gt CROWD }}
-  http-request lua.hold if {{ be_name,nbsrv eq 0 }}
+  # Their clients reconnect by themselves. A stream that answers a POST has an end, and could not be resumed.
+  http-response set-var-fmt(txn.stream) %b/%s \
+if {{ status 101 }} || METH_GET {{ res.hdr(content-type) -i -m beg text/event-stream }}
+  http-response track-sc2 var(txn.stream) table {STREAMS_TABLE} if {{ var(txn.stream) -m found }}
 """.replace("\\\n", "")
 
 
@@ -197,7 +213,8 @@ def backends_text(servers: Mapping[str, Iterable[tuple[str, str, int]]]) -> str:
     """Returns the backends' part of the configuration, given the name, address and weight of each one's servers."""
     return (
         "".join(
-            f"backend {backend} from route\n"
+            f"backend {backend} from route\n  {_SUCCESSOR_SERVER} weight 0\n"
+            f"  use-server {SUCCESSOR} if {{ var(txn.is_passed_on) -m found }}\n"
             + "".join(f"  server {name} {address} weight {weight} {SERVER_OPTIONS}\n" for name, address, weight in each)
             for backend, each in servers.items()
         )

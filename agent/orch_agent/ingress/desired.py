@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from orch_agent.network.route_endpoints import RouteEndpoint
-from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard
+from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard, route_name
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto.types_pb2 import Route
@@ -70,6 +70,12 @@ def valid_routes(service: dispatcher.ServiceEndpoints) -> dict[RouteKey, Route]:
 def valid_endpoints(endpoints: Sequence[RouteEndpoint]) -> list[RouteEndpoint]:
     """Returns the tasks whose IDs are safe to send to HAProxy."""
     return [endpoint for endpoint in endpoints if _WORD.fullmatch(endpoint.task_id)]
+
+
+def port_of(route: Route, endpoint: RouteEndpoint, service: dispatcher.ServiceEndpoints) -> int:
+    """Returns the port at which a task takes a route's requests."""
+    is_previous = endpoint.spec_version == service.previous_spec_version
+    return service.previous_ports.get(route_name(route), route.port) if is_previous else route.port
 
 
 def weights(endpoints: Sequence[RouteEndpoint], canary: dispatcher.CanaryShare | None) -> dict[str, int]:

@@ -64,6 +64,8 @@ class Backend:
     servers: dict[ServerKey, Server] = field(default_factory=dict)
     #: The servers that are to be deleted.
     retiring: set[ServerKey] = field(default_factory=set)
+    #: The tasks that stop as soon as they have no connections.
+    stopping: Collection[str] = ()
     #: When the route was removed, on the monotonic clock, or None.
     removed_at_s: float | None = None
 
@@ -121,12 +123,12 @@ class Driver:
             self._use(name, service_id).route = RouteKey(service_id, host, key[len(host) : -1])
             self._routes_of_host[host] += 1
         for words in (await self.api.rows("show servers state"))[1:]:
-            if words[1] != "successor":
+            if words[3] != config.SUCCESSOR:
                 server, host = ServerKey.parse(words[3]), f"[{words[4]}]" if ":" in words[4] else words[4]
                 weight = int(words[7]) if words[6] == "0" else 0
                 self._use(words[1], server.service_id).servers[server] = Server(f"{host}:{words[18]}", weight)
         for (name, server_name), row in (await self.api.stat(_COLUMNS)).items():
-            if server_name != _ROUTE_ROW or name == "successor" or name in self.backends:
+            if server_name != _ROUTE_ROW or name == config.SUCCESSOR or name in self.backends:
                 continue
             if row["scur"] == "0":
                 self.free.append(name)
@@ -226,7 +228,7 @@ class Driver:
         return len(set(routes) - {backend.route for backend in self._by_service.get(service_id, {}).values()})
 
     async def set_service(
-        self, service_id: str, routes: Mapping[RouteKey, Route], canary: dispatcher.CanaryShare | None
+        self, service_id: str, routes: Mapping[RouteKey, Route], service: dispatcher.ServiceEndpoints
     ) -> bool:
         """Applies a service's routes and tasks. There must be enough free backends.
 
@@ -240,8 +242,13 @@ class Driver:
             self._sample(backend, None, (await self.api.stat(_COLUMNS, backend.name))[backend.name, _ROUTE_ROW])
             backend.route = key
         endpoints = desired.valid_endpoints(self._network.route_endpoints(service_id))
-        ports = {route.port for route in routes.values() if not route.redirect}
-        wanted = [(endpoint.task_id, port) for endpoint in endpoints for port in ports]
+        ports: dict[RouteKey | None, dict[RouteEndpoint, int]] = {
+            key: {each: desired.port_of(route, each, service) for each in endpoints}
+            for key, route in routes.items()
+            if not route.redirect
+        }
+        wanted = [(each.task_id, port) for of_route in ports.values() for each, port in of_route.items()]
+        stopping = {each.task_id for on in service.networks for each in on.silent if each.ends_streams}
         addresses, is_complete = self._targets(service_id), True
         try:
             addresses = await self._network.set_route_targets(service_id, [*addresses, *wanted])
@@ -250,25 +257,30 @@ class Driver:
             is_complete = False
         for backend in self._by_service.get(service_id, {}).values():
             route = routes.get(backend.route) if backend.route else None
-            port = route.port if route is not None and not route.redirect else 0
-            reachable = [endpoint for endpoint in endpoints if (endpoint.task_id, port) in addresses]
-            weights = desired.weights(reachable, canary)
+            reachable = {
+                it: port for it, port in ports.get(backend.route, {}).items() if (it.task_id, port) in addresses
+            }
+            weights = desired.weights([*reachable], service.canary if service.HasField("canary") else None)
             servers = {
                 ServerKey(service_id, each.task_id, each.spec_version, port): Server(
                     addresses[each.task_id, port], weights.get(each.task_id, 0), each.is_silent
                 )
-                for each in reachable
+                for each, port in reachable.items()
             }
             # Servers are enabled before the route is added, and disabled after it is removed.
             for server_key, server in sorted(servers.items(), key=lambda item: not item[1].weight):
                 await self._set_server(backend, server_key, server)
             await self._set_route(backend, route)
-            backend.retiring = backend.servers.keys() - servers.keys()
+            backend.retiring, backend.stopping = backend.servers.keys() - servers.keys(), stopping
+            await self._mark_draining(backend)
             for server_key in backend.retiring:
                 await self._set_server(backend, server_key, Server(backend.servers[server_key].address))
             if backend.retiring or route is None:
                 self.retiring.add(service_id)
         return is_complete
+
+    async def _mark_draining(self, backend: Backend) -> None:
+        await self._set_entry(config.DRAINING_MAP, backend.name, "on" if backend.retiring else None)
 
     def _targets(self, service_id: str) -> dict[tuple[str, int], str]:
         """Returns the addresses of a service's servers, by task ID and port."""
@@ -322,6 +334,7 @@ class Driver:
             rows = await self.api.stat(_COLUMNS, backend.name)
             for key in list(backend.retiring):
                 await self._retire_server(backend, key, rows[backend.name, key.name])
+            await self._mark_draining(backend)
             if backend.removed_at_s and not backend.servers and rows[backend.name, _ROUTE_ROW]["scur"] == "0":
                 self._report_final(backend, None, rows[backend.name, _ROUTE_ROW])
                 del backends[backend.name], self.backends[backend.name]
@@ -340,17 +353,20 @@ class Driver:
             del backend.servers[key]
             backend.retiring.remove(key)
             self._counted.pop((backend.name, key.name), None)
-        elif (
-            backend.removed_at_s
-            and time.monotonic() - backend.removed_at_s > defaults.ROUTE_HOLD_MS / 1000
-            and row["scur"] != "0"
-        ):
-            await self.api.do(f"shutdown sessions server {name}")  # the task may keep a WebSocket open for ever
+        elif row["scur"] != "0" and await self._has_drained(backend, key, int(row["scur"])):
+            await self.api.do(f"shutdown sessions server {name}")
         else:
             # Connections that were busy have returned to the pool, and would hold up the task's drain. Disabling the
             # server again closes them.
             for command in (f"set weight {name} 0", f"enable server {name}", f"disable server {name}"):
                 await self.api.do(command)
+
+    async def _has_drained(self, backend: Backend, key: ServerKey, sessions: int) -> bool:
+        """Returns whether a server's time is up, or its task waits only for streams, which may stay open for ever."""
+        if backend.removed_at_s and time.monotonic() - backend.removed_at_s > defaults.ROUTE_STOP_DELAY_MS / 1000:
+            return True
+        command = f"show table {config.STREAMS_TABLE} key {backend.name}/{key.name}"
+        return key.task_id in backend.stopping and f"conn_cur={sessions}" in (await self.api.ask(command)).split()
 
     # ---- counters ----------------------------------------------------------------------------------
 

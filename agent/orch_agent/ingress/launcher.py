@@ -24,6 +24,7 @@ BACKENDS_FILE: Final = "backends.cfg"
 RUNTIME_SOCKET: Final = "runtime.sock"
 #: It belongs to HAProxy's user.
 SUCCESSOR_SOCKET: Final = "successor.sock"
+SOCKET_VARIABLES: Final = ("HTTP_SOCKETS", "HTTPS_SOCKETS", "SUCCESSOR_SOCKET", "RUNTIME_SOCKET")
 _BACKLOG: Final = 4096
 
 

@@ -8,6 +8,7 @@ import json
 import os
 import shutil
 import signal
+import subprocess
 import time
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
@@ -18,7 +19,14 @@ from typing import Final
 from orch_agent.errors import CannotServe
 from orch_agent.ingress import config
 from orch_agent.ingress.installation import Installation, find_haproxy
-from orch_agent.ingress.launcher import BACKENDS_FILE, CONFIG_FILE, LAUNCH_FILE, RUNTIME_SOCKET, bind_port
+from orch_agent.ingress.launcher import (
+    BACKENDS_FILE,
+    CONFIG_FILE,
+    LAUNCH_FILE,
+    RUNTIME_SOCKET,
+    SOCKET_VARIABLES,
+    bind_port,
+)
 from orch_agent.ingress.runtime_api import RuntimeApi
 from orch_network.host.port_reservations import find_port_owner, is_listened_on
 from orch_proto import defaults
@@ -199,12 +207,25 @@ class HaproxyProcess:
         deadline_s = time.monotonic() + self._options.start_ms / 1000
         while (await api.info())["Stopping"] == "0":
             if time.monotonic() > deadline_s:
-                # Only a first start prints its errors.
-                log.error("ingress.reload_failed", advice=f"kill {api.pid} to restart HAProxy and see why")
+                log.error("ingress.reload_failed", why=await asyncio.to_thread(self._check_files))
                 self._no_reload_until_s = deadline_s + 10 * _PAUSE_S
                 return False
             await asyncio.sleep(POLL_S)
         return True
+
+    def _check_files(self) -> str:
+        """Returns what HAProxy has against its files. It prints that itself only at its first start."""
+        directory, program = self.files.directory, self._haproxy.path if self._haproxy else "haproxy"
+        environment = {"DIRECTORY": ".", "HTTPS_PORT": "1"} | dict.fromkeys(SOCKET_VARIABLES, "unix@/unused")
+        command = [program, "-c", "-f", CONFIG_FILE, "-f", BACKENDS_FILE]
+        try:
+            result = subprocess.run(
+                command, cwd=directory, env=environment, capture_output=True, text=True, check=False, timeout=10
+            )
+        except (OSError, subprocess.SubprocessError) as error:
+            return str(error)
+        alerts = [line.partition(" : ")[2] for line in result.stderr.splitlines() if line.startswith("[ALERT]")]
+        return "; ".join(alerts[:3]) or "its files are valid, so it may lack memory or file descriptors"
 
     async def close_ports(self) -> None:
         """Frees the ports. HAProxy goes on serving its connections, but is not restarted."""

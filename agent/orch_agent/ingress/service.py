@@ -25,6 +25,7 @@ from orch_agent.ingress.process import POLL_S, HaproxyProcess
 from orch_agent.ingress.reports import Access, Observers, Sample
 from orch_model.ingress.listing import routes_digest
 from orch_proto import defaults
+from orch_proto.dispatcher_pb2 import ServiceEndpoints
 from orch_proto.node_pb2 import RoutesServedCall
 from orch_proto.objects_pb2 import HostCertificate
 from orch_proto.types_pb2 import Route
@@ -220,9 +221,8 @@ class Ingress:
             if driver.missing_backends(routes, service_id) > len(driver.free):
                 self._changed.add(service_id)
                 continue
-            service = assigned.services.get(service_id)
-            canary = service.canary if service is not None and service.HasField("canary") else None
-            if await driver.set_service(service_id, routes, canary) and routes:
+            service = assigned.services.get(service_id, ServiceEndpoints())
+            if await driver.set_service(service_id, routes, service) and routes:
                 self._served[service_id] = list(routes.values())
             else:
                 self._served.pop(service_id, None)

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_model.enums import enum_word
+from orch_model.services.canary import next_steps
 from orch_proto.control_pb2 import (
     CHANGE_KIND_CREATE,
     CHANGE_KIND_NONE,
@@ -87,6 +88,8 @@ def format_plan(name: str, response: PlanStackResponse) -> list[str]:
     lines = format_changes(response.changes) or [f"Nothing would change in stack {name}"]
     for placement in response.placements:
         lines.append(f"  {placement.service_name}: {_summary(placement)}")
+        if placement.stops_at_canary:
+            lines.append(f"    the update stops at its canary; {next_steps(placement.service_name)}")
         if placement.stop_first_reason:
             lines.append(f"    no room for start-first, so old tasks stop first: {placement.stop_first_reason}")
     for title, is_new in (("Would grant:", True), ("Already granted:", False)):

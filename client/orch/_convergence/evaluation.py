@@ -13,7 +13,7 @@ from typing import Final
 
 from orch_model.enums import enum_word
 from orch_model.labels import NAMESPACE_LABEL
-from orch_model.services.canary import awaits_promotion, canary_count, has_canary
+from orch_model.services.canary import PROMOTION_WAIT, awaits_promotion, canary_count, has_canary, promotion_wait
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, slot_of
 from orch_model.services.slots import is_current, is_unplaced, not_restarted
@@ -432,8 +432,11 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
                     other, verdict=ServiceConvergence.WORKING, reason="other services are waiting for it to complete"
                 )
     waiting = {name for name, progress in found.items() if progress.verdict is ServiceConvergence.WAITING}
+    awaited = set(map(promotion_wait, found))
     for name, progress in found.items():
-        if progress.canaries is not None and progress.verdict is ServiceConvergence.CONVERGED:
+        # The canary may belong to a service that this wait does not follow.
+        is_behind = name in waiting and progress.reason.startswith(PROMOTION_WAIT) and progress.reason not in awaited
+        if is_behind or (progress.canaries is not None and progress.verdict is ServiceConvergence.CONVERGED):
             found[name] = replace(progress, verdict=ServiceConvergence.AWAITS_PROMOTION)
     promotion = ServiceConvergence.AWAITS_PROMOTION
     for causes, verdict in ((STALLED, ServiceConvergence.BLOCKED), ({promotion}, promotion)):

@@ -206,7 +206,7 @@ class NodeAssignments:
     def _needs_of_service(self, endpoints: ServiceEndpoints) -> frozenset[Key]:
         network_ids = {routing_mesh_network(endpoints)} - {""}
         keys: set[Key] = set()
-        if self._serves_routes and endpoints.routes:
+        if self._serves_routes:
             network_ids.update(on.network_id for on in endpoints.networks if on.carries_routes)
             keys.update((HostCertificate, route.host) for route in endpoints.routes)
         networks = (self._reader.get(Network, network_id) for network_id in network_ids)

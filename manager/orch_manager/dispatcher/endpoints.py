@@ -8,7 +8,7 @@ from functools import cache, partial
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from orch_manager.dispatcher.routes import route_network, takes_requests
+from orch_manager.dispatcher.routes import previous_ports, route_network, takes_requests
 from orch_manager.state import task_states
 from orch_manager.state.faults import tolerate
 from orch_manager.state.objects import is_guest, joined_networks
@@ -18,6 +18,7 @@ from orch_model.network.addressing import by_family
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_standalone, slot_of
+from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.templates.placeholders import NodeFacts, expand, hostname_problem, short_id
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import (
@@ -90,6 +91,8 @@ def describe(reader: StoreReader, service: Service, entries: dict[str, _TaskEntr
         description.routes.extend(spec.endpoint.routes)
         description.stack_name = spec.annotations.labels.get(NAMESPACE_LABEL, "")
         description.idle_after_ms = spec.idle_after_ms
+        description.previous_ports.update(previous_ports(service))
+        description.previous_spec_version = service.previous_spec_version
     addresses: dict[str, list[str]] = {}
     for vip in service.endpoint.virtual_ips:
         addresses.setdefault(vip.network_id, []).append(vip.address)
@@ -97,7 +100,7 @@ def describe(reader: StoreReader, service: Service, entries: dict[str, _TaskEntr
     on_network: dict[str, ServiceOnNetwork | None] = {}
     for requested in joined_networks(reader, spec.task):
         network = reader.get(Network, requested.target)
-        if network is None or not _concerns_others(network, description):
+        if network is None or not (service.unrouted_at_unix_ms or _concerns_others(network, description)):
             continue
         aliases = dict.fromkeys([short, *requested.aliases])
         aliases.pop("", None)
@@ -117,6 +120,7 @@ def describe(reader: StoreReader, service: Service, entries: dict[str, _TaskEntr
                 (endpoints := listed.endpoints if entry.gets_traffic else listed.silent).append(endpoint)
                 if is_routed and network_id == route_network_of(tuple(entry.endpoints)):
                     endpoints[-1].takes_requests, endpoints[-1].spec_version = True, entry.task.spec_version
+                    endpoints[-1].ends_streams = endpoint.stopping and fixed_stop_delay_ms(entry.task) is None
                     carriers.add(network_id)
     for on in description.networks:
         on.carries_routes = on.network_id in carriers

@@ -17,6 +17,7 @@ from orch_manager.dispatcher.descriptions import accepted_description
 from orch_manager.dispatcher.endpoints import EndpointCache, changes_endpoints, gets_traffic
 from orch_manager.dispatcher.liveness import Liveness
 from orch_manager.dispatcher.returning_tasks import keep_tasks
+from orch_manager.dispatcher.routes import takes_requests
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.dispatcher.write_budget import WriteBudget
 from orch_manager.state import task_states
@@ -167,7 +168,8 @@ class SessionRegistry:
             self.traffic.service_changed(event.object_id, old, new)
             self._service_changed(event.object_id)
             if isinstance(new, Service) and isinstance(old, Service) and new.pending_delete > old.pending_delete:
-                for draining in filter(_is_draining, self.store.find(Task, service_id=new.id)):
+                tasks = () if takes_requests(new) else self.store.find(Task, service_id=new.id)
+                for draining in filter(_is_draining, tasks):
                     self._notify_drained(draining.node_id, [draining.id], at_once=True)
             return
         if event.kind is Cluster:
@@ -213,7 +215,7 @@ class SessionRegistry:
     def _start_drain(self, task: Task, balancers: list[str]) -> None:
         """Starts draining a stopping or unhealthy task. Its node waits until no other node sends it traffic."""
         service = self.store.get(Service, task.service_id)
-        if service is None or service.pending_delete:
+        if service is None or (service.pending_delete and not takes_requests(service)):
             self._notify_drained(task.node_id, [task.id], at_once=True)
         elif balancers and (
             # DNS clients cache addresses and detached nodes cannot confirm, so the full stop delay applies.

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from orch_manager.state.routes import is_ingress
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.rules import routes_to_tasks
+from orch_model.ingress.syntax import route_name
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_proto.dispatcher_pb2 import AssignedIngress
 from orch_proto.objects_pb2 import Cluster, Network, Service
@@ -24,8 +25,22 @@ def ingress_settings(reader: StoreReader, node_id: str) -> AssignedIngress | Non
 
 
 def takes_requests(service: Service | None) -> bool:
-    """Returns whether a route leads to a service's tasks."""
-    return service is not None and not service.pending_delete and routes_to_tasks(service.spec)
+    """Returns whether a route leads to a service's tasks, or did a moment ago."""
+    if service is None:
+        return False
+    return bool(service.unrouted_at_unix_ms) or (not service.pending_delete and routes_to_tasks(service.spec))
+
+
+def previous_ports(service: Service) -> dict[str, int]:
+    """Returns, by route, the ports that the previous version's tasks listen on instead of the present ones."""
+    if service.previous_spec_version == service.spec_version:
+        return {}
+    before = {route_name(route): route.port for route in service.previous_spec.endpoint.routes if route.port}
+    now = {route_name(route): route.port for route in service.spec.endpoint.routes if route.port}
+    # A new route follows the others that have its port.
+    moved = {port: before[name] for name, port in now.items() if name in before}
+    ports = {name: before.get(name) or moved.get(port, port) for name, port in now.items()}
+    return {name: port for name, port in ports.items() if port != now[name]}
 
 
 def route_network(reader: StoreReader, network_ids: Iterable[str]) -> str:

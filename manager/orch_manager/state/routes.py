@@ -8,7 +8,7 @@ from typing import NamedTuple
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.nodes import is_ingress_node
 from orch_model.ingress.rules import domain_covers, is_domain_granted, routes_to_tasks
-from orch_model.ingress.syntax import is_wildcard, wildcard_of
+from orch_model.ingress.syntax import is_wildcard, route_name, wildcard_of
 from orch_proto.objects_pb2 import Cluster, Node, Service, Stack
 from orch_proto.specs_pb2 import IngressConfig, ServiceSpec
 from orch_proto.types_pb2 import Route
@@ -101,28 +101,38 @@ class Claims:
         return None
 
 
-def fit_restored_routes(reader: StoreReader, service: Service, restored: ServiceSpec) -> None:
+def fit_restored_routes(reader: StoreReader, service: Service, restored: ServiceSpec) -> list[str]:
     """Edits the spec of an automatic rollback, which nobody could refuse, so that its routes conflict with no others.
 
     It loses the routes that others have taken or been granted since, and its hosts keep their present certificates.
+    Returns the names of the lost routes.
     """
     routes, name = restored.endpoint.routes, restored.annotations.name
     if not routes or routes == service.spec.endpoint.routes:
-        return
+        return []
     others, owner = Claims(reader, {name}), owner_of(reader, service)
     present = (*service.spec.endpoint.routes, *(claim.route for claim in others.certificates.values()))
     certified = {route.host: route for route in present if route.certificate_id}
     held = {route.host for route in service.spec.endpoint.routes} | others.hosts.keys()
     grants = [grant for cluster in reader.all(Cluster) for grant in cluster.spec.domain_grants]
+    lost: list[str] = []
     for index, route in reversed([*enumerate(routes)]):
         covering = [grant for grant in grants if route.host not in held and domain_covers(grant.domain, route.host)]
         if others.rival(Claim(owner, name, route)) or (
             covering and not is_domain_granted(covering, owner.name, route.host)
         ):
+            lost.insert(0, route_name(route))
             del routes[index]
         elif route.certificate_id and (now := certified.get(route.host)):
             route.certificate, route.certificate_id = now.certificate, now.certificate_id
     drop_what_needs_routes(restored)
+    return lost
+
+
+def note_last_route(edited: Service, service: Service, now_ms: int) -> None:
+    """Lets the requests in flight finish if the change from `service` takes its last route, or prunes it."""
+    if routes_to_tasks(service.spec) and (edited.pending_delete or not routes_to_tasks(edited.spec)):
+        edited.unrouted_at_unix_ms = now_ms
 
 
 def drop_what_needs_routes(spec: ServiceSpec) -> None:

@@ -87,7 +87,7 @@ ROUTE_STOP_DELAY_MS: Final = _group.add(
     30_000,
     "ms",
     "limit",
-    "slow requests can finish; only an open WebSocket or stream takes all of it",
+    "slow requests can finish; WebSockets and event streams do not count",
 )
 PROXY_STOP_DELAY_MS: Final = _group.add(
     "x-orch.stop_delay behind Traefik",

@@ -178,6 +178,9 @@ class Rig:
                     writer.write(b"Sec-WebSocket-Accept: x\r\n\r\n")
                     while True:
                         writer.write(await reader.readexactly(1))
+                if words[1] == "/events":
+                    writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n")
+                    continue
                 body = json.dumps({"task": task, "target": words[1], "headers": headers, "size": size})
                 response = f"HTTP/1.1 200 OK\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
                 if words[1] in ("/slow", "/stream"):

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import TestCase
 
 import pytest
 
@@ -475,3 +476,73 @@ async def test_floods(rig: Rig) -> None:
     await rig.assign("idle", route("idle.test"), tasks=["idle"])
     rig.release.set()
     assert Counter(each.status for each in await asyncio.gather(slow, *held)) == {200: 7, 503: 1}
+
+
+def stopping(task_id: str) -> dict[str, Any]:
+    return {"networks": [{"silent": [{"task_id": task_id, "ends_streams": True}]}]}
+
+
+@with_rig()
+async def test_streams_do_not_prolong_a_drain(rig: Rig) -> None:
+    """A stopping task's WebSockets and event streams end as soon as its other requests have."""
+    await rig.assign("web", SHOP, tasks=["old"])
+    tunnel, events = [await rig.connect("shop.test") for _ in range(2)]
+    assert (await tunnel.ask("/", UPGRADE)).status == 101
+    events.writer.write(b"GET /events HTTP/1.1\r\nHost: shop.test\r\n\r\n")
+    await read_head(events.reader)
+    await rig.assign("web", SHOP)  # as while its node is down
+    await rig.assign("web", SHOP, tasks=["old"])
+    slow = asyncio.create_task(rig.ask("shop.test/slow"))
+    await until(lambda: rig.waiting)
+    await rig.assign("web", SHOP, **stopping("old"))
+    tunnel.writer.write(b"x")
+    assert await tunnel.reader.readexactly(1) == b"x"
+    rig.release.set()
+    assert (await slow).status == 200
+    await until(lambda: not rig.connections["old"])
+
+
+@pytest.mark.long
+@with_rig(hold_ms=2000)
+async def test_holding_outlasts_a_drain(rig: Rig) -> None:
+    """A request that arrives during a drain is still held when one for a service without tasks has got 503."""
+    await rig.assign("web", SHOP, tasks=["old"])
+    await rig.assign("none", route("none.test"))
+    slow = asyncio.create_task(rig.ask("shop.test/slow"))
+    await until(lambda: rig.waiting)
+    await rig.assign("web", SHOP, **stopping("old"))
+    held = asyncio.create_task(rig.ask("shop.test/"))
+    await until(lambda: rig.woken)
+    assert (await rig.ask("none.test/")).status == 503
+    rig.release.set()
+    await rig.assign("web", SHOP, tasks=["new"])
+    assert [(await each).seen["task"] for each in (slow, held)] == ["old", "new"]
+
+
+@with_rig(backends=1, hold_ms=5000)
+async def test_reload_while_holding(rig: Rig) -> None:
+    """The old process passes the requests that it holds to the new one, unchanged."""
+    api = route("shop.test/api", strip_path=True)
+    await rig.assign("web", api)
+    held = asyncio.create_task(rig.ask("shop.test/api/api", body=bytes(1 << 20)))
+    await until(lambda: rig.woken)
+    await rig.assign("more", route("a.test"), tasks=["more"])
+    await rig.assign("web", api, tasks=["new"])
+    seen = (await held).seen
+    assert (seen["target"], seen["size"], seen["headers"]["x-real-ip"]) == ("/api", 1 << 20, "127.0.0.1")
+
+
+@pytest.mark.long
+@with_rig(start_ms=3000)
+async def test_failed_reload(rig: Rig) -> None:
+    """The log has HAProxy's reason, and the old process goes on."""
+    await rig.assign("web", SHOP, tasks=["web"])
+    rig.haproxy.files.write("backends.cfg", "global\n  damaged\n  quiet\n")
+    api = await rig.haproxy.connect()
+    assert api is not None
+    await api.do("prompt")
+    with TestCase().assertLogs("orch.ingress") as logs:
+        assert not await rig.haproxy.reload(api, "a test")
+    api.close()
+    assert "unknown keyword 'damaged'" in logs.output[-1]
+    assert (await rig.ask("shop.test/")).status == 200

@@ -40,7 +40,7 @@ function leavingText(service, { slot, node, newNode, isReplaced }) {
 
 /** The tasks of one service. Protobuf's JSON has counts as strings, and leaves out zeros. */
 function Placement({ placement }) {
-  const { serviceName, byNode = {}, leaving = [], explanation, stopFirstReason } = placement;
+  const { serviceName, byNode = {}, leaving = [], explanation, stopFirstReason, stopsAtCanary } = placement;
   const count = (name) => Number(placement[name] ?? 0);
   const nodes = Object.entries(byNode).sort().map(([node, tasks]) => `${tasks} on ${node}`);
   const where = nodes.length > MOST_TASKS ? `on ${nodes.length} nodes` : nodes.join(", ");
@@ -57,6 +57,7 @@ function Placement({ placement }) {
       ${leaving.slice(0, MOST_TASKS).map((task) => html`<li>${leavingText(serviceName, task)}</li>`)}
       ${leaving.length > MOST_TASKS && html`<li>and more</li>`}
     </ul>`}
+    ${stopsAtCanary && html`<p>The update of <b>${serviceName}</b> stops at its canary until you promote it.</p>`}
     ${explanation && html`<${Warning} text="${pending || serviceName}: ${explanation}" />`}
     ${stopFirstReason && html`<${Warning} text="Old tasks stop first, for lack of room: ${stopFirstReason}" />`}`;
 }

@@ -38,6 +38,7 @@ from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.registry_credentials import check_mountable
+from orch_manager.state.routes import note_last_route
 from orch_manager.state.stack_versions import has_same_programs, last_that_ran
 from orch_manager.state.volume_copies import current_copies
 from orch_manager.state.volume_options import with_passwords
@@ -511,6 +512,7 @@ class DeploymentPlanner:
                 continue
             edited = copy_of(service)
             edited.pending_delete = True
+            note_last_route(edited, service, self._now_ms)
             self._result.updates.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_REMOVE, edited, route_changes(service.spec, None))
         if self._request.prune:

@@ -20,6 +20,7 @@ from orch_manager.state.objects import cluster_rules
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.network import features
+from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import current_run
 from orch_model.services.modes import Slot, is_job, slot_of
 from orch_proto.control_pb2 import LeavingTask, PlacementPlan
@@ -44,6 +45,7 @@ class _Rollout:
         self._networks = networks
         self._config = rolling_update.effective_config(context)
         self._plan = PlacementPlan(service_name=context.service.spec.annotations.name)
+        self._plan.stops_at_canary = has_canary(context.service)
         self._slots = Slots(context)
         actions = (jobs.decide if is_job(context.service) else slots.decide)(context).actions
         stopped = {

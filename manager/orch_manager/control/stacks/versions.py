@@ -9,7 +9,7 @@ from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, ROLLING, UNFINISHED
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
-from orch_manager.state.routes import drop_what_needs_routes
+from orch_manager.state.routes import drop_what_needs_routes, note_last_route
 from orch_manager.store.schema import copy_of
 from orch_model.enums import enum_word
 from orch_model.ingress.syntax import route_name
@@ -31,14 +31,11 @@ _RESUMED: Final = {
 def with_new_spec(
     service: Service, spec: ServiceSpec, now_ms: int, *, is_rollback: bool = False
 ) -> tuple[Service, bool]:
-    """Returns a copy of a service with another spec, and whether a rolling update begins.
-
-    Raises:
-        FailedPrecondition: a canary would change the port of a route.
-    """
+    """Returns a copy of a service with another spec, and whether a rolling update begins."""
     edited = jobs.with_new_run(service, now_ms) if is_job(service) else copy_of(service)
     spec = _without_canary_restarts(spec, service)
     edited.spec.CopyFrom(spec)
+    note_last_route(edited, service, now_ms)
     edited.idle_since_unix_ms = 0  # only tasks can show that the change works
     if is_standalone(service):
         edited.spec_version += spec.task.force_update != service.spec.task.force_update
@@ -74,25 +71,12 @@ def with_new_spec(
         edited.ClearField("update_status")
     if has_canary(edited) and (is_rollback or not spec.HasField("canary")):
         edited = with_canary_promoted(edited, now_ms, "")
-    _check_canary_ports(edited)
     edited.ClearField("global_nodes")  # recounted, because the constraints may have changed
     if is_reverting and service.waits_for:
         edited.waits_for = ""  # the desired version is already running
     elif (new_tasks and not task_states.only_limits_differ(service.spec, spec)) or service.waits_for:
         start_waiting(edited, now_ms)
     return edited, rolls
-
-
-def _check_canary_ports(service: Service) -> None:
-    """Refuses to send the stable version's requests to a port that only the canaries may listen on."""
-    stable = {route_name(route): route.port for route in service.previous_spec.endpoint.routes}
-    for route in service.spec.endpoint.routes if has_canary(service) else ():
-        if route.port and (port := stable.get(route_name(route))) and port != route.port:
-            raise FailedPrecondition(
-                f"cannot update service {service.spec.annotations.name} with a canary",
-                f"{route_name(route)} would move from port {port} to {route.port} for the stable version too",
-                "change the port in a release without a canary",
-            )
 
 
 def _without_canary_restarts(spec: ServiceSpec, service: Service) -> ServiceSpec:

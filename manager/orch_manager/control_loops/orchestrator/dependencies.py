@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
 from orch_manager.state import task_states
-from orch_model.services.canary import has_canary
+from orch_model.services.canary import PROMOTION_WAIT, has_canary, promotion_wait
 from orch_model.services.modes import Slot, desired_tasks, is_global, slot_of
 from orch_model.services.releases import ROLLBACK_STATES
 from orch_proto.objects_pb2 import Service, Task
@@ -40,7 +40,9 @@ def waiting_reason(service: Service, find: ServiceLookup) -> str:
         if has_canary(other):
             if not dependency.required:
                 continue
-            return f"waits for the canary of {dependency.service} to be promoted"
+            return promotion_wait(dependency.service)
+        if dependency.required and other.waits_for.startswith(PROMOTION_WAIT):
+            return other.waits_for
         tasks = [task for task in _current_run(*found) if _is_current(task, other)]
         desired = desired_tasks(other)
         ready = {slot_of(task) for task in tasks if _has_met_condition(task, condition)}

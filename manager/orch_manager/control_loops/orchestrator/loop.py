@@ -27,11 +27,12 @@ from orch_manager.control_loops.orchestrator.stack_outcomes import is_open, set_
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt
 from orch_manager.state.quotas import has_memory_quota
-from orch_manager.state.routes import fit_restored_routes
+from orch_manager.state.routes import fit_restored_routes, note_last_route
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_standalone, slot_of
+from orch_proto import defaults
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, RELEASE_OUTCOME_SUCCEEDED, Node, Service, Stack, Task
 from orch_proto.types_pb2 import UpdateState
 
@@ -181,6 +182,8 @@ class Orchestrator:
         if service.pending_delete:
             self._remove_tasks(transaction, service)
             return
+        if service.unrouted_at_unix_ms:
+            service = self._forget_routes(transaction, service)
         if service.waits_for:
             _check_dependencies(transaction, service)
         context = self._context(transaction, service.id)
@@ -210,6 +213,18 @@ class Orchestrator:
             return
         handover.delay_for_proxy(context, decisions)
         self._apply_decisions(transaction, service, decisions)
+
+    def _forget_routes(self, transaction: Transaction, service: Service) -> Service:
+        """Takes a service off the ingress nodes once the requests to its last route have had their time."""
+        timer, due_ms = Decisions(), service.unrouted_at_unix_ms + defaults.ROUTE_STOP_DELAY_MS
+        if transaction.now_unix_ms < due_ms:
+            timer.wake_at(due_ms)
+            self._apply_decisions(transaction, service, timer)
+        else:
+            service = copy_of(service)
+            service.unrouted_at_unix_ms = 0
+            transaction.stage(service)
+        return service
 
     def _reconcile_standalone(self, transaction: Transaction, context: ServiceContext) -> None:
         decisions, removal_ms = standalone.decide(context), standalone.removal_time_ms(context)
@@ -387,14 +402,16 @@ def _write_update_state(transaction: Transaction, service: Service, change: roll
     current = transaction.get(Service, service.id)
     assert current is not None
     edited = copy_of(current)
-    status = edited.update_status
+    status, message = edited.update_status, change.message
     if change.roll_back:
         failed_spec = current.spec
         replicas = current.spec.mode
         edited.spec.CopyFrom(current.previous_spec)
         # Keep the current replica count: the user may have scaled the service during the update.
         edited.spec.mode.CopyFrom(replicas)
-        fit_restored_routes(transaction, current, edited.spec)
+        if lost := fit_restored_routes(transaction, current, edited.spec):
+            message += f"; not routed again, because it now belongs to others: {', '.join(lost)}"
+        note_last_route(edited, current, transaction.now_unix_ms)
         edited.previous_spec.CopyFrom(failed_spec)
         # Reuse the version number, so that slots the update has not reached are left alone.
         edited.spec_version = current.previous_spec_version
@@ -406,7 +423,7 @@ def _write_update_state(transaction: Transaction, service: Service, change: roll
         if stack := transaction.get(Stack, service.stack_id):
             set_outcome(transaction, stack, RELEASE_OUTCOME_ROLLED_BACK)
     status.state = change.state
-    status.message = change.message
+    status.message = message
     status.canary = status.canary if change.canary is None else change.canary
     if change.state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED):
         status.completed_at_unix_ms = transaction.now_unix_ms
