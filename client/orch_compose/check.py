@@ -5,7 +5,7 @@ Each file is checked before merging, so that every message points to a line that
 
 from __future__ import annotations
 
-from orch_compose.attributes import TOP
+from orch_compose.attributes import TOP, X_ORCH
 from orch_compose.schema import Attribute, Shape, Support, Table, find
 from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null, to_plain
 from orch_compose.syntax.report import Report
@@ -45,8 +45,11 @@ def check_table(node: MapNode, table: Table, path: str, report: Report) -> None:
         if attribute is None:
             known = [name for name in table if name != "x-"]
             hint = did_you_mean(key, known) or ("remove it" if len(known) > 12 else f"known keys: {', '.join(known)}")
+            hint = "move it to the service's x-orch" if key in X_ORCH else hint
             report.error(mark, where, "the key is unknown", "Compose has no such attribute here", hint)
             continue
+        if key == "x-orch" and key not in table:
+            report.warn(mark, where, "has no effect here", "", "move it into a service, beside `image`")
         if _check_support(attribute, value, where, mark, report) and not is_null(value):
             check_shape(value, attribute, where, mark, report)
 

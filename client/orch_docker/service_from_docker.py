@@ -12,7 +12,7 @@ from orch_docker.merging import apply_changes
 from orch_docker.networks import INGRESS, LOCAL_NETWORKS
 from orch_docker.service_fields import SERVICE, TASK
 from orch_docker.service_to_docker import service_spec_document, with_defaults
-from orch_model.ingress.one_line import SETTINGS, set_from_text, setting_label
+from orch_model.ingress.one_line import SETTINGS, ignored_labels, set_from_text, setting_label
 from orch_model.ingress.parsing import tcp_targets
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL
@@ -71,8 +71,7 @@ def _apply_labels(body: Document, spec: ServiceSpec, stored: ServiceSpec) -> Ite
                 set_from_text(spec, setting, new or "")
         except ValueError as error:
             raise body.error("Labels", f"{setting_label(setting)}={new}: {error}") from error
-        if setting_label(setting) in spec.task.container.labels and new is None:
-            yield f"{setting_label(setting)} has no effect on a container: make it a service label (deploy.labels)"
+    yield from ignored_labels(spec)
     kept = {*map(route_name, spec.endpoint.routes)}
     for name in (name for name in map(route_name, stored.endpoint.routes) if name not in kept):
         yield f"{name} is no longer routed to this service: the label {setting_label('routes')} does not list it"

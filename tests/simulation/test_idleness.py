@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -12,7 +13,7 @@ import orch
 from orch_docker.service_to_docker import service_status_document
 from orch_manager.store.transaction import Transaction
 from orch_model.events import describe_event
-from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, ApplyStackRequest, ListTrafficRequest, RouteTraffic
+from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, ApplyStackRequest, ExecRequest, ListTrafficRequest, RouteTraffic
 from orch_proto.dispatcher_pb2 import RouteCounts, TrafficReport
 from orch_proto.objects_pb2 import Cluster as ClusterObject
 from orch_proto.objects_pb2 import Task
@@ -20,7 +21,7 @@ from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import CANARY_STAGE_WAITING
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
-from orch_rpc.errors import NotFound
+from orch_rpc.errors import FailedPrecondition, NotFound
 from simulation.cluster import service
 from simulation.test_deploy_changes import V2, Cluster, shop
 from simulation.test_events import read
@@ -384,5 +385,18 @@ def test_a_canary_of_an_idle_service() -> None:
         await request(cluster, promote=True)
         await asyncio.sleep(ASLEEP_S)
         await cluster.fall_asleep()
+
+    simulate(scenario)
+
+
+def test_exec_says_that_a_service_is_idle() -> None:
+    """The usual advice, to look at its tasks, would show nothing."""
+
+    async def scenario(cluster: Routed) -> None:
+        await cluster.fall_asleep()
+        context = mock.AsyncMock(**{"read.return_value": ExecRequest(start={"target": "shop_web"})})
+        calling_as(LOCAL, "Control/Exec")
+        with pytest.raises(FailedPrecondition, match="it is idle"):
+            await anext(cluster.manager.control.Exec(None, context))
 
     simulate(scenario)

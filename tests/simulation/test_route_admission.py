@@ -210,8 +210,9 @@ async def test_a_host_belongs_to_one_stack(world: World) -> None:
     await world.deploy(web=web("a.x.test/api"), api=web("a.x.test"))
     request = world.request(front=web("a.x.test"))
     request.prune = False
-    with pytest.raises(FailedPrecondition, match="service shop_api has that route"):
+    with pytest.raises(FailedPrecondition, match="service shop_api has that route") as refused:
         await world.call("ApplyStack", request)
+    assert "--prune" in refused.value.advice
     (removed, *_) = (await world.deploy(front=web("a.x.test"))).changes[-1].fields
     assert (removed.old_value, removed.new_value) == ("{port: 8080}", "")
     await world.cluster.remove("shop")

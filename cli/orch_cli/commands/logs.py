@@ -14,6 +14,7 @@ from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_time
 from orch_cli.output.escaping import escape, escape_except_colours, escape_line
+from orch_cli.output.services import note_idle
 from orch_docker.documents import timestamp
 from orch_proto.node_pb2 import LogLine
 from orch_support.text import is_decimal
@@ -75,12 +76,17 @@ async def _run(arguments: argparse.Namespace) -> int:
                 since_unix_ms=since,
                 until_unix_ms=until,
             )
+            is_empty = True
             async with aclosing(batches):
                 async for batch in batches:
+                    is_empty = is_empty and not batch
                     for line in batch:
                         (out if line.stream == "stdout" else err).write(line)
                     sys.stdout.flush()
                     sys.stderr.flush()
+            if is_empty and arguments.targets:
+                named = await cluster.services.list(name=arguments.targets)
+                note_idle(service for service in named if service.spec.annotations.name in arguments.targets)
     finally:
         out.end_line()
         err.end_line()

@@ -14,7 +14,7 @@ from orch_cli.errors import EXIT_OK, CliError, UsageError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters
 from orch_cli.output.listing import add_list_options, print_listing, table_lines
-from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
+from orch_cli.output.services import SERVICE_FILTERS, SERVICES, note_idle, service_rows
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_model.services.canary import awaits_promotion, has_canary
@@ -55,6 +55,7 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
             listed = await cluster.tasks.list(*filters, brief=True, service=values)
             tasks = [task for task in listed if task.service_id in identifiers]
         print_tasks(tasks, await cluster.nodes.by_id(), arguments, services=found)
+        note_idle(() if arguments.quiet else found)
         for service in () if arguments.quiet else filter(has_canary, found):
             await _compare_versions(cluster, service)
     return status

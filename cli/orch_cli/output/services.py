@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Sequence
 from typing import Final
 
+from orch_cli.errors import note
 from orch_cli.output.listing import Listing, natural_key, short_id
 from orch_cli.output.tasks import format_ports
 from orch_model.services.canary import has_canary
@@ -76,3 +77,9 @@ def service_rows(
         }
         for service in sorted(services, key=lambda item: natural_key(item.spec.annotations.name))
     ]
+
+
+def note_idle(services: Iterable[Service]) -> None:
+    """Says why idle services have neither tasks nor logs."""
+    for service in (service for service in services if service.idle_since_unix_ms):
+        note(f"{service.spec.annotations.name} is idle and has no tasks. A request to one of its routes starts it.")

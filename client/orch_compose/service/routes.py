@@ -8,7 +8,7 @@ from typing import TypeVar
 from orch_compose.project import Project
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
-from orch_model.ingress.one_line import SETTINGS, set_from_text, setting_label
+from orch_model.ingress.one_line import SETTINGS, ignored_labels, set_from_text, setting_label
 from orch_model.ingress.parsing import parse_address, parse_host, parse_path, parse_share, tcp_ports, tcp_targets
 from orch_model.ingress.rules import invalid_route_reason, unknown_port
 from orch_model.ingress.syntax import route_name
@@ -71,10 +71,10 @@ def read_canary(extension: MappingView) -> CanaryConfig | None:
 
 def read_labels(service: MappingView, spec: ServiceSpec) -> None:
     """Applies the labels that stand in for missing ``x-orch`` keys, so that one file serves both clients."""
+    for warning in ignored_labels(spec):
+        service.warn("", warning)
     for setting in SETTINGS:
         label = setting_label(setting)
-        if label in spec.task.container.labels and label not in spec.annotations.labels:
-            service.warn("labels", f"{label} has no effect on a container", "", "move it to deploy.labels")
         if label in spec.annotations.labels and not service.view("x-orch").has(setting):
             try:
                 set_from_text(spec, setting, spec.annotations.labels[label])

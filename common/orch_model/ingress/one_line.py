@@ -9,6 +9,7 @@ from typing import Final
 from orch_model.ingress.parsing import parse_address, parse_host, parse_path, parse_share
 from orch_proto.specs_pb2 import CanaryConfig, ServiceSpec
 from orch_proto.types_pb2 import Route
+from orch_support.text import did_you_mean
 from orch_support.units import parse_duration_ms
 
 #: The keys below ``x-orch``. Docker's clients do not send them, so the service label ``orch.KEY`` stands in for each.
@@ -19,6 +20,17 @@ _OFF: Final = ("", "0", "off")
 def setting_label(setting: str) -> str:
     """Returns the service label that stands in for a setting."""
     return f"orch.{setting}"
+
+
+def ignored_labels(spec: ServiceSpec) -> Iterator[str]:
+    """Yields a warning for each label that is meant to stand in for a setting, but is misplaced or misspelt."""
+    labels = spec.annotations.labels
+    for name in sorted(name for name in {*labels, *spec.task.container.labels} if name.startswith("orch.")):
+        for label in (setting_label(each) for each in SETTINGS if did_you_mean(name.removeprefix("orch."), [each])):
+            if name not in labels:
+                yield f"{name} has no effect on a container: make {label} a service label (deploy.labels)"
+            elif name != label:
+                yield f"{name} has no effect: write {label}"
 
 
 def set_from_text(spec: ServiceSpec, setting: str, text: str) -> None:

@@ -64,7 +64,7 @@ def admit_routes(
         for claim in new:
             _check_grant(reader, claim, before, what)
             if rival := after.rival(claim):
-                raise FailedPrecondition(what, *_conflict(claim, rival))
+                raise FailedPrecondition(what, *_conflict(claim, rival, request))
             if claim.route.certificate_id:
                 warnings += _check_certificate(reader, claim, before, what, request)
                 _check_same_certificate(claim, after, what)
@@ -84,11 +84,12 @@ def _owner(reader: StoreReader, spec: ServiceSpec, current: Service | None, requ
     return Owner("stack", stack) if stack else Owner("service", spec.annotations.name)
 
 
-def _conflict(claim: Claim, rival: Claim) -> tuple[str, str]:
+def _conflict(claim: Claim, rival: Claim, request: RequestContext) -> tuple[str, str]:
     """Returns the reason and the advice. Another owner and its hosts are named only if the caller may see it."""
     subject = f"cannot route {route_name(claim.route)} to service {claim.service}"
     if rival.owner == claim.owner:
-        return f"{subject}: service {rival.service} has that route", "remove one of them, or give one a path"
+        remove = f"remove {rival.service} with --prune" if request.stack else "remove one of them"
+        return f"{subject}: service {rival.service} has that route", f"{remove}, or give one a path"
     if not prefix_covers(current_call().caller.stack_prefix, rival.owner.name):
         return f"{subject}: it belongs to another stack", "choose another host, or ask an admin"
     owner = " ".join(rival.owner)

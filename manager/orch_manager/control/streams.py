@@ -27,7 +27,7 @@ from orch_model.log_cursor import LogCursor
 from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayOutput
-from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Task
+from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Service, Task
 from orch_rpc.actions import node_call_action, task_action
 from orch_rpc.authorization import current_call
 from orch_rpc.batching import log_batches
@@ -208,9 +208,10 @@ class StreamApi:
         A task that is shutting down is found only by its full ID.
         """
         what = f"cannot reach '{target}'"
-        tasks = [
-            task for task in find_target(self._store, target)[1] if task_states.should_run(task) or task.id == target
-        ]
+        service_id, tasks = find_target(self._store, target)
+        if (service := self._store.get(Service, service_id)) and service.idle_since_unix_ms:
+            raise FailedPrecondition(what, "it is idle", "a request to one of its routes starts it")
+        tasks = [task for task in tasks if task_states.should_run(task) or task.id == target]
         running = [task for task in tasks if task.status.state in (task_states.RUNNING, task_states.STARTING)]
         # A client attaches to a standalone container before it starts.
         running = running or [task for task in tasks if is_standalone(task) and task.status.state == task_states.READY]

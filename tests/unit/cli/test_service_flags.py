@@ -139,3 +139,9 @@ def test_route_flags() -> None:
     assert (len(labelled.endpoint.routes), dict(labelled.annotations.labels)) == (2, {})
     with pytest.raises(UsageError, match="port is a number"):
         built("--route a.test,port=http web")
+
+
+def test_a_label_that_is_spelt_like_the_flag_gives_a_warning() -> None:
+    """Docker's clients get the same one."""
+    (warning,) = build_spec(parse("service", "create", ["--label", "orch.route=a.test", "web"], "")[1], None)[1]
+    assert "write orch.routes" in warning

@@ -116,3 +116,27 @@ def test_the_page_edits_the_users_file_although_the_port_came_from_the_image() -
     stored = load(text).spec
     stored.services[0].endpoint.routes[0].port = 80
     assert editable_text(stored, text) == text
+
+
+@pytest.mark.parametrize(
+    ("text", "hint"),
+    [
+        ("services: {web: {image: web, deploy: {x-orch: {routes: a.test}}}}", "beside `image`"),
+        ("services: {web: {image: web}}\nx-orch: {routes: a.test}", "beside `image`"),
+        ("services: {web: {image: web, labels: {orch.routes: a.test}}}", "deploy.labels"),
+        ("services: {web: {image: web, labels: {orch.route: a.test}}}", "deploy.labels"),
+        ("services: {web: {image: web, deploy: {labels: {orch.route: a.test}}}}", "write orch.routes"),
+        ("services: {web: {image: web, deploy: {labels: {orch.idle-after: 1m}}}}", "write orch.idle_after"),
+    ],
+)
+def test_a_misplaced_or_misspelt_setting_is_not_ignored_silently(text: str, hint: str) -> None:
+    """Other extension fields and labels are."""
+    (warning,) = load(text).warnings
+    assert hint in str(warning)
+
+
+@pytest.mark.parametrize("text", ["routes: [a.test]", "deploy: {canary: {}}"])
+def test_a_key_outside_x_orch_is_sent_there(text: str) -> None:
+    """The usual advice for an unknown key is to remove it."""
+    (problem,) = service_problems(text)
+    assert "move it to the service's x-orch" in problem
