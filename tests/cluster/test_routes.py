@@ -191,6 +191,7 @@ def test_a_canary_gets_its_share_and_its_errors_are_counted_apart(lab: Lab) -> N
 
     compared = f"{counts[500]} (100.0%)"
     wait_for(lambda: compared in lab.playground.orch("service", "ps", "canary_web").stderr, "the canary's errors")
+    assert compared in lab.playground.orch("status", "canary").stdout
 
     lab.playground.orch("service", "rollback", "canary_web")
     assert {site.post().status for site in sites * 20} == {200}

@@ -347,6 +347,29 @@ def test_a_canary_with_a_host_port(replicas: int, mode: str) -> None:
     run(scenario())
 
 
+def test_a_crash_of_another_service_does_not_fail_a_waiting_release() -> None:
+    """A canary may wait for days, and the services that had succeeded are no longer on trial."""
+
+    def with_neighbour(number: int) -> StackSpec:
+        spec = version(number)
+        spec.services.append(service("db", 1))
+        spec.services[-1].task.restart.delay_ms = 5000
+        return spec
+
+    async def scenario() -> None:
+        async with deployed(with_neighbour(1), with_neighbour(2)) as cluster:
+            (task,) = cluster.store.find(Task, service_id=cluster.store.find(Service, name="shop_db")[0].id)
+            agent = next(agent for agent in cluster.agents if agent.node_id == task.node_id)
+            agent._set_status(agent._local[task.id], types.TASK_STATE_FAILED)
+            for _ in range(60):
+                await asyncio.sleep(0.5)
+                assert outcome(cluster) == objects.RELEASE_OUTCOME_CANARY
+            await request(cluster, promote=True)
+            assert outcome(cluster) == objects.RELEASE_OUTCOME_SUCCEEDED
+
+    run(scenario())
+
+
 def test_a_volume_gets_no_second_writer() -> None:
     """Canaries take over slots instead of doubling them, and a single replica is refused."""
 

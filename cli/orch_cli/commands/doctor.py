@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import Final
@@ -18,9 +19,9 @@ from orch_cli.output.datastore import endpoint_lines, members_summary
 from orch_cli.output.listing import natural_key
 from orch_cli.output.objects import to_json
 from orch_cli.output.units import format_time
-from orch_model.ingress.listing import service_routes
+from orch_model.ingress.listing import ServiceRoute, service_routes
 from orch_model.status.route_problems import route_problems
-from orch_proto.control_pb2 import ClusterInfoResponse
+from orch_proto.control_pb2 import ClusterInfoResponse, RouteTraffic, Traffic
 from orch_support.text import counted
 
 
@@ -53,7 +54,7 @@ async def _run(arguments: argparse.Namespace, *, etcd: bool, network: bool, rout
         if network:
             await _add_network(report, cluster)
         if routes:
-            _add_routes(report, await cluster.cluster.snapshot())
+            _add_routes(report, await cluster.cluster.snapshot(), await cluster.routes.traffic())
     problems = sum(not finding.note for finding in report.findings)
     if arguments.format == "json":
         document = {"ok": not problems, **report.document, "findings": [asdict(each) for each in report.findings]}
@@ -87,11 +88,23 @@ async def _add_network(report: _Report, cluster: orch.Client) -> None:
     report.document |= {"nodes": names, "ways": paths}
 
 
-def _add_routes(report: _Report, snapshot: orch.Snapshot) -> None:
+def _add_routes(report: _Report, snapshot: orch.Snapshot, traffic: list[RouteTraffic]) -> None:
     problems = [each for each in route_problems(snapshot) if not each.caused_by]
     report.findings += [Finding("routes", (each.name,), each.summary, each.cause, each.advice) for each in problems]
     if routes := service_routes(snapshot.services.values()):
+        report.findings += failing_routes(routes, traffic)
         report.examined.append(f"{counted(len(routes), 'route')} checked")
+
+
+def failing_routes(routes: list[ServiceRoute], traffic: list[RouteTraffic]) -> Iterator[Finding]:
+    """Yields a finding for each route whose requests have all failed, or all its recent ones."""
+    totals = {(each.host, each.path): each.total for each in traffic}
+    for each in routes:
+        total = totals.get((each.route.host, each.route.path), Traffic())
+        if 0 < total.requests <= total.errors or 0 < total.requests_per_second <= total.errors_per_second:
+            name = each.service.spec.annotations.name
+            advice = f"check that it listens on {each.target}, and not only on 127.0.0.1; see orch logs {name}"
+            yield Finding("routes", (name,), f"the last requests to {each.name} failed", "", advice)
 
 
 def _print_text(report: _Report, problems: int) -> None:

@@ -13,7 +13,8 @@ from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_OK, CliError, UsageError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters
-from orch_cli.output.listing import add_list_options, print_listing, table_lines
+from orch_cli.output.listing import add_list_options, print_listing
+from orch_cli.output.routes import canary_table
 from orch_cli.output.services import SERVICE_FILTERS, SERVICES, note_idle, service_rows
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.waiting import Waiter, add_wait_options
@@ -57,25 +58,12 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
         print_tasks(tasks, await cluster.nodes.by_id(), arguments, services=found)
         note_idle(() if arguments.quiet else found)
         for service in () if arguments.quiet else filter(has_canary, found):
-            await _compare_versions(cluster, service)
+            if table := await canary_table(cluster, service):
+                canary = service.spec.canary
+                share = f", set to {canary.traffic * 100:g}% of the requests" * canary.HasField("traffic")
+                sys.stdout.flush()
+                note("\n".join([f"\n{service.spec.annotations.name} has a canary{share}:", *table]))
     return status
-
-
-async def _compare_versions(cluster: orch.Client, service: Service) -> None:
-    """Shows the requests and errors of a service's canary beside those of its stable version."""
-    if not service.spec.endpoint.routes:
-        return
-    routes = await cluster.routes.traffic(service.id)
-    share = f", set to {service.spec.canary.traffic * 100:g}% of the requests" * service.spec.canary.HasField("traffic")
-    rows = []
-    for name, version in (("canary", service.spec_version), ("stable", service.previous_spec_version)):
-        counts = [route.versions[version] for route in routes if version in route.versions]
-        requests, errors = sum(each.requests for each in counts), sum(each.errors for each in counts)
-        rate = sum(each.requests_per_second for each in counts)
-        rows.append([name, str(requests), f"{rate:.1f}", f"{errors} ({errors / max(1, requests):.1%})"])
-    sys.stdout.flush()
-    table = table_lines(["VERSION", "REQUESTS", "PER SECOND", "ERRORS"], rows)
-    note("\n".join([f"\n{service.spec.annotations.name} has a canary{share}:", *table]))
 
 
 # ---- scale -------------------------------------------------------------------------------------------

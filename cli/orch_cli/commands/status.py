@@ -14,6 +14,7 @@ from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, note
 from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import escape_line, strip_sequences
+from orch_cli.output.routes import canary_table
 from orch_cli.output.units import format_time
 from orch_model.enums import enum_word
 from orch_model.services.canary import awaits_promotion, next_steps
@@ -43,6 +44,11 @@ async def _run_status(arguments: argparse.Namespace) -> int:
         async with connect(arguments) as cluster:
             snapshot = await cluster.cluster.snapshot()
             problems = await cluster.cluster.status(arguments.stack, snapshot=snapshot)
+            tables = {
+                each.spec.annotations.name: await canary_table(cluster, each)
+                for each in snapshot.services.values()
+                if awaits_promotion(each) and arguments.stack in ("", snapshot.stack_name(each))
+            }
     except orch.OrchError as error:
         if arguments.format == "json":
             print(json.dumps({"status": _STATUSES[_UNKNOWN], "error": str(error), "problems": []}))
@@ -51,8 +57,7 @@ async def _run_status(arguments: argparse.Namespace) -> int:
             note(error.advice)
         return _UNKNOWN
     status = max((int(each.severity) for each in problems), default=0)
-    services = (each for each in snapshot.services.values() if arguments.stack in ("", snapshot.stack_name(each)))
-    canaries = sorted(service.spec.annotations.name for service in services if awaits_promotion(service))
+    canaries = sorted(tables)
     if arguments.format == "json":
         document = {"status": _STATUSES[status], "problems": [*map(_as_json, problems)]}
         print(json.dumps(document | ({"awaiting_promotion": canaries} if canaries else {}), ensure_ascii=False))
@@ -65,7 +70,7 @@ async def _run_status(arguments: argparse.Namespace) -> int:
     else:
         print(f"All is well{f' with {arguments.stack}' if arguments.stack else ''}.")
     for name in canaries:
-        print(f"\nThe canary of {name} awaits promotion: {next_steps(name)}.")
+        print(f"\nThe canary of {name} awaits promotion: {next_steps(name)}.", *tables[name], sep="\n")
     return status
 
 

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 
 import orch
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_TIMEOUT, format_error, note, warn
+from orch_cli.output.listing import table_lines
 from orch_proto.defaults import HTTP_PORT, HTTPS_PORT
-from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL
+from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, Service
 
 
 def url_lines(report: orch.RouteReport, stack: str, *, is_playground: bool, is_forwarded: bool) -> Iterator[str]:
@@ -53,3 +54,17 @@ def explain_routes(report: orch.RouteReport) -> int:
     if status:
         note("The services are running. `orch route ls` shows the state of their routes.")
     return status
+
+
+async def canary_table(cluster: orch.Client, service: Service) -> list[str]:
+    """Returns the requests and errors of a service's canary beside those of its stable version, if it has routes."""
+    if not service.spec.endpoint.routes:
+        return []
+    routes = await cluster.routes.traffic(service.id)
+    rows = []
+    for name, version in (("canary", service.spec_version), ("stable", service.previous_spec_version)):
+        counts = [route.versions[version] for route in routes if version in route.versions]
+        requests, errors = sum(each.requests for each in counts), sum(each.errors for each in counts)
+        rate = sum(each.requests_per_second for each in counts)
+        rows.append([name, str(requests), f"{rate:.1f}", f"{errors} ({errors / max(1, requests):.1%})"])
+    return [*table_lines(["VERSION", "REQUESTS", "PER SECOND", "ERRORS"], rows)]

@@ -23,7 +23,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetLimits,
     SetPlacement,
 )
-from orch_manager.control_loops.orchestrator.stack_outcomes import is_open, set_outcome
+from orch_manager.control_loops.orchestrator.stack_outcomes import is_on_trial, set_outcome
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt
 from orch_manager.state.quotas import has_memory_quota
@@ -158,7 +158,7 @@ class Orchestrator:
     def _reconcile_and_judge(self, transaction: Transaction, service: Service) -> None:
         self._reconcile(transaction, service)
         # A crash still counts while the other services of the same deploy are on their way.
-        is_over = service.outcome == RELEASE_OUTCOME_SUCCEEDED and not is_open(transaction, service.stack_id)
+        is_over = service.outcome == RELEASE_OUTCOME_SUCCEEDED and not is_on_trial(transaction, service.stack_id)
         if (is_over and service.has_run) or service.pending_delete or is_standalone(service):
             return
         context, timers = self._context(transaction, service.id), Decisions()

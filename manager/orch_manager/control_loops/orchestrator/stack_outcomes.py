@@ -51,7 +51,7 @@ class StackOutcomeRecorder:
             if not transaction.has_room():
                 break
             del self._dirty[stack_id]
-            if is_open(transaction, stack_id) and (stack := transaction.get(Stack, stack_id)):
+            if (stack := transaction.get(Stack, stack_id)) and stack.current.outcome not in _FINAL:
                 attempt(stack, _record, transaction, stack)
         return None
 
@@ -62,10 +62,10 @@ def _record(transaction: Transaction, stack: Stack) -> None:
     set_outcome(transaction, stack, min(found, key=_WORST_FIRST.index, default=objects.RELEASE_OUTCOME_SUCCEEDED))
 
 
-def is_open(reader: StoreReader, stack_id: str) -> bool:
-    """Returns whether the outcome of a stack's current version can still change."""
+def is_on_trial(reader: StoreReader, stack_id: str) -> bool:
+    """Returns whether a crash of any service fails a stack's current version. Not while a canary waits."""
     stack = reader.get(Stack, stack_id)
-    return stack is not None and stack.current.outcome not in _FINAL
+    return stack is not None and stack.current.outcome not in (*_FINAL, objects.RELEASE_OUTCOME_CANARY)
 
 
 def set_outcome(transaction: Transaction, stack: Stack, outcome: ReleaseOutcome.ValueType) -> None:
