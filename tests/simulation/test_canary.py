@@ -358,7 +358,7 @@ def test_a_crash_of_another_service_does_not_fail_a_waiting_release() -> None:
 
     async def scenario() -> None:
         async with deployed(with_neighbour(1), with_neighbour(2)) as cluster:
-            (task,) = cluster.store.find(Task, service_id=cluster.store.find(Service, name="shop_db")[0].id)
+            (task,) = cluster.store.find(Task, service_id=cluster.store.find(objects.Service, name="shop_db")[0].id)
             agent = next(agent for agent in cluster.agents if agent.node_id == task.node_id)
             agent._set_status(agent._local[task.id], types.TASK_STATE_FAILED)
             for _ in range(60):

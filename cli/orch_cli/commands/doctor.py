@@ -54,7 +54,8 @@ async def _run(arguments: argparse.Namespace, *, etcd: bool, network: bool, rout
         if network:
             await _add_network(report, cluster)
         if routes:
-            _add_routes(report, await cluster.cluster.snapshot(), await cluster.routes.traffic())
+            snapshot = await cluster.cluster.snapshot()
+            _add_routes(report, snapshot, await cluster.routes.traffic() if network else [])
     problems = sum(not finding.note for finding in report.findings)
     if arguments.format == "json":
         document = {"ok": not problems, **report.document, "findings": [asdict(each) for each in report.findings]}

@@ -45,7 +45,7 @@ async def _run_status(arguments: argparse.Namespace) -> int:
             snapshot = await cluster.cluster.snapshot()
             problems = await cluster.cluster.status(arguments.stack, snapshot=snapshot)
             tables = {
-                each.spec.annotations.name: await canary_table(cluster, each)
+                each.spec.annotations.name: [] if snapshot.info.no_leader_for_ms else await canary_table(cluster, each)
                 for each in snapshot.services.values()
                 if awaits_promotion(each) and arguments.stack in ("", snapshot.stack_name(each))
             }

@@ -9,7 +9,9 @@ import pytest
 
 from orch import ClusterProblem, Severity
 from orch_cli.commands.status import print_problems
-from orch_proto.control_pb2 import ClusterInfoResponse
+from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse
+from orch_proto.objects_pb2 import Service
+from orch_proto.types_pb2 import CANARY_STAGE_WAITING, OBJECT_KIND_SERVICE, UPDATE_STATE_UPDATING
 from orch_rpc.errors import FailedPrecondition
 from unit.cli.fake_control import FakeControl, orch, serving
 
@@ -55,5 +57,27 @@ def test_the_status_needs_no_leader(tmp_path: Path) -> None:
         async with serving(tmp_path, Leaderless()) as host:
             result = await orch("--host", host, "status")
         assert (result.status, "has no leader" in result.out) == (2, True)
+
+    asyncio.run(scenario())
+
+
+def test_a_canary_is_mentioned_without_a_leader(tmp_path: Path) -> None:
+    """Only a leader knows its requests."""
+
+    class Leaderless(FakeControl):
+        async def ClusterInfo(self, *_: Any) -> Any:  # noqa: N802 -- gRPC's name
+            return ClusterInfoResponse(no_leader_for_ms=60_000, raft_index=1)
+
+        async def Events(self, *_: Any) -> Any:  # noqa: N802 -- gRPC's name
+            yield ClusterEvent()
+
+    async def scenario() -> None:
+        waiting = {"canary": CANARY_STAGE_WAITING, "state": UPDATE_STATE_UPDATING}
+        manager, canary = Leaderless(), Service(id="web", update_status=waiting)
+        canary.spec.endpoint.routes.add(host="a.test", port=80)
+        manager.put(OBJECT_KIND_SERVICE, canary)
+        async with serving(tmp_path, manager) as host:
+            result = await orch("--host", host, "status")
+        assert (result.status, "awaits promotion" in result.out) == (2, True)
 
     asyncio.run(scenario())
