@@ -37,7 +37,7 @@ class Attacker:
     def orch(self, *args: str) -> Result:
         env = {"XDG_CONFIG_HOME": str(self.folder), "ORCH_HOST": "eve"}
         result = self.lab.playground.orch(*args, ok=False, env=env)
-        print(args[0], result.status, result.stderr.strip())
+        print(args[0], result.status, result.stderr.strip())  # `-s` shows the refusals
         return result
 
     def deploy(self, web: object, **sections: object) -> Result:

@@ -110,15 +110,23 @@ async def test_held_requests_and_websockets_are_reported(rig: Rig) -> None:
 async def test_the_access_log(rig: Rig) -> None:
     """It has no query strings, cannot be forged, and does not outgrow two files."""
     path = rig.directory.with_name("access.log")
+
+    def logged() -> str:
+        try:
+            return path.read_text()
+        except FileNotFoundError:  # it is being rotated
+            return ""
+
     access_log = AccessLog(path, lambda: rig.assigned, file_bytes=1500)
     rig.ingress.observers.on_access = access_log.add
     writer = asyncio.create_task(access_log.run())
     rig.assigned.ingress = dispatcher.AssignedIngress(access_log=True)
     await rig.assign("web", SHOP, tasks=["t1"], name="shop_web")
     await rig.ask('shop.test/a"},{"b\\%0a?token=secret')
-    await rig.ask("shop.test/", {"Host": 'x" \x1b[2J \x9b'})
+    await rig.ask("shop.test/", {"Host": 'x" \x1b[2J \x9b'})  # HAProxy 3.0 neither parses nor logs this
     assert (await rig.ask("shop.test/\x1b[2J")).status == 400  # not HTTP, and not logged
-    await until(lambda: path.exists() and path.read_text().count("\n") == 2)
+    await rig.ask("shop.test/", {"Host": "x_y"})
+    await until(lambda: '"status": 200' in logged() and '"status": 400' in logged())
     assert all(line.isascii() and line.isprintable() for line in path.read_text().split("\n"))
     records = sorted(map(json.loads, path.read_text().splitlines()), key=lambda record: record["status"])
     first = next(record for record in records if record["path"].startswith("/a"))
@@ -135,7 +143,7 @@ async def test_the_access_log(rig: Rig) -> None:
     assert (records[-1]["status"], records[-1]["service"], path.stat().st_mode & 0o777) == (400, "", 0o600)
     for number in range(4):
         await rig.ask(f"shop.test/{str(number) * 700}")
-        await until(lambda text=str(number) * 700: path.exists() and text in path.read_text())
+        await until(lambda text=str(number) * 700: text in logged())
     assert [each.stat().st_size <= 1500 for each in path.parent.glob("access.log*")] == [True, True]
     writer.cancel()
 
