@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import struct
 from collections.abc import Callable, Sequence
@@ -26,16 +27,21 @@ class RuntimeApi:
         self._reader = reader
         self._writer = writer
         credentials = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+        pid, self._listener_id, _ = struct.unpack("3i", credentials)
         #: HAProxy's master process. This comes from the kernel, because root sends signals to it.
-        self.pid: int = struct.unpack("3i", credentials)[0]
+        self.pid: int = pid
 
     @classmethod
     async def connect(cls, path: Path) -> RuntimeApi | None:
         """Returns a connection, or None if HAProxy is not running."""
         try:
-            return cls(path, *await asyncio.open_unix_connection(path, limit=_MAX_ANSWER_BYTES))
+            api = cls(path, *await asyncio.open_unix_connection(path, limit=_MAX_ANSWER_BYTES))
         except OSError:
             return None
+        if api._listener_id == os.geteuid():
+            return api
+        api.close()  # HAProxy has listened on the launcher's socket again, and so has chosen `pid`
+        return None
 
     async def ask(self, command: str) -> str:
         """Returns the answer to a command. The first must be ``prompt``, which keeps the connection open.

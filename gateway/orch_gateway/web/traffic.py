@@ -25,12 +25,14 @@ def _versions(snapshot: Snapshot, route: RouteTraffic) -> list[Json]:
     """Returns the versions that have requests now or tasks that run, newest first."""
     service, tasks = snapshot.services[route.service_id], snapshot.tasks_by_service[route.service_id]
     tags = {task.spec_version: image_tag(task.spec.container.image) for task in tasks}
+    if len(set(tags.values())) == 1:  # they would not tell the versions apart
+        tags.clear()
     live = {task.spec_version for task in tasks if is_on_node(task)}
     newest = "canary" if has_canary(service) else "current"
     return [
         {
             "number": number,
-            "name": f"{newest if number == service.spec_version else 'earlier'} version {tags.get(number, '')}",
+            "name": f"{newest if number == service.spec_version else 'earlier'} version {tags.get(number, '')}".strip(),
             **_counts(traffic),
         }
         for number, traffic in sorted(route.versions.items(), reverse=True)

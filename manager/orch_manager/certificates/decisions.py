@@ -110,6 +110,8 @@ def _forget_the_past(record: AcmeRecord, now_ms: int) -> None:
     for times in (record.failed_unix_ms, record.unfinished_unix_ms):  # `min` undoes a step of the clock
         if (recent := [min(each, now_ms) for each in times if now_ms - each < _VALIDATION_WINDOW_MS]) != times:
             times[:] = recent
+    if max(record.retry_unix_ms, record.hold_unix_ms) > now_ms + _LONGEST_HOLD_MS:  # the clock was ahead
+        record.retry_unix_ms = record.hold_unix_ms = 0
 
 
 def _plan_order(item: HostCertificate, status: CertificateStatus, wanted: Wanted, now_ms: int) -> None:

@@ -111,3 +111,9 @@ def test_valid_settings_are_accepted() -> None:
         constraints=["node.labels.edge==true"],
     )
     assert not list(cluster_problems(ClusterSpec(ingress=config)))
+
+
+def test_a_clock_that_was_far_ahead_does_not_block_orders() -> None:
+    item = HostCertificate(id=HOST)
+    attempt(item, WRONG_DNS, NOW_MS + 1000 * HOUR_MS)
+    assert settle(item).status.next_attempt_unix_ms == NOW_MS
