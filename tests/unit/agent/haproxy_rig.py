@@ -175,7 +175,7 @@ class Rig:
                 size = len(await reader.readexactly(int(headers.get("content-length", 0))))
                 if "upgrade" in headers:
                     writer.write(b"HTTP/1.1 101 OK\r\nConnection: upgrade\r\nUpgrade: websocket\r\n")
-                    writer.write(b"Sec-WebSocket-Accept: x\r\n\r\n")
+                    writer.write(f"Asked-For: {headers['upgrade']}\r\nSec-WebSocket-Accept: x\r\n\r\n".encode())
                     while True:
                         writer.write(await reader.readexactly(1))
                 if words[1] == "/events":

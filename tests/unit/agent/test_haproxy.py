@@ -453,6 +453,8 @@ async def test_no_spelling_of_a_header_forges_the_client(rig: Rig) -> None:
         seen = (await rig.ask("shop.test/", headers)).seen["headers"]
         assert seen | {"connection": ""} == plain | {"connection": ""}
         assert "forwarded" not in seen.get("connection", "").lower()
+    answer = await rig.ask("shop.test/", {"Connection": "upgrade", "Upgrade": "foo, H2C"})
+    assert answer.headers.get("asked-for") in (None, "foo")  # HAProxy 3.0 removes only that protocol
 
 
 @with_rig(crowd=6)
