@@ -254,7 +254,8 @@ class Rig:
             await self.process.wait()
         self.release.set()
         for writer in self._writers:
-            writer.transport.abort()
+            with suppress(AttributeError):  # from Python 3.11.2, for a TLS connection that has already ended
+                writer.transport.abort()
         for server in self._servers.values():
             server.close()
         await asyncio.sleep(0)
