@@ -40,7 +40,8 @@ def trio(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Pla
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("faults", ["some", pytest.param("all", marks=pytest.mark.long)])
+@pytest.mark.parametrize("faults", ["some", "all"])
+@pytest.mark.long
 def test_histories_under_faults_are_linearizable(trio: Playground, tmp_path: Path, faults: str) -> None:
     """Reads and writes are linearizable while managers are killed, frozen, powered off and partitioned."""
     nemesis, history = Nemesis(trio, random.Random("faults")), History()

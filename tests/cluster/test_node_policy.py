@@ -17,6 +17,7 @@ services:
 """
 
 
+@pytest.mark.long
 def test_one_read_only_rule_serves_monitoring(playground: Playground) -> None:
     """The rule applies without a restart. Every submount is read-only, and orch's own files are hidden."""
     stack = STACK % '"/:/host/root:ro,rslave", "/proc:/host/proc:ro", "/sys:/host/sys:ro"'

@@ -93,6 +93,7 @@ def web(trio: Playground, talker: str, tmp_path: Path) -> Iterator[Playground]:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_a_node_drains_before_it_shuts_down(web: Playground, tmp_path: Path) -> None:
     """No request is lost, tasks get their stop signal and grace period, and replacements start without any delay.
 

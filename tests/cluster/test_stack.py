@@ -121,6 +121,7 @@ def test_logs_hold_both_streams_of_all_replicas(clean: Playground) -> None:
     wait_for(complete, "six lines")
 
 
+@pytest.mark.long
 def test_large_logs_are_complete(clean: Playground) -> None:
     """Every line of every replica is shown, each time."""
     clean.deploy("big", sleeper(replicas=4, script=f"seq 1 3000; {QUICK_STOP}"))

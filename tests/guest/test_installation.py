@@ -36,6 +36,7 @@ services:
     init: true
     command: [httpd, -f, -p, "80", -h, /]
     ports: ["8080:80"]
+    x-orch: {routes: [site.test]}
     deploy: {mode: global, resources: {limits: {memory: 64M}}}
 """
 PRIVILEGED = """\
@@ -115,6 +116,8 @@ def join_behind_firewall(manager: Host, worker: Host) -> None:
 def check_sandbox(manager: Host, worker: Host) -> None:
     """The daemon is confined, but a privileged container is as unconfined as root on the host."""
     worker.run(f"systemd-analyze security --threshold={MAX_EXPOSURE} orchd")
+    assert set(worker.run("ps -C haproxy -o user:20=").split()) == {"orch-proxy"}
+    assert worker.run("systemctl is-enabled haproxy", check=False).strip() == "disabled"
     manager.write("admin.yml", PRIVILEGED)
     manager.run("orch deploy --grant --name admin admin.yml")
     status = 'grep -E "^(CapBnd|NoNewPrivs|Seccomp):" /proc/self/status'
@@ -200,10 +203,11 @@ def _wait_for_site(*hosts: Host) -> None:
     def serves(host: Host) -> bool:
         # Several connections, so that the balancer also picks the other host's task.
         curl = ["curl", "--silent", "--noproxy", "*", "--max-time", "10", *[f"http://{host.address}:8080/"] * 6]
+        curl += ["--insecure", "--resolve", f"site.test:443:{host.address}", *["https://site.test/"] * 2]
         pages = subprocess.run(["nsenter", f"--net={host.namespace}", *curl], capture_output=True, check=False).stdout
-        return pages == b"hello\n" * 6
+        return pages == b"hello\n" * 8
 
     for host in hosts:
         host.run("until pgrep httpd; do sleep 1; done", timeout_s=LIMIT_S)
     _wait_for_nodes(hosts[0], *["Ready"] * len(hosts))
-    wait_for(lambda: all(map(serves, hosts)), "the published port answers on every host", LIMIT_S)
+    wait_for(lambda: all(map(serves, hosts)), "the published port and the route answer on every host", LIMIT_S)

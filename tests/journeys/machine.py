@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import itertools
 import os
@@ -17,7 +16,6 @@ from pathlib import Path
 
 import pytest
 
-import orch
 from cluster.playground_driver import wait_for
 from gateway.clients import CACHE
 from journeys.pages import ROOT, Page, Step
@@ -86,23 +84,6 @@ class Machine:
                 yield shell
             finally:
                 os.killpg(process.pid, signal.SIGKILL)
-
-    def reset(self) -> None:
-        """Removes what a page has created in the playground's cluster, except images."""
-
-        async def remove_all() -> None:
-            async with orch.connect(f"unix:///proc/{self.pid}/root/run/orch/manager.sock") as cluster:
-                stacks = [stack.spec.annotations.name for stack in await cluster.stacks.list()]
-                await asyncio.gather(*map(cluster.stacks.remove, stacks))
-                for objects in (cluster.services, cluster.secrets, cluster.configs):
-                    for item in await objects.list():
-                        await objects.remove(item.id)
-                await cluster.networks.prune()
-                await cluster.volumes.prune(named=True)
-                for node in await cluster.nodes.list():
-                    await cluster.nodes.activate(node.id)
-
-        asyncio.run(remove_all())
 
 
 @contextlib.contextmanager

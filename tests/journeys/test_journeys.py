@@ -4,33 +4,26 @@ from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from gateway.clients import installed_client
-from journeys.machine import OFFICIAL_IMAGES, Machine, running_machine
-from journeys.pages import DEFAULT_PLAYGROUND, ROOT, all_pages, page_name, read_page
+from journeys.machine import OFFICIAL_IMAGES, running_machine
+from journeys.pages import ROOT, all_pages, page_name, read_page
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="a playground needs root")]
 
 PAGES = {page_name(path): path for path in all_pages()}
-#: The pages of the default run. They share a playground, unless they ask for a particular one.
-SHORT = {"README", "volumes"}
-
-
-@pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Machine]:
-    with running_machine(DEFAULT_PLAYGROUND, tmp_path_factory.mktemp("shared"), Path(busybox)) as machine:
-        yield machine
+#: The pages of the default run.
+SHORT = {"README"}
 
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[] if name in SHORT else pytest.mark.long) for name in PAGES]
 )
-def test_journey(name: str, tmp_path: Path, busybox: str, request: pytest.FixtureRequest) -> None:
+def test_journey(name: str, tmp_path: Path, busybox: str) -> None:
     """Each command has the exit status and the output that the page shows or states."""
     page = read_page(PAGES[name])
     if not page.steps:
@@ -41,10 +34,5 @@ def test_journey(name: str, tmp_path: Path, busybox: str, request: pytest.Fixtur
         subprocess.run(
             [ROOT / "tests/cluster/official_images/fetch-packages.sh", OFFICIAL_IMAGES, "debian"], check=True
         )
-    if name in SHORT and page.playground == DEFAULT_PLAYGROUND:
-        machine: Machine = request.getfixturevalue("shared")
-        request.addfinalizer(machine.reset)
+    with running_machine(page.playground, tmp_path, Path(busybox)) as machine:
         machine.follow(page, tmp_path)
-    else:
-        with running_machine(page.playground, tmp_path, Path(busybox)) as machine:
-            machine.follow(page, tmp_path)
