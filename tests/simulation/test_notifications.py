@@ -126,6 +126,7 @@ def test_retries_end(monkeypatch: pytest.MonkeyPatch) -> None:
     run(scenario())
 
 
+@pytest.mark.long
 def test_a_full_datastore_stops_the_heartbeats_but_no_message() -> None:
     async def scenario() -> None:
         async with outside_of_cluster() as outside:

@@ -104,6 +104,7 @@ def test_simulation_is_deterministic() -> None:
     assert runs[0] == runs[1]
 
 
+@pytest.mark.long
 def test_simulation_coverage() -> None:
     """The runs include elections, crashes, reads, membership changes and every cluster size."""
     worlds = _run(6000, 40, ticks=300)

@@ -111,7 +111,9 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
             finished.set_result(None)
 
 
-@pytest.fixture(scope="module", params=["bash", "zsh", "fish"])
+@pytest.fixture(
+    scope="module", params=["bash", *(pytest.param(name, marks=pytest.mark.long) for name in ("zsh", "fish"))]
+)
 def shell(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, host: str) -> Iterator[Shell]:
     name = request.param
     if shutil.which(name) is None:

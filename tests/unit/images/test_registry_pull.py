@@ -400,6 +400,7 @@ process.serve_job(socket.socket(fileno=0))
 
 
 @pytest.mark.parametrize("stop", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.long
 def test_killed_pull_resumes(tmp_path: Path, faulty: FaultyRegistry, stop: signal.Signals) -> None:
     """After a pull is killed at any of five points, the next one resumes and completes."""
     store = ImageStore(tmp_path / "images", durable=False)

@@ -27,6 +27,7 @@ async def query(node: ManagerNode, service: str) -> health_pb2.HealthCheckRespon
         return response.status
 
 
+@pytest.mark.long
 def test_control_api_is_unhealthy_without_leader(tmp_path: Path) -> None:
     """After quorum is lost, the surviving manager is SERVING but its control API is not."""
 

@@ -86,6 +86,7 @@ async def _votes(requested: ManagerNode, node: ManagerNode) -> bool:
     return any(member.node_id == node.node_id and not member.learner for member in members)
 
 
+@pytest.mark.long
 def test_survivor_recovers_the_cluster(tmp_path: Path) -> None:
     """The last of three managers recovers the cluster with its state, and the lost managers stay excluded."""
 

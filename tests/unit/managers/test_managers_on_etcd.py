@@ -44,6 +44,7 @@ async def reported_problem(node: ManagerNode) -> str:
     return "; ".join(json.loads(file.read_text()).values())
 
 
+@pytest.mark.long
 def test_a_joiner_waits_for_its_certificate_with_the_sealing_key_locked(tmp_path: Path, etcd: EtcdServer) -> None:
     """A joiner names its missing certificate and continues once it is there. Its key is never stored in clear text."""
 
@@ -181,6 +182,7 @@ def test_a_lost_sealing_key_can_be_replaced_by_a_locked_copy(tmp_path: Path, etc
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_an_outdated_state_does_not_unlock_the_sealing_key(tmp_path: Path, etcd: EtcdServer) -> None:
     """Somebody damages the record that locked the cluster, so that a restarted manager gets no further."""
 

@@ -179,6 +179,7 @@ async def _has(node: ManagerNode, names: set[str]) -> bool:
     return names <= await node.names()
 
 
+@pytest.mark.long
 def test_a_manager_that_lost_its_disk_joins_under_another_id(tmp_path: Path) -> None:
     """A manager that lost its state rejoins as the same node with a new member ID, replacing its old member."""
 

@@ -40,6 +40,7 @@ def test_any_manager_takes_writes_and_serves_reads(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_managers_without_a_quorum_count_who_is_lost(tmp_path: Path) -> None:
     """With two of four managers down, a survivor reports exactly those two as unreachable."""
 

@@ -108,6 +108,7 @@ def test_truncated_follower_log_is_consistent() -> None:
     assert len(found) > 3
 
 
+@pytest.mark.long
 def test_bit_flips_in_follower_log_are_detected() -> None:
     """A bit flip in a follower's log is reported with its file."""
     disk, path, _ = follower_segment()
