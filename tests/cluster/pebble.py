@@ -6,6 +6,7 @@ As by default, it rejects 5 % of the nonces and reuses half of the authorisation
 from __future__ import annotations
 
 import http.client
+import itertools
 import json
 import os
 import re
@@ -23,7 +24,9 @@ import pytest
 from cluster.playground_driver import Playground, wait_for
 from orch_playground import network
 
-_ACME_PORT, _MANAGEMENT_PORT, _DNS_PORT, _DNS_MANAGEMENT_PORT = 14000, 15000, 8053, 8055
+_MANAGEMENT_PORT, _DNS_PORT, _DNS_MANAGEMENT_PORT = 15000, 8053, 8055
+#: Each CA has a URL of its own. Otherwise a shared playground would keep the certificates of the one before.
+_ACME_PORTS = itertools.count(14000)
 
 
 @dataclass(frozen=True)
@@ -81,7 +84,8 @@ def running_pebble(playground: Playground, lifetime_s: int = 7200) -> Iterator[P
     layout = playground.layout
     host = replace(playground.node, address=layout.subnet[9], namespace=f"orch-{layout.name}-ca", port="ca")
     address, folder = str(host.address), Path(tempfile.mkdtemp(prefix="pebble", dir=playground.folder))
-    _write_settings(folder, address, lifetime_s)
+    port = next(_ACME_PORTS)
+    _write_settings(folder, address, port, lifetime_s)
     with ExitStack() as stack:
         stack.callback(network.remove_node, host)
         network.create_node(layout, host)
@@ -101,7 +105,7 @@ def running_pebble(playground: Playground, lifetime_s: int = 7200) -> Iterator[P
         start("pebble-challtestsrv", *unused, *ports, f"-defaultIPv4={playground.nodes[-1].address}")
         pebble = Pebble(address, folder, start("pebble", "-config=pebble.json", f"-dnsserver=127.0.0.1:{_DNS_PORT}"))
         pebble.root.write_bytes(wait_for(pebble._fetch_root, "pebble to start"))
-        directory = f"https://{address}:{_ACME_PORT}/dir"
+        directory = f"https://{address}:{port}/dir"
         playground.orch("cluster", "update", "--acme-directory", directory, "--acme-ca", str(folder / "server.pem"))
         yield pebble
         playground.orch("cluster", "update", "--acme-directory", "off", node=playground.leader())
@@ -114,10 +118,10 @@ def self_signed(certificate: Path, key: Path, name: str) -> None:
     subprocess.run([*command, *names, "-keyout", key, "-out", certificate], check=True, capture_output=True)
 
 
-def _write_settings(folder: Path, address: str, lifetime_s: int) -> None:
+def _write_settings(folder: Path, address: str, port: int, lifetime_s: int) -> None:
     self_signed(folder / "server.pem", folder / "server.key", f"IP:{address}")
     settings = {
-        "listenAddress": f"{address}:{_ACME_PORT}",
+        "listenAddress": f"{address}:{port}",
         "managementListenAddress": f"{address}:{_MANAGEMENT_PORT}",
         "certificate": "server.pem",
         "privateKey": "server.key",

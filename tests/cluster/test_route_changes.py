@@ -24,9 +24,9 @@ def test_websockets_do_not_hold_up_an_update(lab: Lab, replicas: int) -> None:
     """No request fails, and the update ends long before one task's stop delay would."""
     lab.deploy("chat", web=service("chat.example.com", replicas=replicas))
     sites = lab.sites("chat.example.com")
-    with suppress(AssertionError, OSError), ExitStack() as stack:  # the WebSockets end
+    with ExitStack() as stack:
         for site in sites * replicas:
-            stack.enter_context(open_websocket(site))
+            stack.enter_context(open_websocket(site, survives=False))
         with posting(sites) as tally:
             web = service("chat.example.com", replicas=replicas, version=2)
             result = lab.deploy("chat", "--timeout", "28s", web=web, ok=False)

@@ -107,8 +107,8 @@ class Connection(http.client.HTTPConnection):
 
 
 @contextmanager
-def open_websocket(site: Site) -> Iterator[None]:
-    """Holds a WebSocket open during a block, and checks that it works before and after."""
+def open_websocket(site: Site, *, survives: bool = True) -> Iterator[None]:
+    """Holds a WebSocket open during a block, and checks that it works before and, if it `survives`, after."""
     frame = b"\x81\x82\0\0\0\0hi"
     with site.connect() as connection:
         connection.sendall(
@@ -119,8 +119,9 @@ def open_websocket(site: Site) -> Iterator[None]:
         connection.sendall(frame)
         assert connection.recv(4096) == frame
         yield
-        connection.sendall(frame)
-        assert connection.recv(4096) == frame, "the WebSocket was closed"
+        if survives:
+            connection.sendall(frame)
+            assert connection.recv(4096) == frame, "the WebSocket was closed"
 
 
 @dataclass
