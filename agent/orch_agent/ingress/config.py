@@ -16,9 +16,12 @@ ROUTES_MAP: Final = "routes.map"
 HOSTS_MAP: Final = "hosts.map"
 SETTINGS_MAP: Final = "settings.map"
 TRUSTED_MAP: Final = "trusted.map"
-#: The backends that have a stopping task. Its replacement may have to wait for it, so requests are held twice as long.
-DRAINING_MAP: Final = "draining.map"
-MAPS: Final = (SETTINGS_MAP, TRUSTED_MAP, ROUTES_MAP, HOSTS_MAP, DRAINING_MAP)
+#: The backends without an enabled server, whose requests are held. HAProxy's own count of servers will not do: it
+#: changes a moment apart from the balancer, and a request in between gets 503.
+HOLDING_MAP: Final = "holding.map"
+#: Its values. A replacement may have to wait for a draining task, so requests are then held twice as long.
+EMPTY, DRAINING = "empty", "draining"
+MAPS: Final = (SETTINGS_MAP, TRUSTED_MAP, ROUTES_MAP, HOSTS_MAP, HOLDING_MAP)
 #: Counts the open WebSockets and event streams of each ``BACKEND/SERVER``.
 STREAMS_TABLE: Final = "successor"
 #: The name of the backend, and of a server in each backend, that lead to the process that took over in a reload.
@@ -52,25 +55,25 @@ _FORWARDED: Final = "".join(
 # Holds a request until its backend has a server. It logs at the level "debug", because others also go to stderr.
 # Held requests are released 10 ms apart, because a burst would overflow a small listen queue.
 _HOLD: Final = """\
-local woken, turns = {}, {}
+local woken, turns, holding = {}, {}, Map.new("HOLDING_MAP", Map._str)
 core.register_action("hold", {"http-req"}, function(txn)
   local backend, service = txn:get_var("txn.route"):match("([^:]*):([^:]*)")
   local deadline = txn.f:date(0, "ms") + HOLD_MS
-  while txn.c:nbsrv(backend) == 0 and txn.f:date(0, "ms") < deadline and txn.sf:stopping() == "0" do
+  while holding:lookup(backend) and txn.f:date(0, "ms") < deadline and txn.sf:stopping() == "0" do
     if woken[backend] ~= core.now().sec then
       woken[backend] = core.now().sec
       core.log(core.debug, "wake " .. service)
     end
     turns[backend] = nil
     core.msleep(25)
-    if txn.c:nbsrv(backend) > 0 then
+    if not holding:lookup(backend) then
       local now = txn.f:date(0, "ms")
       turns[backend] = math.max(turns[backend] or 0, now - 10) + 10
       core.msleep((turns[backend] - now) % 3000 + 1) -- HAProxy 3.0 hangs on 0
     end
   end
 end)
-"""
+""".replace("HOLDING_MAP", HOLDING_MAP)
 
 _MAIN: Final = rf"""
 global
@@ -175,9 +178,10 @@ hdr Retry-After 5 hdr Cache-Control no-store
   acl redirects var(txn.route),field(3,:) -m len 1:
   acl strips var(txn.route),field(4,:) -m len 1:
   http-request redirect prefix https://%[var(txn.host)] code 308 if !redirects {{ var(txn.proto) -m str http }}
-  http-request deny deny_status 503 if !redirects {{ be_name,nbsrv eq 0 }} {{ be_conn gt CROWD }}
-  http-request lua.hold if !redirects {{ be_name,nbsrv eq 0 }} {{ be_name,map({DRAINING_MAP}) -m found }}
-  http-request lua.hold if !redirects {{ be_name,nbsrv eq 0 }}
+  http-request set-var(txn.hold) be_name,map({HOLDING_MAP}) if !redirects
+  http-request deny deny_status 503 if {{ var(txn.hold) -m found }} {{ be_conn gt CROWD }}
+  http-request lua.hold if {{ var(txn.hold) -m str {DRAINING} }}
+  http-request lua.hold if {{ var(txn.hold) -m found }}
   http-request set-var(txn.is_passed_on) bool(1) if {{ stopping }}
   http-request allow if {{ var(txn.is_passed_on) -m found }}
   http-request set-path "%[var(txn.route),field(4,:),concat(:,txn.path),regsub('^([^:]*):\\1/?',/)]" if strips

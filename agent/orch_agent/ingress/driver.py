@@ -267,20 +267,28 @@ class Driver:
                 )
                 for each, port in reachable.items()
             }
+            backend.retiring, backend.stopping = backend.servers.keys() - servers.keys(), stopping
             # Servers are enabled before the route is added, and disabled after it is removed.
+            if route is None:
+                await self._set_route(backend, None)
+            if not (has_servers := any(server.weight for server in servers.values())):
+                await self._hold(backend)
             for server_key, server in sorted(servers.items(), key=lambda item: not item[1].weight):
                 await self._set_server(backend, server_key, server)
+            if has_servers:
+                await self._set_entry(config.HOLDING_MAP, backend.name, None)
             await self._set_route(backend, route)
-            backend.retiring, backend.stopping = backend.servers.keys() - servers.keys(), stopping
-            await self._mark_draining(backend)
             for server_key in backend.retiring:
                 await self._set_server(backend, server_key, Server(backend.servers[server_key].address))
             if backend.retiring or route is None:
                 self.retiring.add(service_id)
         return is_complete
 
-    async def _mark_draining(self, backend: Backend) -> None:
-        await self._set_entry(config.DRAINING_MAP, backend.name, "on" if backend.retiring else None)
+    async def _hold(self, backend: Backend) -> None:
+        """Makes new requests wait. Afterwards, the last server can be disabled."""
+        await self._set_entry(config.HOLDING_MAP, backend.name, config.DRAINING if backend.retiring else config.EMPTY)
+        if any(server.weight for server in backend.servers.values()):
+            await self.api.ask("show fd 0")  # waits for all threads, one of which may just have let a request through
 
     def _targets(self, service_id: str) -> dict[tuple[str, int], str]:
         """Returns the addresses of a service's servers, by task ID and port."""
@@ -334,7 +342,8 @@ class Driver:
             rows = await self.api.stat(_COLUMNS, backend.name)
             for key in list(backend.retiring):
                 await self._retire_server(backend, key, rows[backend.name, key.name])
-            await self._mark_draining(backend)
+            if backend.name in self._maps[config.HOLDING_MAP]:
+                await self._hold(backend)
             if backend.removed_at_s and not backend.servers and rows[backend.name, _ROUTE_ROW]["scur"] == "0":
                 self._report_final(backend, None, rows[backend.name, _ROUTE_ROW])
                 del backends[backend.name], self.backends[backend.name]

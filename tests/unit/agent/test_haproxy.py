@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import functools
 import os
+import re
+import shutil
 import signal
 import socket
 import ssl
@@ -548,3 +550,25 @@ async def test_failed_reload(rig: Rig) -> None:
     api.close()
     assert "unknown keyword 'damaged'" in logs.output[-1]
     assert (await rig.ask("shop.test/")).status == 200
+
+
+@pytest.mark.long
+@pytest.mark.skipif(shutil.which("h2load") is None, reason="needs h2load")
+@with_rig()
+async def test_the_only_task_is_replaced_under_load(rig: Rig) -> None:
+    """A request that arrives just as the last task goes, or the first one comes, is held or served."""
+    await rig.assign("web", SHOP, tasks=["t0"])
+    command = ["h2load", "--h1", "-c32", "-D25", f"--connect-to=127.0.0.1:{rig.options.ports[1]}"]
+    load = await asyncio.create_subprocess_exec(*command, "https://shop.test/", stdout=asyncio.subprocess.PIPE)
+    output = asyncio.create_task(load.communicate())
+    for number in range(1, 2000):
+        await until(lambda: rig.connections.total() or output.done())
+        if output.done():
+            break
+        await rig.assign("web", SHOP)
+        await until(lambda: not rig.connections.total())
+        await rig.assign("web", SHOP, tasks=[f"t{number}"])
+    summary = (await output)[0].decode()
+    print(f"{number} replacements,", *re.findall("status codes.*", summary))
+    assert re.search(r"status codes: [1-9]\d* 2xx, 0 3xx, 0 4xx, 0 5xx", summary), summary
+    assert number > 10
