@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from typing import Any
 
 import pytest
@@ -46,6 +46,10 @@ def test_old_tasks_keep_their_port(lab: Lab, canary: dict[str, Any]) -> None:
     lab.deploy("port", web=web(8080))
     with posting(lab.sites("port.example.com")) as tally:
         lab.deploy("port", web=web(9090))
+        if canary:  # the additional tasks have the stable version, and its port
+            lab.playground.orch("service", "scale", "port_web=4")
+            site = lab.sites("port.example.com")[0]
+            wait_for(lambda: len({site.post().headers["Task"] for _ in range(12)}) == 4, "responses from all tasks")
         tally.wait_for_more(30)
         lab.playground.orch("service", "rollback", "port_web")
     assert not tally.failures

@@ -20,7 +20,7 @@ class RouteEndpoint:
     network_id: str = ""
     #: Its address on that network, which only the network's router can reach.
     address: str = ""
-    #: The ports that routes lead to.
+    #: The ports that routes lead to, in the present or the previous version.
     ports: frozenset[int] = frozenset()
 
 
@@ -28,7 +28,7 @@ def route_endpoints(
     service: dispatcher.ServiceEndpoints, local_node: LocalNode, spanning: Collection[str]
 ) -> list[RouteEndpoint]:
     """Returns the reachable tasks of a routed service. `spanning` holds the networks that extend to other nodes."""
-    ports = frozenset(route.port for route in service.routes)
+    ports = frozenset((*(route.port for route in service.routes), *service.previous_ports.values()))
     return [
         RouteEndpoint(
             endpoint.task_id,

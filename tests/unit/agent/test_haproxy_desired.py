@@ -9,7 +9,8 @@ import pytest
 from orch_agent.errors import CannotServe
 from orch_agent.ingress import desired
 from orch_agent.ingress.installation import usable_version
-from orch_agent.network.route_endpoints import RouteEndpoint
+from orch_agent.network.desired_state import LocalNode
+from orch_agent.network.route_endpoints import RouteEndpoint, route_endpoints
 from orch_proto.dispatcher_pb2 import AssignedIngress, CanaryShare, ServiceEndpoints
 from orch_proto.types_pb2 import Route
 
@@ -75,3 +76,14 @@ def test_unsuitable_builds(output: str, problem: str) -> None:
     """The problem says what is wrong."""
     with pytest.raises(CannotServe, match=problem):
         usable_version(output)
+
+
+def test_each_task_may_be_reached_at_the_port_of_its_version() -> None:
+    """A stable task that starts while a canary with another port waits must get requests too."""
+    web = ServiceEndpoints(previous_spec_version=1, previous_ports={"shop.test": 8080})
+    route, on_network = web.routes.add(host="shop.test", port=9090), web.networks.add()
+    for version in (1, 2):
+        on_network.endpoints.add(task_id=f"v{version}", spec_version=version, node_id="here", takes_requests=True)
+    endpoints = route_endpoints(web, LocalNode("here"), ())
+    assert [desired.port_of(route, each, web) for each in endpoints] == [8080, 9090]
+    assert all(desired.port_of(route, each, web) in each.ports for each in endpoints)
