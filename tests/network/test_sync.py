@@ -309,14 +309,14 @@ def test_an_assignment_is_confirmed_after_the_proxy_has_it(lab: Lab, net: Networ
             applied = asyncio.create_task(agent.sync.applied())
             agent.requests += agent.sync.apply(held, AssignmentDelta(complete=True), confirm="1")
             assert await next_change() == {"web"}
-            assert [endpoint.task_id for endpoint in agent.sync.route_endpoints("web")] == ["asker"]
-            reached = await agent.sync.set_route_targets("web", [("asker", 80), ("asker", 22), ("unknown", 80)])
+            assert [endpoint.task_id for endpoint in agent.sync.routes.route_endpoints("web")] == ["asker"]
+            reached = await agent.sync.routes.set_route_targets("web", [("asker", 80), ("asker", 22), ("unknown", 80)])
             assert list(reached) == [("asker", 80)]
             await agent.expect_web(net)
             agent.web.networks[0].ClearField("endpoints")
             agent.sync.apply(held, AssignmentDelta(services={"web"}))
-            await polling.until(lambda: not agent.sync.route_endpoints("web"))
-            assert await agent.sync.set_route_targets("web", [("asker", 80)]) == reached
+            await polling.until(lambda: not agent.sync.routes.route_endpoints("web"))
+            assert await agent.sync.routes.set_route_targets("web", [("asker", 80)]) == reached
             assert not applied.done()
             replies.put_nowait(None)
             assert await applied == "1"

@@ -196,7 +196,7 @@ class Agent:
                 HaproxyOptions(find=refuse_rootless if is_rootless else find_haproxy),
             ),
             self._assigned_objects,
-            self._network,
+            self._network.routes,
         )
         self._network.on_flushed = self._ingress.apply
         self._traffic = TrafficCounter(self._ingress, self._assigned_objects)

@@ -31,7 +31,7 @@ _COLUMNS: Final = (*COUNTERS, "scur")
 
 
 class RouteNetwork(Protocol):
-    """Connects HAProxy to the tasks; see `orch_agent.network.sync.NetworkSync`."""
+    """Connects HAProxy to the tasks; see `orch_agent.network.route_endpoints.RoutedTasks`."""
 
     haproxy_user_id: int
 

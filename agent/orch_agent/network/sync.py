@@ -25,7 +25,7 @@ from orch_agent.network.desired_state import (
     spans_nodes,
 )
 from orch_agent.network.port_conflicts import addresses_at
-from orch_agent.network.route_endpoints import RouteEndpoint, route_endpoints
+from orch_agent.network.route_endpoints import RoutedTasks, route_endpoints
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_builder.containers import step_containers
 from orch_model.network.features import DIRECT_DRIVERS
@@ -90,13 +90,8 @@ class NetworkSync:
         #: the changed services that have or had routes, which may be none. It must limit its wait, but does not
         #: delay the network.
         self.on_flushed: Callable[[set[str]], Awaitable[None]] | None = None
-        #: The only user that may connect to the addresses from `set_route_targets`.
-        self.haproxy_user_id = 0
-        #: The tasks of each routed service, as far as the network process can already reach them.
-        self._route_endpoints: dict[str, list[RouteEndpoint]] = {}
-        self._services_with_targets: set[str] = set()
-        #: What `on_flushed` has not been told yet, and the assignment set that waits for it.
-        self._changed_routes: set[str] = set()
+        self.routes = RoutedTasks(link)
+        #: The assignment set that waits for `on_flushed`.
         self._flushed = ""
         self._has_flushed = asyncio.Event()
         #: Until the first full state, `on_flushed` would take the node to have no routes.
@@ -141,10 +136,10 @@ class NetworkSync:
                     by_network[network_id].append(protocol.to_json(known))
         for network_id, services in by_network.items():
             await self._send_services(network_id, services)
-        for service_id in self._route_endpoints.keys() | sent_services.keys():
+        for service_id in self.routes.endpoints.keys() | sent_services.keys():
             self._record_routes(service_id, sent_services.get(service_id))
         self._knows_routes = True
-        await self._send(protocol.OP_TARGETS_KEEP, ids=[*(self._route_endpoints.keys() | self._services_with_targets)])
+        await self._send(protocol.OP_TARGETS_KEEP, ids=[*(self.routes.endpoints.keys() | self.routes.with_targets)])
         # Update ports first: a network cannot be removed while a port refers to it.
         self._sent_ports = self._desired_ports()
         present = await self._send(protocol.OP_STATUS)
@@ -360,7 +355,7 @@ class NetworkSync:
             self._has_flushed.clear()
             confirm, self._flushed = self._flushed, ""
             if self.on_flushed is not None and self._knows_routes:
-                changed, self._changed_routes = self._changed_routes, set()
+                changed, self.routes.changed = self.routes.changed, set()
                 with FaultBoundary("routes"):
                     await self.on_flushed(changed)
             if confirm:
@@ -370,45 +365,9 @@ class NetworkSync:
     def _record_routes(self, service_id: str, service: dispatcher.ServiceEndpoints | None) -> None:
         """Records a service as it was sent to the network process, or None if it was removed."""
         if service is not None and service.routes and self._assigned_objects.ingress is not None:
-            self._route_endpoints[service_id] = route_endpoints(service, self._local_node, self._spanning())
-        elif self._route_endpoints.pop(service_id, None) is None:
-            return
-        self._changed_routes.add(service_id)
-
-    def route_endpoints(self, service_id: str) -> list[RouteEndpoint]:
-        """Returns the tasks of a service to which this node can send new requests."""
-        return self._route_endpoints.get(service_id, [])
-
-    async def set_route_targets(
-        self, service_id: str, targets: Collection[tuple[str, int]]
-    ) -> dict[tuple[str, int], str]:
-        """Replaces the (task ID, port) pairs of a service that HAProxy's user can connect to.
-
-        A target keeps its address while it is in the set, also after its task has left `route_endpoints`, and across
-        restarts of the agent and the network process.
-
-        Returns:
-            The address of each target, as ``IPV4:PORT`` or ``[IPV6]:PORT``. A new target is left out if its task is
-            not in `route_endpoints` with that port, or if this node could not create the task's network.
-
-        Raises:
-            LinkLost: the network process does not respond. `on_flushed` is called when it is back.
-            LinkRefused: the node has too many targets.
-        """
-        places = {
-            (each.task_id, port): (each.network_id, each.address)
-            for each in self.route_endpoints(service_id)
-            for port in each.ports  # a compromised HAProxy may claim to have servers on others
-        }
-        wanted = list(dict.fromkeys(targets))
-        (self._services_with_targets.add if wanted else self._services_with_targets.discard)(service_id)
-        fields = {
-            "service_id": service_id,
-            "user_id": self.haproxy_user_id,
-            "targets": [protocol.to_json(protocol.RouteTarget(*each, *places.get(each, ()))) for each in wanted],
-        }
-        addresses = (await self._link.call(protocol.OP_TARGETS_SET, fields))["addresses"]
-        return {target: address for target, address in zip(wanted, addresses, strict=True) if address}
+            self.routes.record(service_id, route_endpoints(service, self._local_node, self._spanning()))
+        else:
+            self.routes.record(service_id, None)
 
     async def reconcile(self) -> None:
         """Sends the complete state periodically, until cancelled.
@@ -527,7 +486,7 @@ class NetworkSync:
     @property
     def is_forwarding(self) -> bool:
         """Whether this node has published ports or serves routes."""
-        return bool(self._sent_ports or self._route_endpoints)
+        return bool(self._sent_ports or self.routes.endpoints)
 
     def published(self) -> list[protocol.PublishedPort]:
         """Returns the ports sent to the network process, with the host addresses that were originally requested."""
