@@ -1,0 +1,207 @@
+"""A node of `many_nodes.py`: it speaks the agent's protocol, but runs no containers."""
+
+# ruff: noqa: ANN001
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import grpc.aio
+
+from bench.probed_manager import PATIENCE
+from orch_agent.assignments import Assignments
+from orch_model.compatibility import AGENT_PROTOCOL_VERSION
+from orch_proto import defaults
+from orch_proto import dispatcher_pb2 as wire
+from orch_proto import objects_pb2 as objects
+from orch_proto import types_pb2 as types
+from orch_proto.node_pb2 import NodeCallResult
+from orch_rpc import tls
+from orch_rpc.identity import Identity
+from orch_support.clock import now_unix_ms
+
+if TYPE_CHECKING:
+    from bench.many_nodes import Bench
+
+PREPARING, READY, RUNNING, SHUTDOWN, FAILED = 320, 384, 512, 640, 704
+
+
+class Node:
+    """One node's side of the protocol."""
+
+    def __init__(self, bench: Bench, number: int, identity: Identity) -> None:
+        self.bench, self.id, self.identity = bench, identity.name, identity
+        self.description = objects.NodeDescription(
+            hostname=f"host-{number}",
+            platform=types.Platform(os="linux", architecture="amd64"),
+            resources=types.Resources(nano_cpus=64_000_000_000, memory_bytes=256 << 30),
+            engine=objects.EngineDescription(protocol_version=AGENT_PROTOCOL_VERSION),
+            data_path_address=f"198.18.{number // 250}.{number % 250 + 1}",  # only a label: nothing is sent to it
+        )
+        self.witness: Assignments | None = None
+        #: For each task: its service name, slot, spec version, desired state and own state.
+        self.tasks: dict[str, list] = {}
+        self.queued: dict[str, int] = {}
+        self.in_flight: dict[str, int] = {}
+        self.drained: set[str] = set()
+        self.batch, self.holds, self.is_complete, self.is_cut_off = 0, "", False, False
+        self.outgoing: asyncio.Queue[wire.AgentMessage] = asyncio.Queue()
+        self.running: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        self.running = asyncio.create_task(self.run())
+
+    async def stop(self) -> None:
+        running, self.running = self.running, None
+        if running is not None:
+            running.cancel()
+            await asyncio.wait([running])
+
+    async def run(self) -> None:
+        delay_ms = defaults.AGENT_BACKOFF_FIRST_MS
+        async with tls.manager_channel(self.bench.manager.address, self.identity) as channel:
+            attach = channel.stream_stream("/orch.v1.Dispatcher/Attach", wire.AgentMessage.SerializeToString)
+            while True:
+                await self.bench.connecting.acquire()
+                call, began, workers = attach(), time.monotonic(), []
+                try:
+                    self.bench.broken[await self.session(call, workers)] += 1
+                except TimeoutError:
+                    self.bench.broken["no answer to `open` in time"] += 1
+                except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+                    if workers and not self.is_cut_off:
+                        self.bench.broken[(await call.details())[-60:]] += 1
+                except asyncio.CancelledError:
+                    if self.running is not asyncio.current_task():
+                        raise
+                    self.bench.broken["the manager was silent"] += 1
+                finally:
+                    self.is_complete, self.queued, self.in_flight = False, self.in_flight | self.queued, {}
+                    call.cancel()
+                    for worker in workers:
+                        worker.cancel()
+                if time.monotonic() - began > defaults.AGENT_BACKOFF_LAST_MS / 1000:
+                    delay_ms = defaults.AGENT_BACKOFF_FIRST_MS
+                await asyncio.sleep(delay_ms / 1000 * random.uniform(0.5, 1))
+                delay_ms = min(2 * delay_ms, defaults.AGENT_BACKOFF_LAST_MS)
+
+    async def session(self, call, workers: list) -> str:
+        """Serves one session and returns why it ended."""
+        counts = self.bench.counts
+        opening = wire.SessionOpen(node_id=self.id, description=self.description, holds_assignments=self.holds)
+        try:
+            async with asyncio.timeout(3 * PATIENCE):  # ATTACH_WAIT_S
+                await call.write(wire.AgentMessage(open=opening))
+                data = await call.read()
+        finally:
+            self.bench.connecting.release()
+        if not data or not wire.ManagerMessage.FromString(data).HasField("opened"):
+            return "refused"
+        self.is_cut_off = False
+        self.outgoing, self.heard_s = asyncio.Queue(), time.monotonic()
+        workers += [asyncio.create_task(self.send(call)), asyncio.create_task(self.beat(call))]
+        if self.witness:
+            self.witness.reset()
+        self.flush()
+        while data := await call.read():
+            message, self.heard_s = wire.ManagerMessage.FromString(data), time.monotonic()
+            counts["messages"] += 1
+            counts["sent_bytes"] += len(data)
+            kind = message.WhichOneof("message")
+            if kind != "heartbeat":
+                self.bench.active_s = self.heard_s
+            if kind == "assignments":
+                self.assigned(message.assignments)
+            elif kind == "status_ack" and message.status_ack.batch == self.batch:
+                self.acknowledged()
+            elif kind == "traffic_drained":
+                self.drained.update(message.traffic_drained.task_ids)
+                for task_id in message.traffic_drained.task_ids:
+                    self.advance(task_id)
+            elif kind == "call":
+                result = NodeCallResult(call_id=message.call.call_id)
+                result.image_inspect.image.id = "sha256:" + "1" * 64
+                self.outgoing.put_nowait(wire.AgentMessage(call_result=result))
+            elif kind == "end":
+                return message.end.reason
+            self.flush()
+        return "closed"
+
+    async def send(self, call) -> None:
+        with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            while True:
+                await call.write(await self.outgoing.get())
+
+    async def beat(self, call) -> None:
+        period_s = defaults.HEARTBEAT_PERIOD_MS / 1000
+        await asyncio.sleep(random.uniform(0, period_s))
+        while time.monotonic() - self.heard_s < 2.5 * period_s:  # SILENT_PERIODS
+            self.outgoing.put_nowait(wire.AgentMessage(heartbeat=wire.Heartbeat(sequence=1)))
+            await asyncio.sleep(period_s * random.uniform(0.9, 1.1))
+        call.cancel()
+
+    def assigned(self, assignments: wire.AssignmentSet) -> None:
+        if self.witness:
+            self.witness.apply(assignments)
+        for change in assignments.changes:
+            if not change.assignment.HasField("task"):
+                continue
+            task = change.assignment.task
+            if change.action == wire.ASSIGNMENT_ACTION_REMOVE:
+                self.tasks.pop(task.id, None)
+                self.bench.running.pop(task.id, None)
+                continue
+            if task.id not in self.tasks:
+                self.tasks[task.id] = [task.service_name, task.slot, task.spec_version, 0, task.status.state]
+                self.bench.arrived[task.service_name, task.slot] = time.monotonic()
+            self.tasks[task.id][3] = task.desired_state
+            self.advance(task.id)
+        if not assignments.more:
+            self.is_complete, self.holds = True, assignments.results_in
+            if assignments.confirm:
+                self.outgoing.put_nowait(wire.AgentMessage(applied=wire.Applied(assignments=assignments.results_in)))
+
+    def advance(self, task_id: str) -> None:
+        """Moves a task one step towards its desired state."""
+        task = self.tasks.get(task_id)
+        if task is None or task[4] > RUNNING or task_id in self.queued or task_id in self.in_flight:
+            return
+        desired, state = task[3:]
+        if desired > RUNNING and state == RUNNING and task_id not in self.drained:
+            asyncio.get_running_loop().call_later(self.bench.stop_delay_s, self.stop_delay_over, task_id)
+            return
+        after = SHUTDOWN if desired > RUNNING else PREPARING if state < PREPARING else desired
+        if after > state:
+            self.report(task_id, after)
+
+    def stop_delay_over(self, task_id: str) -> None:
+        if task_id not in self.drained:
+            self.bench.counts["drains_timed_out"] += 1
+            self.drained.add(task_id)
+            self.advance(task_id)
+            self.flush()
+
+    def report(self, task_id: str, state: int) -> None:
+        self.tasks[task_id][4] = self.queued[task_id] = state
+
+    def flush(self) -> None:
+        if self.in_flight or not self.queued:
+            return
+        self.in_flight, self.queued, self.batch = self.queued, {}, self.batch + 1
+        batch = wire.StatusBatch(batch=self.batch)
+        for task_id, state in self.in_flight.items():
+            status = types.TaskStatus(state=state, timestamp_unix_ms=now_unix_ms(), message="reported")
+            batch.updates.add(task_id=task_id, status=status)
+        self.outgoing.put_nowait(wire.AgentMessage(statuses=batch))
+
+    def acknowledged(self) -> None:
+        done, self.in_flight = self.in_flight, {}
+        for task_id, state in done.items():
+            if state == RUNNING and task_id in self.tasks:
+                self.bench.running[task_id] = self.tasks[task_id]
+            else:
+                self.bench.running.pop(task_id, None)
+            self.advance(task_id)
