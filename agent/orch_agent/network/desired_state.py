@@ -131,7 +131,11 @@ def _addresses(endpoint: dispatcher.TaskEndpoint) -> list[str]:
 
 
 def services_on_networks(
-    service: dispatcher.ServiceEndpoints, local_node: LocalNode, spanning: Collection[str], direct: Collection[str] = ()
+    service: dispatcher.ServiceEndpoints,
+    local_node: LocalNode,
+    spanning: Collection[str],
+    direct: Collection[str] = (),
+    peers: Collection[str] = (),
 ) -> dict[str, protocol.Service]:
     """Returns a service's configuration on each of its networks, by network ID.
 
@@ -140,7 +144,9 @@ def services_on_networks(
         local_node: this node.
         spanning: the IDs of the networks that extend to other nodes.
         direct: the IDs of the networks whose tasks attach directly to host interfaces.
+        peers: the data-path addresses of all nodes.
     """
+    is_meshed = any(port.mode != types.PUBLISH_MODE_HOST for port in service.ports)
 
     def reachable(network_id: str, endpoints: Iterable[dispatcher.TaskEndpoint]) -> tuple[protocol.Endpoint, ...]:
         return tuple(
@@ -176,9 +182,9 @@ def services_on_networks(
             ),
             peers=tuple(
                 address
-                for address in service.mesh_addresses
+                for address in sorted(peers)
                 if attachment.network_id in spanning
-                and (attachment.network_id == service.ingress_network_id or attachment.carries_routes)
+                and ((is_meshed and attachment.network_id == service.ingress_network_id) or attachment.carries_routes)
                 and _is_peer_address(address, local_node)
             ),
             ports=tuple(

@@ -162,10 +162,9 @@ class NetworkSync:
     async def _send_keys(self) -> None:
         """Sends the peers' encryption keys. They must arrive before the routes that need them."""
         desired = {
-            node_key.data_path_address: node_key.key
-            for service in self._assigned_objects.services.values()
-            for node_key in service.data_path_keys
-            if node_key.data_path_address != self._local_node.data_path_address
+            address: key
+            for address, key in self._assigned_objects.peers.items()
+            if key and address != self._local_node.data_path_address
         }
         if self._local_node.key and desired != self._sent_keys:
             self._sent_keys = desired
@@ -266,7 +265,9 @@ class NetworkSync:
             network.id for network in self._assigned_objects.networks.values() if network.spec.driver in DIRECT_DRIVERS
         }
         with FaultBoundary(service.service_id):
-            return services_on_networks(service, self._local_node, self._spanning(), direct)
+            return services_on_networks(
+                service, self._local_node, self._spanning(), direct, self._assigned_objects.peers
+            )
         return {}
 
     def apply(
@@ -299,7 +300,9 @@ class NetworkSync:
             network = self._desired_network(network_id)
             if network is not None:
                 requests.append(self._start(protocol.OP_NETWORK_SET, {"network": protocol.to_json(network)}))
-        self._dirty_services |= delta.services
+        self._dirty_services |= delta.services | delta.endpoints.keys()
+        if delta.peers:
+            self._dirty_services.update(key for key, each in assigned.services.items() if each.ports or each.routes)
         if delta.ingress_changed:
             self._dirty_services.update(key for key, service in assigned.services.items() if service.routes)
         for service_id, old in delta.services_removed.items():

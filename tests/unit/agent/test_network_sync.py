@@ -59,7 +59,6 @@ def service(mode: types.PublishMode.ValueType = types.PUBLISH_MODE_INGRESS) -> d
             types.PortConfig(protocol=types.PORT_PROTOCOL_SCTP, target_port=81, published_port=8081, mode=mode),
         ],
         ingress_network_id="n1",
-        mesh_addresses=["192.0.2.1", "192.0.2.2", "192.0.2.3"],
     )
 
 
@@ -139,7 +138,7 @@ def test_task_is_resolvable_by_hostname() -> None:
 
 def test_every_remote_task_has_a_route() -> None:
     """Remote tasks are routable even when they are not load balanced, and all other nodes are peers."""
-    known = services_on_networks(service(), LOCAL_NODE, SPANNING)["n1"]
+    known = services_on_networks(service(), LOCAL_NODE, SPANNING, peers=["192.0.2.1", "192.0.2.2", "192.0.2.3"])["n1"]
     assert [(remote.address, remote.node) for remote in known.remotes] == [
         ("10.0.1.4", "192.0.2.2"),
         ("10.0.1.5", "192.0.2.2"),

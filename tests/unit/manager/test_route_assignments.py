@@ -99,7 +99,7 @@ def test_an_ingress_node_gets_the_service_its_network_and_its_certificate() -> N
     assert assigned.ingress is not None
     assert assigned.ingress.acme_thumbprint == "print"
     assert assigned.services["web"].networks[0].endpoints[0].spec_version == 7
-    far = services_on_networks(assigned.services["web"], LocalNode("far", "192.0.2.2"), {"old"})
+    far = services_on_networks(assigned.services["web"], LocalNode("far", "192.0.2.2"), {"old"}, peers=assigned.peers)
     assert far["old"].peers == ("192.0.2.1",)
     assert edge.session.service_changed("web"), "drains wait for this node"
 
