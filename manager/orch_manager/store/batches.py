@@ -22,6 +22,7 @@ class Update:
     done: asyncio.Future[Any]
     in_thread: bool
     author: str
+    starts_batch: bool = False
     result: Any = None
     wrote: bool = False
     timer: asyncio.TimerHandle | None = None

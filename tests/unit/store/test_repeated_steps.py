@@ -1,4 +1,4 @@
-"""The store repeats a step of the control loops that writes the same object as another waiting writer."""
+"""The store never repeats a step of the control loops, even if another waiting writer writes the same object."""
 
 import asyncio
 
@@ -18,10 +18,13 @@ from unit.store.objects import create, task
 class StopEverything(Orchestrator):
     """Observes like the orchestrator, and writes every task in each step."""
 
+    steps = 0
+
     def has_work(self) -> bool:
         return True
 
     def step(self, transaction: Transaction) -> None:
+        self.steps += 1
         for item in map(copy_of, transaction.all(Task)):
             item.desired_state = TASK_STATE_SHUTDOWN
             transaction.stage(item)
@@ -33,17 +36,18 @@ def report_failure(transaction: Transaction) -> None:
     transaction.update(failed)
 
 
-def test_a_repeated_step_observes_the_other_write(bench: StoreBench) -> None:
-    """A task's failure is counted once, and is not mistaken for the echo of the step's discarded write."""
+def test_a_step_runs_once_and_observes_the_other_write(bench: StoreBench) -> None:
+    """A task's failure is counted once, and is not mistaken for the echo of the step's write."""
     failures: list[Task] = []
+    loop = StopEverything(failures.append)
 
     async def play(store: Store) -> None:
         await store.update(create(task("t1")), reason="test")
-        driver = LoopRunner(
-            store, [StopEverything(failures.append)], clock=SystemClock(), faults=Faults(store, SystemClock())
-        )
+        driver = LoopRunner(store, [loop], clock=SystemClock(), faults=Faults(store, SystemClock()))
         with store.watch() as watch:
-            await asyncio.gather(store.update(report_failure, reason="test"), driver._step_if_due(watch))
+            other = store.update(report_failure, reason="test", in_thread=True)
+            await asyncio.gather(other, driver._step_if_due(watch))
+            assert loop.steps == 1
             await driver._step_if_due(watch)
 
     bench.run(play)
