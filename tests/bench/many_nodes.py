@@ -16,7 +16,7 @@ On a busy machine, PATIENCE=20 in the environment multiplies the timeouts and th
 bytes then remain meaningful. Acceptance runs use neither that nor a busy machine.
 """
 
-# ruff: noqa: ANN001, B023, FBT003, ASYNC240
+# ruff: noqa: ANN001, B023, FBT003
 from __future__ import annotations
 
 import argparse
@@ -38,14 +38,22 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from bench.probed_manager import PATIENCE, STALLS, TICK_S, Manager, cpu_of
+from bench.stall_probe import PATIENCE, TICK_S
 
 # isort: split
+import signal
+from contextlib import ExitStack
+
 import grpc.aio
 
+from bench.probed_manager import ProbedManager, peak_mib
 from bench.protocol_node import FAILED, RUNNING, Node
+from etcd_server import EtcdServer
 from orch_agent.assignments import Assignments
 from orch_agent.daemon.bootstrap import create_trust
+from orch_consensus.engine import Member
+from orch_manager import engines
+from orch_model.compatibility import SCHEMA_VERSION
 from orch_model.gateway_listeners import GatewayListener, send_listener
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -54,19 +62,33 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2_grpc import ControlStub
+from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_rpc.certificates import Authority, CertificateRole, Subject, new_key, new_request
 from orch_rpc.channels import unix_channel
-from orch_rpc.identity import Identity, IdentityStore
+from orch_rpc.identity import Identity
 from orch_support.clock import now_unix_ms
+from simulation.many_nodes import cpu_s as cpu_of
+from unit.managers.manager_cluster import ManagerCluster
 
 PHASES = "attach,deploy,idle,fail,update,join,ps,docker,scrape,reconnect,restart,loss,remove"
+CLUSTER_ID = "cluster"
+
+
+def _new_id() -> str:
+    return f"{random.getrandbits(100):025x}"
+
+
+def _new_identity(authority: Authority, *, is_manager: bool) -> Identity:
+    key, role = new_key(), CertificateRole.MANAGER if is_manager else CertificateRole.WORKER
+    subject = Subject(_new_id(), role, CLUSTER_ID)
+    certificate = authority.issue(new_request(key), subject, lifetime_ms=90 * 86_400_000, now_unix_ms=now_unix_ms())
+    return Identity(certificate, key, authority.certificate_pem)
 
 
 class Bench:
     def __init__(self, options: argparse.Namespace, folder: Path) -> None:
         self.options, self.folder = options, folder
         self.counts: Counter[str] = Counter()
-        self.connecting = asyncio.Semaphore(options.connecting or options.nodes + 1)
         self.broken: Counter[str] = Counter()
         #: The tasks whose RUNNING the manager has acknowledged.
         self.running: dict[str, list] = {}
@@ -75,35 +97,52 @@ class Bench:
         self.active_s, self.expected, self.results, self.checked = 0.0, 0, {}, {}
         self.stop_delay_s = defaults.STOP_DELAY_MS / 1000
         self.replicas = options.tasks // options.services
-        ids = [f"{random.getrandbits(100):025x}" for _ in range(options.nodes + 1)]
-        trust = create_trust("cluster", ids[0])
-        IdentityStore(folder).save(trust.identity)
+        trust = create_trust(CLUSTER_ID, _new_id())
         authority = Authority(trust.root_ca.certificate_pem, trust.root_ca.key_pem)
-        first, self.nodes = objects.StoreChanges(), []
+        first, self.nodes, self.managers = objects.StoreChanges(), [], []
         cluster = first.changes.add(action=objects.CHANGE_ACTION_CREATE).object.cluster
-        cluster.CopyFrom(objects.Cluster(id="cluster", root_ca=trust.root_ca))
+        cluster.CopyFrom(objects.Cluster(id=CLUSTER_ID, root_ca=trust.root_ca, schema_version=SCHEMA_VERSION))
         cluster.spec.annotations.name = "default"
-        for number, node_id in enumerate(ids):
-            identity, role = trust.identity, specs.NODE_ROLE_WORKER if number else specs.NODE_ROLE_MANAGER
-            if number:
-                key, subject = new_key(), Subject(node_id, CertificateRole.WORKER, "cluster")
-                certificate = authority.issue(
-                    new_request(key), subject, lifetime_ms=86_400_000, now_unix_ms=now_unix_ms()
-                )
-                identity = Identity(certificate, key, authority.certificate_pem)
+        for number in range(options.nodes + 1):
+            is_manager = number < options.managers
+            identity = _new_identity(authority, is_manager=is_manager) if number else trust.identity
+            role = specs.NODE_ROLE_MANAGER if is_manager else specs.NODE_ROLE_WORKER
             node = first.changes.add(action=objects.CHANGE_ACTION_CREATE).object.node
-            node.id, node.role, node.spec.desired_role = node_id, role, role
+            node.id, node.role, node.spec.desired_role = identity.name, role, role
             node.spec.availability, node.status.state = specs.NODE_AVAILABILITY_ACTIVE, objects.NODE_STATE_DOWN
             node.status.since_unix_ms = now_unix_ms()
             node.certificate.CopyFrom(trust.node_certificate)
             node.certificate.role, node.certificate.certificate_pem = role, identity.certificate_pem
             self.nodes.append(Node(self, number, identity))
+            if is_manager:
+                self.managers.append(ProbedManager(folder, f"m{number + 1}", identity))
         (folder / "first.pb").write_bytes(first.SerializeToString())
         self.spare = self.nodes.pop()
         self.witnesses = [self.nodes[0], self.nodes[len(self.nodes) // 2], self.nodes[-1]]
         for node in self.witnesses:
             node.witness = Assignments()
-        self.manager = Manager(folder, ids[0])
+        #: The leader.
+        self.manager = self.managers[0]
+
+    async def start_managers(self, datastore: DatastoreSpec | None) -> None:
+        first = self.manager
+        if datastore is not None:
+            member = Member(engines.new_raft_id(), first.node_id, str(first.address))
+            await engines.create_state(first.directory / "state", member, CLUSTER_ID, datastore)
+        first.startup_args += ["--bootstrap", self.folder / "first.pb"]
+        for manager in self.managers[1:]:
+            manager.startup_args += ["--join", str(first.address)]
+        for manager in self.managers:
+            await manager.start()
+        await self.find_leader()
+
+    async def find_leader(self) -> None:
+        """Waits until all managers vote and agree on a leader."""
+        cluster = ManagerCluster(self.folder)
+        cluster.nodes = self.managers
+        await cluster.voters(len(self.managers))
+        self.manager = await cluster.leader()
+        self.control = ControlStub(unix_channel(self.manager.socket))
 
     def stack(self, release: int = 1) -> specs.StackSpec:
         """Returns the stack. The services are dealt out to the networks, and the first ones publish a port."""
@@ -127,8 +166,8 @@ class Bench:
 
     async def until(self, condition, poll_s: float = 0.05 * PATIENCE**0.5) -> None:
         while not condition():
-            if self.manager.process.returncode is not None:
-                raise RuntimeError("the manager exited: " + (self.folder / "manager.log").read_text()[-2000:])
+            if not self.manager.is_running:
+                raise RuntimeError("the manager exited: " + self.manager.log[-2000:])
             await asyncio.sleep(poll_s)
 
     async def settled(self, condition=lambda: True) -> float:
@@ -197,17 +236,20 @@ class Bench:
                 raise RuntimeError(f"{node.description.hostname} has wrong endpoints for {sorted(wrong)[:3]}")
 
     async def measure(self, name: str) -> bool:
-        manager, result = self.manager, {}
-        log_bytes = await manager.log_bytes()
-        manager.take_stalls_ms()
+        result = {}
+        before = {manager: (await manager.log_bytes(), manager.cpu_s()) for manager in self.managers}
+        for manager in self.managers:
+            manager.take_stalls_ms()
         self.counts.clear()
         self.broken.clear()
-        began, cpu_s, own_cpu_s, ended = time.monotonic(), manager.cpu_s(), time.process_time(), None
+        began, own_cpu_s, ended = time.monotonic(), time.process_time(), None
         try:
             async with asyncio.timeout(self.options.timeout):
                 ended = await getattr(self, name)(result)
         except (TimeoutError, RuntimeError, grpc.aio.AioRpcError) as error:
             result["error"] = str(error) or f"not finished: {len(self.running)} of {self.expected} tasks run"
+        manager = self.manager
+        log_bytes, cpu_s = before[manager]
         result["wall_s"] = round(max(0, (ended or time.monotonic()) - began), 3)
         result["cpu_s"] = round(manager.cpu_s() - cpu_s, 3)
         result["stall_cpu_ms"], result["stall_wall_ms"] = manager.take_stalls_ms()
@@ -215,7 +257,7 @@ class Bench:
         result |= {key: self.counts[key] for key in ("messages", "sent_bytes", "drains_timed_out")}
         result |= {"broken_sessions": self.broken.total()} | ({"why": dict(self.broken)} if self.broken else {})
         result["log_bytes"] = await manager.log_bytes() - log_bytes
-        if "error" not in result and name in ("deploy", "fail", "update", "join", "reconnect", "restart", "loss"):
+        if "error" not in result and name not in ("attach", "idle", "ps", "docker", "scrape", "remove"):
             try:
                 await self.verify()
             except RuntimeError as error:
@@ -237,12 +279,12 @@ class Bench:
         return await self.settled()
 
     async def idle(self, _result: dict) -> None:
-        self.manager.probe[STALLS.size] = 1
+        self.manager.pause_probe(paused=True)
         for node in self.nodes * 2 if PATIENCE > 1 else ():  # at the normal rate
             beat = wire.AgentMessage(heartbeat=wire.Heartbeat(sequence=1))
             asyncio.get_running_loop().call_later(random.uniform(0, 10), node.outgoing.put_nowait, beat)
         await asyncio.sleep(9)
-        self.manager.probe[STALLS.size] = 0
+        self.manager.pause_probe(paused=False)
         await asyncio.sleep(1)
 
     async def fail(self, result: dict) -> float:
@@ -300,7 +342,15 @@ class Bench:
         channel, child = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with channel, child, socket.create_server(str(path), family=socket.AF_UNIX) as listening:
             listening.setblocking(False)
-            command = [sys.executable, "-m", "orch_gateway", "--run-dir", self.folder, "--log-level", "warning"]
+            command = [
+                sys.executable,
+                "-m",
+                "orch_gateway",
+                "--run-dir",
+                self.manager.directory,
+                "--log-level",
+                "warning",
+            ]
             gateway = await asyncio.create_subprocess_exec(*command, stdin=child.fileno())
             send_listener(channel, GatewayListener("local"), listening)
             await self.command({}, 1, "docker", "version", DOCKER_HOST=f"unix://{path}")
@@ -310,8 +360,7 @@ class Bench:
                 result[f"{key}_gateway_cpu_s"] = round(cpu_of(gateway.pid) - before[0], 3)
                 result[f"{key}_manager_cpu_s"] = round(self.manager.cpu_s() - before[1], 3)
                 await self.command({}, 1, "docker", "config", "create", key, __file__, DOCKER_HOST=f"unix://{path}")
-            status = Path(f"/proc/{gateway.pid}/status").read_text()
-            result["gateway_mib"] = int(status.partition("VmHWM:")[2].split()[0]) // 1024
+            result["gateway_mib"] = peak_mib(gateway.pid)
             gateway.terminate()
             await gateway.wait()
 
@@ -331,7 +380,38 @@ class Bench:
         await self.manager.start()
         result["start_cpu_s"] = round(cpu_of(self.manager.process.pid), 2)
         self.manager.take_stalls_ms()
+        await self.find_leader()
         return await self.settled(lambda: not any(node.is_cut_off for node in self.nodes))
+
+    async def failover(self, result: dict, number: signal.Signals = signal.SIGKILL) -> float:
+        """The leader is killed. The phase lasts until any node that was wrongly given up would be down."""
+        former, tasks = self.manager, set(self.running)
+        downs = self.nodes_called_down()
+        for node in self.nodes:
+            node.is_cut_off = True
+        former.process.send_signal(number)
+        others = ManagerCluster(self.folder)
+        others.nodes = [manager for manager in self.managers if manager is not former]
+        self.manager = await others.leader(besides=former.node_id)
+        ended = await self.settled(lambda: not any(node.is_cut_off for node in self.nodes))
+        await asyncio.sleep(self.options.watch)
+        result["nodes_down"], result["tasks_restarted"] = (
+            self.nodes_called_down() - downs,
+            len(tasks - set(self.running)),
+        )
+        if result["nodes_down"] or result["tasks_restarted"]:
+            raise RuntimeError("the loss of the leader affected nodes or tasks")
+        await former.kill()
+        await former.start()
+        await self.find_leader()
+        return ended
+
+    async def freeze(self, result: dict) -> float:
+        """The leader stops answering, but its connections stay open, as after a power cut."""
+        return await self.failover(result, signal.SIGSTOP)
+
+    def nodes_called_down(self) -> int:
+        return sum(manager.log.count("node.down") for manager in self.managers)
 
     async def loss(self, _result: dict) -> float:
         """A tenth of the nodes vanish. The phase includes the 10 to 15 s until the manager calls them down."""
@@ -348,9 +428,8 @@ class Bench:
         await self.control.RemoveStack(control.RemoveStackRequest(name="shop"))
         return await self.settled(lambda: not any(node.tasks for node in self.nodes))
 
-    async def run(self) -> dict:
-        await self.manager.start()
-        self.control = ControlStub(unix_channel(self.manager.socket))
+    async def run(self, datastore: DatastoreSpec | None) -> dict:
+        await self.start_managers(datastore)
         gc.freeze()
         gc.set_threshold(100_000)
         try:
@@ -358,9 +437,11 @@ class Bench:
                 if not await self.measure(name):
                     break
         finally:
-            await self.manager.kill()
+            for manager in self.managers:
+                await manager.kill()
             await asyncio.gather(*(node.stop() for node in self.nodes))
-        log = (self.folder / "manager.log").read_text(errors="replace")
+            if self.options.keep:
+                self.options.keep.write_text("".join(manager.log for manager in self.managers))
         phases = self.results.values()
         return {
             **{key: getattr(self.options, key) for key in ("nodes", "tasks", "services", "networks", "published")},
@@ -370,7 +451,7 @@ class Bench:
                 for key in ("wall_s", "cpu_s", "sent_bytes", "log_bytes", "broken_sessions")
             },
             **{key: max(phase[key] for phase in phases) for key in ("stall_cpu_ms", "stall_wall_ms", "peak_mib")},
-            "nodes_called_down": log.count("node.down"),
+            "nodes_called_down": self.nodes_called_down(),
             "phases": self.results,
         }
 
@@ -384,18 +465,20 @@ def main() -> None:
     parser.add_argument("--published", type=int, default=1, help="how many services publish an ingress port")
     parser.add_argument("--spec-bytes", type=int, default=1000, help="size of each service's environment")
     parser.add_argument("--phases", default=PHASES, help=f"default: {PHASES}")
-    parser.add_argument("--timeout", type=float, default=120 * PATIENCE, help="seconds for each phase")
-    parser.add_argument("--connecting", type=int, default=0, help="how many nodes may attach at once; default: all")
+    parser.add_argument("--timeout", type=float, default=180 * PATIENCE, help="seconds for each phase")
+    parser.add_argument("--managers", type=int, default=1, help="the phases failover and freeze need three")
+    parser.add_argument("--datastore", choices=("embedded", "etcd"), default="embedded")
+    parser.add_argument("--watch", type=float, default=60, help="seconds to wait for nodes to go down after a failover")
     parser.add_argument("--keep", type=Path, help="copy the manager's log to this file")
     options = parser.parse_args()
     options.tasks = options.tasks or 10 * options.nodes
     options.services = options.services or max(1, options.tasks // 100)
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
-    with tempfile.TemporaryDirectory() as folder:
-        result = uvloop.run(Bench(options, Path(folder)).run())
-        if options.keep:
-            shutil.copy(Path(folder) / "manager.log", options.keep)
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        datastore = stack.enter_context(EtcdServer(folder / "etcd")).spec() if options.datastore == "etcd" else None
+        result = uvloop.run(Bench(options, folder).run(datastore))
     print(json.dumps(result), flush=True)
     os._exit(0 if result["ok"] else 1)  # closing thousands of channels takes long
 

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING
 
 import grpc.aio
 
-from bench.probed_manager import PATIENCE
+from bench.stall_probe import PATIENCE
 from orch_agent.assignments import Assignments
+from orch_agent.session.managers import ManagerQueue
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as wire
@@ -52,6 +53,7 @@ class Node:
         self.running: asyncio.Task[None] | None = None
 
     def start(self) -> None:
+        self.managers = ManagerQueue(str(manager.address) for manager in (self.bench.manager, *self.bench.managers))
         self.running = asyncio.create_task(self.run())
 
     async def stop(self) -> None:
@@ -61,45 +63,52 @@ class Node:
             await asyncio.wait([running])
 
     async def run(self) -> None:
+        """Runs one session after another, as `orch_agent.session.client` does."""
         delay_ms = defaults.AGENT_BACKOFF_FIRST_MS
-        async with tls.manager_channel(self.bench.manager.address, self.identity) as channel:
-            attach = channel.stream_stream("/orch.v1.Dispatcher/Attach", wire.AgentMessage.SerializeToString)
-            while True:
-                await self.bench.connecting.acquire()
-                call, began, workers = attach(), time.monotonic(), []
-                try:
-                    self.bench.broken[await self.session(call, workers)] += 1
-                except TimeoutError:
-                    self.bench.broken["no answer to `open` in time"] += 1
-                except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                    if workers and not self.is_cut_off:
-                        self.bench.broken[(await call.details())[-60:]] += 1
-                except asyncio.CancelledError:
-                    if self.running is not asyncio.current_task():
-                        raise
-                    self.bench.broken["the manager was silent"] += 1
-                finally:
-                    self.is_complete, self.queued, self.in_flight = False, self.in_flight | self.queued, {}
-                    call.cancel()
-                    for worker in workers:
-                        worker.cancel()
-                if time.monotonic() - began > defaults.AGENT_BACKOFF_LAST_MS / 1000:
-                    delay_ms = defaults.AGENT_BACKOFF_FIRST_MS
-                await asyncio.sleep(delay_ms / 1000 * random.uniform(0.5, 1))
-                delay_ms = min(2 * delay_ms, defaults.AGENT_BACKOFF_LAST_MS)
+        while True:
+            began, address, self.leader = time.monotonic(), self.managers.next(), ""
+            async with tls.manager_channel(address, self.identity) as channel:
+                await self.attempt(channel)
+            if self.leader and self.leader != address:
+                self.managers.set_leader(self.leader)
+                continue
+            self.managers.mark_failed(address)
+            if time.monotonic() - began > defaults.AGENT_BACKOFF_LAST_MS / 1000:
+                delay_ms = defaults.AGENT_BACKOFF_FIRST_MS
+            await asyncio.sleep(delay_ms / 1000 * random.uniform(0.5, 1))
+            delay_ms = min(2 * delay_ms, defaults.AGENT_BACKOFF_LAST_MS)
+
+    async def attempt(self, channel: grpc.aio.Channel) -> None:
+        """Runs one session, and counts why it ended unless a phase has cut the node off on purpose."""
+        call, workers = channel.stream_stream("/orch.v1.Dispatcher/Attach", wire.AgentMessage.SerializeToString)(), []
+        try:
+            why = await self.session(call, workers)
+        except TimeoutError:
+            why = "no answer to `open` in time"
+        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            why = (await call.details())[-60:] if workers else ""
+        except asyncio.CancelledError:
+            if self.running is not asyncio.current_task():
+                raise
+            why = "the manager was silent"
+        finally:
+            self.is_complete, self.queued, self.in_flight = False, self.in_flight | self.queued, {}
+            call.cancel()
+            for worker in workers:
+                worker.cancel()
+        if why and not (self.is_cut_off and (workers or len(self.bench.managers) > 1)):
+            self.bench.broken[why] += 1
 
     async def session(self, call, workers: list) -> str:
         """Serves one session and returns why it ended."""
         counts = self.bench.counts
         opening = wire.SessionOpen(node_id=self.id, description=self.description, holds_assignments=self.holds)
-        try:
-            async with asyncio.timeout(3 * PATIENCE):  # ATTACH_WAIT_S
-                await call.write(wire.AgentMessage(open=opening))
-                data = await call.read()
-        finally:
-            self.bench.connecting.release()
-        if not data or not wire.ManagerMessage.FromString(data).HasField("opened"):
-            return "refused"
+        async with asyncio.timeout(3 * PATIENCE):  # ATTACH_WAIT_S
+            await call.write(wire.AgentMessage(open=opening))
+            first = wire.ManagerMessage.FromString(await call.read() or b"")
+        if not first.HasField("opened"):
+            self.leader = first.end.leader_address
+            return "" if self.leader else "refused"
         self.is_cut_off = False
         self.outgoing, self.heard_s = asyncio.Queue(), time.monotonic()
         workers += [asyncio.create_task(self.send(call)), asyncio.create_task(self.beat(call))]

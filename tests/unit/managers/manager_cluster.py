@@ -69,6 +69,8 @@ class ManagerNode:
         self.identities = IdentityStore(self.directory)
         self.node_id = ""
         self.process: asyncio.subprocess.Process | None = None
+        #: What Python runs.
+        self.program = ["-m", "orch_manager"]
         self.startup_args: list[str | Path] = []
         self._starts = 0
 
@@ -96,7 +98,7 @@ class ManagerNode:
         self._starts += 1
         with (self.directory / f"log{self._starts}").open("w") as log:
             self.process = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", "orch_manager", *map(str, (*arguments, *self.startup_args, *extra_args)),
+                sys.executable, *self.program, *map(str, (*arguments, *self.startup_args, *extra_args)),
                 stderr=log,
             )  # fmt: skip
         deadline = time.monotonic() + WAIT_S
