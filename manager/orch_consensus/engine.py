@@ -296,6 +296,11 @@ class ConsensusEngine(Protocol):
         """
         ...
 
+    @property
+    def term(self) -> int:
+        """The current term, as in `status`, which costs much more."""
+        ...
+
     def status(self) -> EngineStatus:
         """Returns the current status."""
         ...

@@ -87,6 +87,11 @@ class ReplaceableEngine:
                 if not self._is_replaced(engine):
                     return index
 
+    @property
+    def term(self) -> int:
+        """The current term."""
+        return (self._interim or self.current).term
+
     def status(self) -> EngineStatus:
         """Returns the current status."""
         return self._interim or self.current.status()

@@ -166,6 +166,11 @@ class ReplicatedEngine:
         except TimeoutError:
             raise ReadUnconfirmed(loop.leader_id) from None
 
+    @property
+    def term(self) -> int:
+        """The current term."""
+        return 0 if self._loop is None else self._loop.term
+
     def status(self) -> EngineStatus:
         """Returns the current status."""
         loop = self._loop

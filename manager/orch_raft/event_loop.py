@@ -257,6 +257,11 @@ class RaftLoop:
         """The ID of the current leader, or None if unknown."""
         return self._roles.leader_id or None
 
+    @property
+    def term(self) -> int:
+        """The current term."""
+        return self._roles.term
+
     def status(self) -> EngineStatus:
         """Returns the current status."""
         core, roles = self._core, self._roles

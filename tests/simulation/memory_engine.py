@@ -84,6 +84,11 @@ class MemoryEngine:
         """Returns immediately, because every entry is already applied."""
         return len(self._log.entries) + 1
 
+    @property
+    def term(self) -> int:
+        """The current term."""
+        return self._log.term
+
     def status(self) -> EngineStatus:
         """Returns the status of a single-member leader."""
         index = len(self._log.entries) + 1

@@ -40,14 +40,18 @@ class PortCheck:
     def _reserved(self) -> dict[tuple[int, int], str]:
         """What orch itself uses each protocol and port for. Any node may become a manager later."""
         cluster = next(iter(self._reader.all(Cluster)), Cluster())
-        addresses = [address for node in self._reader.all(Node) if (address := node.manager.address)]
+        addresses = [address for node in self._reader.find(Node, manages=True) if (address := node.manager.address)]
         tcp = {
             defaults.DOCKER_TLS_PORT: "the Docker API",
             defaults.PAGE_PORT: "the web page",
             defaults.NODE_METRICS_PORT: "the metrics of nodes",
             defaults.MANAGER_METRICS_PORT: "the metrics of managers",
         }
-        tcp |= {node.description.page_port: "the web page" for node in self._reader.all(Node) if node.manager.address}
+        tcp |= {
+            node.description.page_port: "the web page"
+            for node in self._reader.find(Node, manages=True)
+            if node.manager.address
+        }
         for port in {defaults.MANAGER_PORT, *(parse_address(address).port for address in addresses)}:
             tcp |= {port: "the managers", port + defaults.JOIN_PORT_OFFSET: "nodes that join the cluster"}
         udp = dict.fromkeys(data_path_ports(cluster.spec.network.data_path_port), "overlay traffic")

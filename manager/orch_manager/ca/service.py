@@ -148,7 +148,7 @@ class CAService(PageSessionService, CAServicer):
         return ca.JoinTokensResponse(
             worker=roots.token_text(root_ca, root_ca.join_tokens.worker),
             manager=roots.token_text(root_ca, root_ca.join_tokens.manager),
-            manager_addresses=manager_addresses(self._store.all(Node)),
+            manager_addresses=manager_addresses(self._store.find(Node, manages=True)),
         )
 
     def _role_of_token(self, cluster: Cluster, text: str) -> NodeRole.ValueType:
@@ -203,7 +203,7 @@ class CAService(PageSessionService, CAServicer):
             roots_pem=roots.trusted_roots(cluster.root_ca),
             cluster_id=cluster.id,
             not_after_unix_ms=node.certificate.not_after_unix_ms,
-            manager_addresses=manager_addresses(self._store.all(Node)),
+            manager_addresses=manager_addresses(self._store.find(Node, manages=True)),
         )
 
     def _joining_node(
@@ -228,9 +228,8 @@ class CAService(PageSessionService, CAServicer):
     @staticmethod
     def _known_node(transaction: Transaction, cluster: Cluster, request: ca.IssueNodeCertificateRequest) -> Node | None:
         """Returns the existing node if the request is a retry or proves ownership of an earlier certificate."""
-        for node in transaction.all(Node):
-            if node.certificate.csr_pem == request.csr_pem:
-                return node
+        for node in transaction.find(Node, csr=request.csr_pem):
+            return node
         if not request.previous_certificate_pem:
             return None
         try:

@@ -44,7 +44,9 @@ class Roles:
 
     def advice(self, reader: StoreReader) -> list[str]:
         """Returns warnings about the desired number of managers."""
-        warning = self._engine.quorum.size_warning(sum(1 for node in reader.all(Node) if should_be_manager(node)))
+        warning = self._engine.quorum.size_warning(
+            sum(1 for node in reader.find(Node, manages=True) if should_be_manager(node))
+        )
         return [warning] if warning else []
 
     def certificate_advice(self, *, is_promoted: bool) -> list[str]:

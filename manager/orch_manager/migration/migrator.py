@@ -76,7 +76,7 @@ class Migrator:
         """Returns the members. One that is joining would be left behind on the old engine, so there must be none."""
         members = self._store.engine.status().members
         voters = {member.node_id for member in members if member.suffrage is Suffrage.VOTER}
-        desired = {node.id for node in self._store.all(Node) if should_be_manager(node)}
+        desired = {node.id for node in self._store.find(Node, manages=True) if should_be_manager(node)}
         if changing := (desired | {member.node_id for member in members}) - (desired & voters):
             raise FailedPrecondition(
                 _WHAT,

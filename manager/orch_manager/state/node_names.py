@@ -5,14 +5,13 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from orch_manager.store.schema import ID_PREFIX_LENGTH
 from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node
 from orch_rpc.errors import Denial, InvalidArgument, PermissionDenied
 
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*", re.ASCII)
-#: Shorter names, such as "db", would too often match the prefix of a random ID.
-_SHORTEST_ID_PREFIX: Final = 4
 
 
 def check_node_name(reader: StoreReader, node_id: str, name: str, what: str) -> None:
@@ -29,7 +28,7 @@ def check_node_name(reader: StoreReader, node_id: str, name: str, what: str) -> 
         reason = f"a host name has 1 to {defaults.NODE_TEXT_LENGTH} letters, digits, dots, hyphens or underscores"
         raise InvalidArgument(what, reason, other_name)
     folded = name.casefold()
-    for other in reader.all(Node):
+    for other in (*reader.find(Node, alias=folded), *reader.find(Node, alias=folded[:ID_PREFIX_LENGTH])):
         if other.id == node_id:
             continue
         if folded in (other.description.hostname.casefold(), other.spec.annotations.name.casefold()):
@@ -40,7 +39,7 @@ def check_node_name(reader: StoreReader, node_id: str, name: str, what: str) -> 
                 f"{advice}or {other_name}",
                 denial=Denial.HOST_NAME,
             )
-        if name != node_id and len(name) >= _SHORTEST_ID_PREFIX and other.id.startswith(folded):
+        if name != node_id and len(name) >= ID_PREFIX_LENGTH and other.id.startswith(folded):
             raise PermissionDenied(
                 what,
                 f"host name {name} can be mistaken for the id of another node",
