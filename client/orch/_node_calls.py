@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
@@ -32,7 +33,13 @@ class NodeResult(Generic[T]):
 
 
 async def ask_nodes(
-    connection: Connection, call: NodeCall, action: str, node: str = "", *, timeout_s: float = 0.0
+    connection: Connection,
+    call: NodeCall,
+    action: str,
+    node: str = "",
+    *,
+    among: Collection[str] | None = None,
+    timeout_s: float = 0.0,
 ) -> list[NodeResponse]:
     """Calls one node or all ready nodes, and returns their responses, including those that are errors.
 
@@ -41,10 +48,15 @@ async def ask_nodes(
         call: the request.
         action: completes the message "cannot ...".
         node: the name or ID of one node, or an empty string for all.
+        among: the IDs of the only nodes whose answers are needed. If they are many, all nodes are asked.
         timeout_s: replaces the default, which is longer than the manager's limit for the call. The call is then
             not repeated after a change of leader.
     """
+    if among is not None and not among:
+        return []
     request = CallNodesRequest(node=node, call=call)
+    if among and len(among) <= defaults.FILTER_VALUES:
+        request.node_ids.extend(among)
 
     async def attempt() -> list[NodeResponse]:
         with rpc_errors(action):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing
 from typing import Literal
 
@@ -50,9 +50,12 @@ class Nodes(Objects[Node]):
     async def _resolve_self(self, reference: str) -> str:
         return (await ClusterHandle(self._connection).info()).node_id if reference == "self" else reference
 
-    async def by_id(self) -> dict[str, Node]:
-        """Returns all nodes by their IDs."""
-        return {node.id: node for node in await self.list()}
+    async def by_id(self, ids: Iterable[str] | None = None) -> dict[str, Node]:
+        """Returns the nodes with the given IDs, or all nodes, by their IDs."""
+        wanted = None if ids is None else set(ids) - {""}
+        if wanted is None or len(wanted) > defaults.FILTER_VALUES:
+            return {node.id: node for node in await self.list() if wanted is None or node.id in wanted}
+        return {node.id: node for node in await self.list(id=wanted)} if wanted else {}
 
     async def usage(
         self,

@@ -76,31 +76,38 @@ class Objects(Generic[T]):
         request = ListRequest(filters=[*filters, *as_filters(**where)], brief=brief)
         return [self._unwrap(item) async for page in self._pages(request) for item in page.objects]
 
-    async def refresh(self, known: Mapping[str, T], revision: str) -> tuple[Mapping[str, T], str]:
-        """Brings a copy of all objects up to date. Only those that have changed are transferred.
+    async def refresh(
+        self, known: Mapping[str, T], revision: str, **where: str | Iterable[str]
+    ) -> tuple[Mapping[str, T], str]:
+        """Brings a copy of objects up to date. Only those that have changed are transferred.
 
         Args:
             known: the objects that the last call returned; empty at first. They are not modified.
             revision: the revision that the last call returned; empty at first.
+            **where: as in `list`. Use the same conditions in each call, with IDs rather than names.
 
         Returns:
             The objects by ID, oldest first, and the revision of the cluster. Unchanged objects are those of `known`.
             If the revision is the same, no object of any kind has changed.
         """
         first, items = None, {}
-        async for page in self._pages(ListRequest(changed_since=revision)):
+        async for page in self._pages(ListRequest(changed_since=revision, filters=as_filters(**where))):
             first = first or page
             for wrapper in page.objects:
                 # A copy, because a part of a message keeps the whole page in memory.
                 item = cast("T", self._type.FromString(self._unwrap(wrapper).SerializeToString()))
                 items[item.id] = item
         assert first is not None
-        if first.revision == revision:
-            return known, revision
+        if first.revision == revision or (first.is_delta and not items and known.keys().isdisjoint(first.removed_ids)):
+            return known, first.revision
         items = {**known, **items}
+        if first.is_delta:
+            for key in first.removed_ids:
+                items.pop(key, None)
+            return items, first.revision
         current = {key: items[key] for key in first.ids if key in items}
         if revision and len(current) < len(first.ids):  # an old object has come into the user's scope
-            return await self.refresh({}, "")
+            return await self.refresh({}, "", **where)
         return current, first.revision
 
     async def _pages(self, request: ListRequest) -> AsyncIterator[ListResponse]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import builtins
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 
 from orch._cluster import ClusterHandle
@@ -41,6 +41,16 @@ class RouteReport:
     waits_for: str = ""
 
 
+@dataclass
+class _Known:
+    """What a wait need not ask for again."""
+
+    nodes: Mapping[str, Node] = field(default_factory=dict)
+    revision: str = ""
+    #: The IDs of the nodes that have confirmed the routes with a digest.
+    served: dict[object, set[str]] = field(default_factory=dict)
+
+
 class Routes:
     """The hosts and paths under which services answer HTTPS requests. They are changed with their services."""
 
@@ -67,21 +77,22 @@ class Routes:
             on_progress: is called with each unfinished report, and the seconds since the wait began.
             **where: selects the services, as in `list`.
         """
-        started_s = time.monotonic()
+        started_s, known = time.monotonic(), _Known()
         while True:
-            report = await repeating(self._connection, partial(self._check, **where))
+            report = await repeating(self._connection, partial(self._check, known, **where))
             waited_s = time.monotonic() - started_s
             if not report.waits_for or waited_s >= timeout_s:
                 return report
             on_progress(report, waited_s)
             await asyncio.sleep(min(0.05 + waited_s / 10, 1))
 
-    async def _check(self, **where: str | Iterable[str]) -> RouteReport:
+    async def _check(self, known: _Known, /, **where: str | Iterable[str]) -> RouteReport:
         if not (routes := await self.list(**where)):
             return RouteReport()
         info = ClusterInfoResponse(cluster=await ClusterHandle(self._connection).get())
         services = {each.service.id: each.service for each in routes}
-        snapshot = Snapshot(now_unix_ms(), info, await Nodes(self._connection).by_id(), services=services)
+        known.nodes, known.revision = await Nodes(self._connection).refresh(known.nodes, known.revision)
+        snapshot = Snapshot(now_unix_ms(), info, known.nodes, services=services)
         problems, nodes = route_problems(snapshot), serving_nodes(snapshot)
         if not nodes:
             is_hopeless = any(each.key == NO_INGRESS for each in problems)
@@ -91,8 +102,11 @@ class Routes:
         expiries = {each.route.host: each.certificate.not_after_unix_ms for each in routes}
         digest = routes_digest((each.route for each in routes), expiries.__getitem__)
         call = NodeCall(routes_served=RoutesServedCall(service_ids=services, digest=digest))
-        answers = await ask_nodes(self._connection, call, "check the routes")
-        served = {each.node_id for each in answers if each.result.routes_served}
+        served = known.served.setdefault(digest, set())
+        answers = await ask_nodes(
+            self._connection, call, "check the routes", among={node.id for node in nodes} - served
+        )
+        served.update(each.node_id for each in answers if each.result.routes_served)
         # A node that does not answer catches up, or is declared down.
         behind = [snapshot.node_name(node.id) for node in nodes if node.id not in served]
         return RouteReport(routes, problems, nodes, f"the proxy on {_some(behind)}" if behind else "")

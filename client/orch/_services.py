@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Final, Literal
@@ -16,10 +17,13 @@ from orch._objects import Objects, WriteResult, as_filters, repeat_if_out_of_dat
 from orch._registries import credentials_for
 from orch_proto.control_pb2 import (
     CreateRequest,
+    Filter,
+    ListRequest,
     PlanStackResponse,
     ScaleServicesRequest,
     ServiceScale,
     Spec,
+    TaskCounts,
     UpdateRequest,
 )
 from orch_proto.node_pb2 import RegistryLogin
@@ -39,6 +43,15 @@ class Services(Objects[Service]):
     """
 
     _type = Service
+
+    async def task_counts(self, *filters: Filter, **where: str | Iterable[str]) -> Mapping[str, TaskCounts]:
+        """Returns the numbers of tasks by the ID of each service that matches, as in `list`. The manager counts.
+
+        Any other ID has zeros.
+        """
+        request = ListRequest(filters=[*filters, *as_filters(**where)], task_counts=True)
+        (page,) = [page async for page in self._pages(request)]
+        return defaultdict(TaskCounts, page.task_counts)
 
     async def create(
         self, spec: ServiceSpec, *, registry_auth: bool | RegistryLogin = False, timeout_s: float = RELEASE_TIMEOUT_S

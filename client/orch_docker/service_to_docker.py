@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping
 
 from orch_docker.documents import Json, object_header, omit_empty, timestamp_ms
 from orch_docker.fields import write_fields
@@ -11,11 +11,11 @@ from orch_docker.networks import LOCAL_NETWORKS, swarm_network_document
 from orch_docker.service_fields import ENDPOINT, GENERIC_RESOURCE, PORT_STATUS, PORTS, SERVICE, TASK
 from orch_model.enums import enum_word
 from orch_model.services.canary import awaits_promotion
-from orch_model.services.job_completions import SlotState, count_slots
+from orch_model.services.job_completions import SlotState
 from orch_model.services.modes import JOB_MODES, concurrent_tasks, desired_tasks, is_global, is_job, monitor_ms
 from orch_model.services.releases import can_roll_back
-from orch_model.services.task_counts import count_tasks
 from orch_proto import defaults
+from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import Network, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import (
@@ -97,14 +97,14 @@ def with_defaults(original: ServiceSpec) -> ServiceSpec:
     return spec
 
 
-def service_status_document(service: Service, tasks: Sequence[Task], down: Container[str]) -> Json:
-    """Returns the task counts of a service, given all its tasks and the IDs of the nodes that are down."""
-    completed = count_slots(service, tasks)[SlotState.COMPLETED] if is_job(service) else 0
+def service_status_document(service: Service, counts: TaskCounts) -> Json:
+    """Returns the task counts of a service."""
+    completed = counts.job_slots.get(SlotState.COMPLETED.value, 0)
     desired = (desired_tasks(service) or 0) - completed
     if is_job(service) and not is_global(service):
         desired = concurrent_tasks(service.spec)
     return {
-        "RunningTasks": count_tasks(service, tasks, down).running,
+        "RunningTasks": counts.running,
         "DesiredTasks": max(desired, 0),
         "CompletedTasks": completed,
     }

@@ -7,7 +7,7 @@ import io
 import socket
 import sys
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Future
 from socketserver import TCPServer, ThreadingMixIn
 from typing import Final
@@ -59,10 +59,15 @@ class _Server(ThreadingMixIn, WSGIServer):
 
 
 class LoopCollector(Collector):
-    """Runs a collector that is not thread-safe on the event loop. Create it on that loop."""
+    """Runs a collector that is not thread-safe on the event loop. Create it on that loop.
 
-    def __init__(self, collector: Collector) -> None:
-        self._collector = collector
+    Args:
+        collector: must be quick.
+        more: returns the metrics that take too long for the event loop.
+    """
+
+    def __init__(self, collector: Collector, more: Callable[[], Awaitable[list[Metric]]] | None = None) -> None:
+        self._collector, self._more = collector, more
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
         self._latest: Future[list[Metric]] | None = None
@@ -75,7 +80,7 @@ class LoopCollector(Collector):
         return self._latest.result(SCRAPE_WAIT_S)
 
     async def _collect(self) -> list[Metric]:
-        return list(self._collector.collect())
+        return [*self._collector.collect(), *(await self._more() if self._more else ())]
 
 
 def serve_metrics(collector: Collector, address: str) -> Callable[[], None]:

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Final, TypeVar
 
@@ -22,6 +22,8 @@ from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
 
 _Rendered = TypeVar("_Rendered", Service, Task)
 _EQUAL_VERSIONS: Final = 8
+#: A client that asks for the tasks of more services than this, as Traefik does, will ask for all.
+_FOLLOWED_SERVICES: Final = 32
 
 
 @dataclass(frozen=True)
@@ -31,6 +33,8 @@ class MirroredState:
     revision: str = ""
     services: Mapping[str, Service] = field(default_factory=dict)
     tasks: Mapping[str, Task] = field(default_factory=dict)
+    #: The IDs of the services whose tasks were asked for, and so are in `tasks`. None stands for all.
+    followed: frozenset[str] | None = frozenset()
     networks: Mapping[str, Network] = field(default_factory=dict)
     nodes: Mapping[str, Node] = field(default_factory=dict)
     cluster: Cluster = field(default_factory=Cluster)
@@ -98,6 +102,28 @@ class Mirror:
                 self._confirmed_s = started_s
         return self._state
 
+    async def with_tasks(self, backend: Backend, service_ids: Collection[str]) -> MirroredState:
+        """Returns the latest state, which from now on has the tasks of these services."""
+        if self._state.followed is None or self._state.followed.issuperset(service_ids):
+            return self._state
+        async with self._lock:
+            old = self._state
+            if old.followed is not None and (missing := frozenset(service_ids) - old.followed):
+                followed = old.followed | missing if len(old.followed | missing) <= _FOLLOWED_SERVICES else None
+                tasks = await _tasks(backend, {}, "", followed and missing)
+                self._state = replace(
+                    old, tasks={**old.tasks, **tasks} if followed else tasks, followed=followed, rendered={}
+                )
+        return self._state
+
+
+async def _tasks(
+    backend: Backend, known: Mapping[str, Task], revision: str, services: frozenset[str] | None
+) -> Mapping[str, Task]:
+    if services is None:
+        return (await backend.client.tasks.refresh(known, revision))[0]
+    return (await backend.client.tasks.refresh(known, revision, service=services))[0] if services else {}
+
 
 async def _refreshed(backend: Backend, old: MirroredState) -> MirroredState:
     # The later lists may be newer than this revision. The next refresh then repeats their changes.
@@ -105,8 +131,9 @@ async def _refreshed(backend: Backend, old: MirroredState) -> MirroredState:
     services, revision = await client.services.refresh(old.services, old.revision)
     if revision == old.revision:
         return old
-    (tasks, _), (networks, _), (nodes, _), cluster = await asyncio.gather(
-        client.tasks.refresh(old.tasks, old.revision),
+    followed = old.followed and old.followed.intersection(services)
+    tasks, (networks, _), (nodes, _), cluster = await asyncio.gather(
+        _tasks(backend, old.tasks, old.revision, followed),
         client.networks.refresh(old.networks, old.revision),
         client.nodes.refresh(old.nodes, old.revision),
         client.cluster.get(stale=True),  # the manager has just confirmed its state
@@ -117,7 +144,7 @@ async def _refreshed(backend: Backend, old: MirroredState) -> MirroredState:
         if services.get(key) is old.services.get(key) and tasks.get(key) is old.tasks.get(key)
     }
     versions = {key: _equal_versions(service, old) for key, service in services.items()}
-    return MirroredState(revision, services, tasks, networks, nodes, cluster, rendered, versions)
+    return MirroredState(revision, services, tasks, followed, networks, nodes, cluster, rendered, versions)
 
 
 def _equal_versions(service: Service, old: MirroredState) -> tuple[int, ...]:

@@ -953,6 +953,7 @@ class ListRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     BRIEF_FIELD_NUMBER: _builtins.int
     CHANGED_SINCE_FIELD_NUMBER: _builtins.int
+    TASK_COUNTS_FIELD_NUMBER: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
     stale: _builtins.bool
     paged: _builtins.bool
@@ -965,6 +966,8 @@ class ListRequest(_message.Message):
     """For clients that keep a copy: list only the objects that were written after this ListResponse.revision.
     If it is empty or comes from another manager process, all objects are listed.
     """
+    task_counts: _builtins.bool
+    """For services: return `ListResponse.task_counts` in place of the objects, in one page."""
     @_builtins.property
     def filters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Filter]: ...
     def __init__(
@@ -977,10 +980,11 @@ class ListRequest(_message.Message):
         page_token: _builtins.str = ...,
         brief: _builtins.bool = ...,
         changed_since: _builtins.str | None = ...,
+        task_counts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_changed_since", b"_changed_since", "changed_since", b"changed_since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_changed_since", b"_changed_since", "brief", b"brief", "changed_since", b"changed_since", "filters", b"filters", "kind", b"kind", "page_token", b"page_token", "paged", b"paged", "stale", b"stale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_changed_since", b"_changed_since", "brief", b"brief", "changed_since", b"changed_since", "filters", b"filters", "kind", b"kind", "page_token", b"page_token", "paged", b"paged", "stale", b"stale", "task_counts", b"task_counts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__changed_since: _TypeAlias = _typing.Literal["changed_since"]  # noqa: Y015
     _WhichOneofArgType__changed_since: _TypeAlias = _typing.Literal["_changed_since", b"_changed_since"]  # noqa: Y015
@@ -992,11 +996,35 @@ Global___ListRequest: _TypeAlias = ListRequest  # noqa: Y015
 class ListResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class TaskCountsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___TaskCounts: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___TaskCounts | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     OBJECTS_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    IS_DELTA_FIELD_NUMBER: _builtins.int
+    REMOVED_IDS_FIELD_NUMBER: _builtins.int
     IDS_FIELD_NUMBER: _builtins.int
+    TASK_COUNTS_FIELD_NUMBER: _builtins.int
     DATASTORE_FULL_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Empty on the last page."""
@@ -1006,15 +1034,23 @@ class ListResponse(_message.Message):
     """Set if changed_since is set. Identifies the current state; if it equals changed_since, no object of any kind has
     changed.
     """
+    is_delta: _builtins.bool
+    """If changed_since is set and differs from the revision, the first page says which objects the client must drop.
+    With is_delta, they are those in removed_ids, of which it may not know all.
+    """
     datastore_full: _builtins.bool
     """Whether the datastore is full, so that what nodes report is not being stored."""
     @_builtins.property
     def objects(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Object]: ...
     @_builtins.property
+    def removed_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The IDs of all matching objects, oldest first. Set only on the first page, if changed_since is set and differs from
-        the revision.
-        """
+        """Otherwise, these are the IDs of all matching objects, oldest first."""
+
+    @_builtins.property
+    def task_counts(self) -> _containers.MessageMap[_builtins.str, Global___TaskCounts]:
+        """By the ID of each matching service; see ListRequest.task_counts."""
 
     def __init__(
         self,
@@ -1023,16 +1059,79 @@ class ListResponse(_message.Message):
         objects: _abc.Iterable[_objects_pb2.Object] | None = ...,
         index: _builtins.int = ...,
         revision: _builtins.str = ...,
+        is_delta: _builtins.bool = ...,
+        removed_ids: _abc.Iterable[_builtins.str] | None = ...,
         ids: _abc.Iterable[_builtins.str] | None = ...,
+        task_counts: _abc.Mapping[_builtins.str, Global___TaskCounts] | None = ...,
         datastore_full: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["datastore_full", b"datastore_full", "ids", b"ids", "index", b"index", "next_page_token", b"next_page_token", "objects", b"objects", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["datastore_full", b"datastore_full", "ids", b"ids", "index", b"index", "is_delta", b"is_delta", "next_page_token", b"next_page_token", "objects", b"objects", "removed_ids", b"removed_ids", "revision", b"revision", "task_counts", b"task_counts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListResponse: _TypeAlias = ListResponse  # noqa: Y015
+
+@_typing.final
+class TaskCounts(_message.Message):
+    """The tasks of one service, by what they are doing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class JobSlotsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    RUNNING_FIELD_NUMBER: _builtins.int
+    UP_TO_DATE_FIELD_NUMBER: _builtins.int
+    STOPPING_FIELD_NUMBER: _builtins.int
+    UNREACHABLE_FIELD_NUMBER: _builtins.int
+    JOB_SLOTS_FIELD_NUMBER: _builtins.int
+    running: _builtins.int
+    """Running tasks on reachable nodes, of any version, including those that are stopping."""
+    up_to_date: _builtins.int
+    """Those of `running` that have the current spec and are meant to keep running."""
+    stopping: _builtins.int
+    """Those of `running` that have been told to stop."""
+    unreachable: _builtins.int
+    """Tasks that should run, but whose node is down."""
+    @_builtins.property
+    def job_slots(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """For a job, the slots of its current run by state: active, retry, completed or failed."""
+
+    def __init__(
+        self,
+        *,
+        running: _builtins.int = ...,
+        up_to_date: _builtins.int = ...,
+        stopping: _builtins.int = ...,
+        unreachable: _builtins.int = ...,
+        job_slots: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_slots", b"job_slots", "running", b"running", "stopping", b"stopping", "unreachable", b"unreachable", "up_to_date", b"up_to_date"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskCounts: _TypeAlias = TaskCounts  # noqa: Y015
 
 @_typing.final
 class Spec(_message.Message):
@@ -1383,7 +1482,9 @@ class WatchRequest(_message.Message):
     stale: _builtins.bool
     """Accept the manager's own copy, even if it has no quorum."""
     batched: _builtins.bool
-    """Send the snapshot in `WatchEvent.objects`. A message for each object costs several times as much."""
+    """Send consecutive events with the same action as one, in `WatchEvent.objects` and with the index of the last.
+    A message for each object costs several times as much.
+    """
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_types_pb2.ObjectKind.ValueType]:
         """Empty: all kinds."""
@@ -2576,19 +2677,25 @@ class CallNodesRequest(_message.Message):
 
     NODE_FIELD_NUMBER: _builtins.int
     CALL_FIELD_NUMBER: _builtins.int
+    NODE_IDS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """A node's name or ID. Empty means all ready nodes."""
     @_builtins.property
     def call(self) -> _node_pb2.NodeCall: ...
+    @_builtins.property
+    def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If set, only those of the ready nodes that have one of these IDs."""
+
     def __init__(
         self,
         *,
         node: _builtins.str = ...,
         call: _node_pb2.NodeCall | None = ...,
+        node_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "node", b"node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "node", b"node", "node_ids", b"node_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,6 +18,7 @@ from orch_docker.service_to_docker import service_document
 from orch_manager.dispatcher.endpoints import describe
 from orch_manager.state import task_states
 from orch_model.services.canary import awaits_promotion, has_canary
+from orch_model.services.task_counts import count_tasks
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest
@@ -243,7 +244,10 @@ def test_what_users_see(replicas: int) -> None:
             last = await last_progress(client(cluster).services.wait("shop_web"))
             assert (last.outcome, last.awaiting_promotion) == (orch.Outcome.CONVERGED, ["shop_web"])
             assert serving(cluster) == {1: max(1, replicas - 1), 2: 1}
-            assert replicas_text(cluster.web, live(cluster)) == f"{max(2, replicas)}/{replicas} (1 canary)"
+            assert (
+                replicas_text(cluster.web, count_tasks(cluster.web, live(cluster), ()))
+                == f"{max(2, replicas)}/{replicas} (1 canary)"
+            )
             rows = task_rows(live(cluster), {}, services=[cluster.web])
             assert [row["DesiredState"] for row in rows].count("Running (canary)") == 1
             status = service_document(cluster.web, {})["UpdateStatus"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
@@ -14,7 +13,8 @@ import pytest
 from orch_consensus.errors import DatastoreFull
 from orch_manager.certificates.orders import Order, Outcome, thumbprint_of
 from orch_manager.clock import SystemClock
-from orch_manager.observability.metrics import StateCollector
+from orch_manager.observability.metrics import ObjectCollector
+from orch_manager.state.census import Census
 from orch_manager.store.schema import copy_of
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -246,10 +246,7 @@ async def test_a_failing_renewal_obeys_the_ca_and_ends_with_the_local_ca(world: 
     assert (len(world.orders), world.status().source) == (2, CERTIFICATE_SOURCE_ACME)
     labels, registry = {"host": HOST, "source": "acme"}, world.cluster.manager.metrics.registry
     assert registry.get_sample_value("orch_certificate_orders_total", {"result": "failed"}) == 1
-    state = StateCollector(
-        world.cluster.store, clock=SystemClock(), version="", node_id="", dropped=Counter(), failures={}
-    )
-    registry.register(state)
+    registry.register(ObjectCollector(world.cluster.store, Census(world.cluster.store), SystemClock()))
     assert registry.get_sample_value("orch_certificate_failing", labels) == 1
     expiry_s = registry.get_sample_value("orch_certificate_expiry_timestamp_seconds", labels)
     assert expiry_s == world.status().not_after_unix_ms / 1000

@@ -13,7 +13,14 @@ import orch
 from orch_docker.service_to_docker import service_status_document
 from orch_manager.store.transaction import Transaction
 from orch_model.events import describe_event
-from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, ApplyStackRequest, ExecRequest, ListTrafficRequest, RouteTraffic
+from orch_proto.control_pb2 import (
+    EVENT_LEVEL_CHANGE,
+    ApplyStackRequest,
+    ExecRequest,
+    ListTrafficRequest,
+    RouteTraffic,
+    TaskCounts,
+)
 from orch_proto.dispatcher_pb2 import RouteCounts, TrafficReport
 from orch_proto.objects_pb2 import Cluster as ClusterObject
 from orch_proto.objects_pb2 import Task
@@ -113,7 +120,7 @@ def test_a_service_sleeps_and_wakes(tmp_path: Path) -> None:
             assert await keys_during(cluster, 15) == {frozenset()}
             assert (cluster.web.spec.mode.replicated.replicas, cluster.store.all(Task)) == (3, [])
             assert listed(cluster) == ("0/0 (idle)", 0)
-            assert service_status_document(cluster.web, [], ())["DesiredTasks"] == 0
+            assert service_status_document(cluster.web, TaskCounts())["DesiredTasks"] == 0
             cluster.hold()
             await asyncio.sleep(0.1)
             assert [bool(task.node_id) for task in cluster.store.all(Task)] == [True] * 3

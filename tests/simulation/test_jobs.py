@@ -9,6 +9,7 @@ from orch_cli.output.services import replicas_text
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_model.generic_resources import parse_offers
+from orch_model.services.task_counts import count_tasks
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import Cluster, Node, Service, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN, NodeAvailability, ServiceSpec
@@ -55,7 +56,7 @@ class JobCluster(SimulatedCluster):
 
     def status(self, name: str = "shop_job") -> str:
         (found,) = self.store.find(Service, name=name)
-        return replicas_text(found, self.store.find(Task, service_id=found.id))
+        return replicas_text(found, count_tasks(found, self.store.find(Task, service_id=found.id), ()))
 
 
 def simulated(scenario: Callable[[JobCluster], Awaitable[None]]) -> Callable[[], None]:

@@ -19,7 +19,7 @@ from orch_docker.service_to_docker import service_status_document
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.swarm import tasks as docker_tasks
 from orch_gateway.mirror import MirroredState
-from orch_model.services.task_counts import down_nodes
+from orch_model.services.task_counts import count_tasks, down_nodes
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.types_pb2 import UPDATE_STATE_COMPLETED
 from orch_rpc.authorization import calling_as
@@ -72,8 +72,8 @@ def client(cluster: Cluster) -> orch.Client:
 
 def listed(cluster: Cluster) -> tuple[str, int]:
     """Returns the replicas in `orch service ls`, and the running tasks in `docker service ls`."""
-    tasks, down = cluster.store.all(Task), down_nodes(cluster.store.all(Node))
-    return replicas_text(cluster.web, tasks, down), service_status_document(cluster.web, tasks, down)["RunningTasks"]
+    counts = count_tasks(cluster.web, cluster.store.all(Task), down_nodes(cluster.store.all(Node)))
+    return replicas_text(cluster.web, counts), service_status_document(cluster.web, counts)["RunningTasks"]
 
 
 def counted_by_docker(cluster: Cluster) -> int:

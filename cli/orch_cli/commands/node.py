@@ -102,15 +102,17 @@ def _configure_ps(parser: argparse.ArgumentParser) -> None:
 
 async def _run_ps(arguments: argparse.Namespace) -> int:
     filters = parse_filters(arguments.filter, TASK_FILTERS)
-    identifiers: set[str] = set()
+    nodes: dict[str, Node] = {}
     async with connect(arguments) as cluster:
 
         async def handle(reference: str) -> None:
-            identifiers.add((await cluster.nodes.get(reference)).id)
+            node = await cluster.nodes.get(reference)
+            nodes[node.id] = node
 
         status = await for_each(arguments.references or ["self"], handle)
-        tasks, nodes = await cluster.tasks.list(*filters, brief=True), await cluster.nodes.by_id()
-    print_tasks([task for task in tasks if task.node_id in identifiers], nodes, arguments)
+        where = {} if any(each.key == "node" for each in filters) else {"node": list(nodes)}
+        tasks = await cluster.tasks.list(*filters, brief=True, **where)
+    print_tasks([task for task in tasks if task.node_id in nodes], nodes, arguments)
     return status
 
 

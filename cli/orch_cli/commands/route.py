@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Container, Sequence
 from functools import partial
 from typing import Final
 
@@ -16,7 +15,7 @@ from orch_cli.output.listing import Listing, add_list_options, print_listing, tr
 from orch_cli.output.services import replicas_text
 from orch_cli.output.units import format_time
 from orch_model.status.problem import duration
-from orch_proto.objects_pb2 import Task
+from orch_proto.control_pb2 import TaskCounts
 from orch_support.clock import now_unix_ms
 
 _ROUTES: Final = Listing(
@@ -40,17 +39,10 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     filters = parse_filters(arguments.filter, ("host", "service", "stack", "label"))
     hosts = {host.lower() for each in filters if each.key == "host" for host in each.values}
     async with connect(arguments) as cluster:
-        routes = await cluster.routes.list(*(each for each in filters if each.key != "host"))
-        snapshot = orch.Snapshot(
-            now_unix_ms(),
-            nodes=await cluster.nodes.by_id(),
-            services={each.service.id: each.service for each in routes},
-            tasks={task.id: task for task in await cluster.tasks.list(brief=True)},
-        )
+        of_services = [each for each in filters if each.key != "host"]
+        routes, counts = await cluster.routes.list(*of_services), await cluster.services.task_counts(*of_services)
     rows = [
-        _row(each, snapshot.tasks_by_service[each.service.id], snapshot.down, snapshot.now_unix_ms)
-        for each in routes
-        if not hosts or each.route.host in hosts
+        _row(each, counts[each.service.id], now_unix_ms()) for each in routes if not hosts or each.route.host in hosts
     ]
     if arguments.format == "table" and not arguments.no_trunc:
         rows = [row | {"Error": truncate(row["Error"], _ERROR_LENGTH)} for row in rows]
@@ -58,14 +50,14 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-def _row(route: orch.ServiceRoute, tasks: Sequence[Task], down: Container[str], now_ms: int) -> dict[str, str]:
+def _row(route: orch.ServiceRoute, counts: TaskCounts, now_ms: int) -> dict[str, str]:
     certificate = route.certificate
     return {
         "Route": route.name,
         "URL": route.url,
         "Service": route.service.spec.annotations.name,
         "Target": route.target,
-        "Tasks": "" if route.route.redirect else replicas_text(route.service, tasks, down),
+        "Tasks": "" if route.route.redirect else replicas_text(route.service, counts),
         "Issuer": route.issuer,
         "Expires": _expiry(certificate.not_after_unix_ms - now_ms) if certificate.not_after_unix_ms else "",
         "ExpiresAt": format_time(certificate.not_after_unix_ms),

@@ -30,8 +30,8 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     filters = parse_filters(arguments.filter, SERVICE_FILTERS)
     async with connect(arguments) as cluster:
         services = await cluster.services.list(*filters)
-        tasks, nodes = await cluster.tasks.list(brief=True), await cluster.nodes.list()
-    print_listing(SERVICES, service_rows(services, tasks, nodes), arguments)
+        counts = await cluster.services.task_counts(*filters)
+    print_listing(SERVICES, service_rows(services, counts), arguments)
     return EXIT_OK
 
 
@@ -52,10 +52,9 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
         status = await for_each(arguments.references, handle)
         identifiers = {service.id for service in found}
         if found:
-            values = [*identifiers, *(service.spec.annotations.name for service in found)]
-            listed = await cluster.tasks.list(*filters, brief=True, service=values)
+            listed = await cluster.tasks.list(*filters, brief=True, service=identifiers)
             tasks = [task for task in listed if task.service_id in identifiers]
-        print_tasks(tasks, await cluster.nodes.by_id(), arguments, services=found)
+        print_tasks(tasks, await cluster.nodes.by_id(task.node_id for task in tasks), arguments, services=found)
         note_idle(() if arguments.quiet else found)
         for service in () if arguments.quiet else filter(has_canary, found):
             if table := await canary_table(cluster, service):

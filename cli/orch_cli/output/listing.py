@@ -6,6 +6,7 @@ import argparse
 import json
 import re
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import NamedTuple, TextIO
 
 from orch_cli.output.escaping import escape_line
@@ -94,9 +95,10 @@ def table_lines(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> list[s
     ]
 
 
-def natural_key(text: str) -> list[tuple[int, int, str]]:
+@lru_cache(1024)  # the tasks of a service share its name
+def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
     """Returns a sort key that orders ``a2`` before ``a10``."""
-    return [(0, int(part), "") if is_decimal(part) else (1, 0, part) for part in re.split(r"(\d+)", text) if part]
+    return tuple((0, int(part), "") if is_decimal(part) else (1, 0, part) for part in re.split(r"(\d+)", text) if part)
 
 
 def short_id(identifier: str, *, full: bool = False) -> str:

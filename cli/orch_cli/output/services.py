@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from orch_cli.errors import note
 from orch_cli.output.listing import Listing, natural_key, short_id
 from orch_cli.output.tasks import format_ports
 from orch_model.services.canary import has_canary
-from orch_model.services.job_completions import SlotState, count_slots
+from orch_model.services.job_completions import SlotState
 from orch_model.services.modes import desired_tasks, is_job
-from orch_model.services.task_counts import count_tasks, down_nodes
-from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.control_pb2 import TaskCounts
+from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import UPDATE_STATE_PAUSED, UPDATE_STATE_ROLLBACK_PAUSED
 
 SERVICES: Final = Listing(
@@ -35,9 +35,8 @@ def mode_name(service: Service) -> str:
     return (service.spec.mode.WhichOneof("mode") or "replicated").replace("_", " ")
 
 
-def replicas_text(service: Service, tasks: Sequence[Task], down: Container[str] = ()) -> str:
+def replicas_text(service: Service, counted: TaskCounts) -> str:
     """Formats the REPLICAS column: ``2/3``, ``3/3 (1 up to date)``, or ``1/1 (3/5 completed)`` for a job."""
-    counted = count_tasks(service, tasks, down)
     running = counted.running
     notes = [f"{counted.up_to_date} up to date"] if counted.up_to_date + counted.stopping < running else []
     notes += ["idle"] if service.idle_since_unix_ms else []
@@ -51,7 +50,7 @@ def replicas_text(service: Service, tasks: Sequence[Task], down: Container[str] 
     suffix += f" ({service.waits_for})" if service.waits_for else ""
     suffix += f" (faulted: {service.fault})" if service.fault else ""
     if is_job(service):
-        counts = count_slots(service, tasks)
+        counts = {state: counted.job_slots.get(state.value, 0) for state in SlotState}
         failed = f", {counts[SlotState.FAILED]} failed" if counts[SlotState.FAILED] else ""
         completed = f"{counts[SlotState.COMPLETED]}/{desired_tasks(service) or 0} completed"
         return f"{running}/{counts[SlotState.ACTIVE]} ({completed}{failed}){suffix}"
@@ -59,19 +58,15 @@ def replicas_text(service: Service, tasks: Sequence[Task], down: Container[str] 
 
 
 def service_rows(
-    services: Iterable[Service], tasks: Iterable[Task], nodes: Iterable[Node], *, no_trunc: bool = False
+    services: Iterable[Service], counts: Mapping[str, TaskCounts], *, no_trunc: bool = False
 ) -> list[dict[str, str]]:
     """Returns a row for each service, sorted by name."""
-    down = down_nodes(nodes)
-    by_service: dict[str, list[Task]] = {}
-    for task in tasks:
-        by_service.setdefault(task.service_id, []).append(task)
     return [
         {
             "ID": short_id(service.id, full=no_trunc),
             "Name": service.spec.annotations.name,
             "Mode": mode_name(service),
-            "Replicas": replicas_text(service, by_service.get(service.id, ()), down),
+            "Replicas": replicas_text(service, counts[service.id]),
             "Image": service.spec.task.container.image.partition("@")[0],
             "Ports": format_ports(service.endpoint.ports or service.spec.endpoint.ports),
         }

@@ -20,12 +20,13 @@ from orch_proto.control_pb2 import (
     WatchEvent,
     WatchRequest,
 )
-from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.objects_pb2 import Node, Object, Service, Task
 from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_SERVICE, OBJECT_KIND_TASK
 from orch_rpc.errors import OrchError, OutcomeUnknown, OutOfDate, ResourceExhausted, Unavailable, rpc_errors
 
 COALESCE_S: Final = 0.02  # batches bursts of changes without a noticeable delay
 _TICK_PER_TASK_S: Final = 0.0002  # callers evaluate every task at each tick
+_LONGEST_PAUSE_S: Final = 0.5
 
 
 class StackState:
@@ -53,24 +54,25 @@ class StackState:
         if event.action == WATCH_ACTION_SNAPSHOT_END:
             self.complete = True
             return
-        removed = event.action == WATCH_ACTION_REMOVED
-        which = event.object.WhichOneof("object")
+        for item in event.objects or [event.object]:
+            self._apply(item, removed=event.action == WATCH_ACTION_REMOVED)
+
+    def _apply(self, item: Object, *, removed: bool) -> None:
+        which = item.WhichOneof("object")
         if which == "service":
-            service = event.object.service
             if removed:
-                self.services.pop(service.id, None)
+                self.services.pop(item.service.id, None)
             else:
-                self.services[service.id] = service
+                self.services[item.service.id] = item.service
         elif which == "task":
-            task = event.object.task
-            own = self.tasks.setdefault(task.service_id, {})
+            own = self.tasks.setdefault(item.task.service_id, {})
             if removed:
-                own.pop(task.id, None)
+                own.pop(item.task.id, None)
             else:
-                own[task.id] = task
+                own[item.task.id] = item.task
         elif which == "node":
-            self.down.pop(event.object.node.id, None)
-            self.down.update(down_nodes([] if removed else [event.object.node]))
+            self.down.pop(item.node.id, None)
+            self.down.update(down_nodes([] if removed else [item.node]))
 
     def tasks_of(self, service_id: str) -> list[Task]:
         """Returns all tasks of a service, including finished ones."""
@@ -84,7 +86,7 @@ class StackState:
 async def follow(
     connection: Connection, state: StackState, filters: Sequence[Filter], deadline: float, *, tick_s: float = math.inf
 ) -> AsyncGenerator[None, None]:
-    """Yields whenever ``state`` changes, at most once per ``COALESCE_S``. Reconnects if the manager fails.
+    """Yields whenever ``state`` changes, less often for a large stack. Reconnects if the manager fails.
 
     Args:
         connection: is told when contact is lost or restored.
@@ -113,7 +115,7 @@ async def follow(
                 changed.clear()
                 if state.complete:
                     yield
-                await asyncio.sleep(COALESCE_S)
+                await asyncio.sleep(max(COALESCE_S, min(state.task_count() * _TICK_PER_TASK_S, _LONGEST_PAUSE_S)))
             elif state.complete:
                 yield
         if state.outage is not None:
@@ -127,7 +129,7 @@ async def follow(
 
 def _request(filters: Sequence[Filter]) -> WatchRequest:
     kinds = [OBJECT_KIND_NODE, OBJECT_KIND_SERVICE, OBJECT_KIND_TASK]
-    return WatchRequest(kinds=kinds, filters=filters, brief=True, down_nodes=True)
+    return WatchRequest(kinds=kinds, filters=filters, brief=True, down_nodes=True, batched=True)
 
 
 async def read_current(connection: Connection, name: str, filters: Sequence[Filter]) -> StackState | None:

@@ -29,7 +29,7 @@ class StatsSample:
 
     #: The tasks, abridged as by ``brief``. Those that are not running have no counters.
     tasks: list[Task]
-    #: The nodes by ID.
+    #: Their nodes by ID.
     nodes: dict[str, Node]
     #: The counters of the sample before, by task ID.
     previous: dict[str, TaskStats]
@@ -48,14 +48,15 @@ async def read_stats(connection: Connection, task: Task) -> TaskStats | None:
 
 
 async def follow_stats(connection: Connection, tasks: Objects[Task], stack: str) -> AsyncGenerator[StatsSample]:
-    """Yields samples of all nodes, also after an outage."""
+    """Yields samples of the nodes that run the tasks, also after an outage."""
 
     async def sample() -> StatsSample:
-        current = await _read_all(connection)
         listed = await (tasks.list(brief=True, stack=stack) if stack else tasks.list(brief=True))
-        return StatsSample(listed, await Nodes(connection).by_id(), previous, current)
+        current = await _read(connection, {task.node_id for task in listed if is_running(task)})
+        return StatsSample(listed, await Nodes(connection).by_id(task.node_id for task in listed), previous, current)
 
-    previous = await _read_all(connection)
+    previous: dict[str, TaskStats] = {}
+    previous = (await sample()).current
     while True:
         await asyncio.sleep(_INTERVAL_S)
         latest = await retrying(connection, sample, _ACTION)
@@ -63,9 +64,9 @@ async def follow_stats(connection: Connection, tasks: Objects[Task], stack: str)
         previous = latest.current
 
 
-async def _read_all(connection: Connection) -> dict[str, TaskStats]:
+async def _read(connection: Connection, node_ids: set[str]) -> dict[str, TaskStats]:
     found = {}
-    for response in await ask_nodes(connection, NodeCall(task_stats=TaskStatsCall()), _ACTION):
+    for response in await ask_nodes(connection, NodeCall(task_stats=TaskStatsCall()), _ACTION, among=node_ids):
         if response.result.HasField("error"):
             what = f"cannot read statistics from node {response.node_hostname}"
             connection.on_notice(Notice(what, response.result.error.message))

@@ -282,7 +282,7 @@ _REQUESTS: Final[_Table] = {
     "ServiceScale": _allowed("service replicas version_index"),
     "ClusterInfoRequest": _allowed("all_managers"),  # ignored unless the caller may see the datastore
     "GetRequest": _allowed("kind reference stale"),
-    "ListRequest": _allowed("kind filters stale paged page_token brief changed_since"),
+    "ListRequest": _allowed("kind filters stale paged page_token brief changed_since task_counts"),
     "Filter": _allowed("key values"),
     "WatchRequest": _allowed("brief kinds filters down_nodes stale batched"),
     "EventsRequest": _allowed(
@@ -302,7 +302,7 @@ _REQUESTS: Final[_Table] = {
     "HealthCheckRequest": _allowed("service"),
 }
 _CALLS: Final[_Table] = {
-    "CallNodesRequest": _allowed("node call"),
+    "CallNodesRequest": _allowed("node node_ids call"),
     "ExecRequest": _allowed("start input"),
     "ExecStart": _allowed("target call task_call"),
     "SendToNodeRequest": _allowed("start input"),

@@ -275,7 +275,7 @@ _CONTROL: Final[_Table] = {
     "ObjectEventsRequest": {"since_unix_ns": MEASURED},
     "AuditLogRequest": {"since_unix_ms": TIME, "cursors": Many(1000, SERIAL, WORD)},
     "ReportRefusalRequest": _fields(STATUS_TEXT, "object reason action"),
-    "CallNodesRequest": {"node": REFERENCE},
+    "CallNodesRequest": {"node": REFERENCE, "node_ids": Many(defaults.FILTER_VALUES, REFERENCE)},
     "LogsRequest": {"targets": Many(1000, REFERENCE), "stack": REFERENCE},
     "ExecStart": {"target": REFERENCE},
     "SendToNodeStart": {"node": REFERENCE},

@@ -2,25 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
-from dataclasses import dataclass
+from collections.abc import Collection, Container, Iterable
 
+from orch_model.services.job_completions import count_slots
+from orch_model.services.modes import is_job
+from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Service, Task
 from orch_proto.types_pb2 import TASK_STATE_ASSIGNED, TASK_STATE_RUNNING
-
-
-@dataclass(frozen=True, slots=True)
-class TaskCounts:
-    """The tasks of one service, by what they are doing."""
-
-    #: Running tasks on reachable nodes, of any version, including those that are stopping.
-    running: int
-    #: Those of `running` that have the current spec and are meant to keep running.
-    up_to_date: int
-    #: Those of `running` that have been told to stop.
-    stopping: int
-    #: Tasks that should run, but whose node is down.
-    unreachable: int
 
 
 def down_nodes(nodes: Iterable[Node]) -> dict[str, Node]:
@@ -44,7 +32,7 @@ def is_up_to_date(task: Task, service: Service) -> bool:
     return task.spec_version == service.spec_version and task.spec.placement == service.spec.task.placement
 
 
-def count_tasks(service: Service, tasks: Iterable[Task], down: Container[str]) -> TaskCounts:
+def count_tasks(service: Service, tasks: Collection[Task], down: Container[str]) -> TaskCounts:
     """Counts all tasks of a service, given the IDs of the nodes that are down."""
     running = up_to_date = stopping = unreachable = 0
     for task in filter(is_on_node, tasks):
@@ -55,4 +43,7 @@ def count_tasks(service: Service, tasks: Iterable[Task], down: Container[str]) -
             running += 1
             stopping += not should_run
             up_to_date += should_run and is_up_to_date(task, service)
-    return TaskCounts(running, up_to_date, stopping, unreachable)
+    counts = TaskCounts(running=running, up_to_date=up_to_date, stopping=stopping, unreachable=unreachable)
+    if is_job(service) and not service.fault:
+        counts.job_slots.update({state.value: count for state, count in count_slots(service, tasks).items()})
+    return counts

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import lru_cache
 from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
@@ -57,6 +57,10 @@ class Mirrors:
         body = self._mirror_of(principal).response(http.raw_path, self._since_s(http))
         return None if body is None else web.Response(body=body, headers=API_HEADERS, content_type="application/json")
 
+    async def with_tasks(self, backend: Backend, service_ids: Collection[str]) -> MirroredState:
+        """Works like `Mirror.with_tasks`. Call `state` first."""
+        return await self._mirror_of(backend.principal).with_tasks(backend, service_ids)
+
     async def latest(self, backend: Backend) -> MirroredState:
         """Returns a state that has every completed write."""
         return await self._mirror_of(backend.principal).state(backend, time.monotonic())
@@ -65,7 +69,7 @@ class Mirrors:
 MIRRORS: Final = web.AppKey("mirrors", Mirrors)
 
 
-def polled(render: Callable[[ApiRequest, MirroredState], str]) -> Handler:
+def polled(render: Callable[[ApiRequest, MirroredState], str | Awaitable[str]]) -> Handler:
     """Returns the handler for a function whose JSON depends only on the request's URL and the state.
 
     Its route does not need `managers_only`, because every refresh checks that.
@@ -74,7 +78,8 @@ def polled(render: Callable[[ApiRequest, MirroredState], str]) -> Handler:
     async def handle(request: ApiRequest) -> web.Response:
         state, url = await request.http.app[MIRRORS].state(request), request.http.raw_path
         if (body := state.responses.get(url)) is None:
-            body = render(request, state).encode()
+            text = render(request, state)
+            body = (text if isinstance(text, str) else await text).encode()
             if len(state.responses) >= _RESPONSES:
                 state.responses.clear()
             if len(body) <= _RESPONSE_BYTES:

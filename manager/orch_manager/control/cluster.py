@@ -8,6 +8,7 @@ import io
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from orch_consensus.engine import Suffrage
@@ -17,11 +18,12 @@ from orch_manager.authorization.ownership import is_visible, owns_name
 from orch_manager.clock import Clock
 from orch_manager.control import datastore_health
 from orch_manager.control.autolock import UnlockKeys
+from orch_manager.control.threads import in_thread
 from orch_manager.errors import explain, sees_datastore
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
-from orch_manager.state import task_states
+from orch_manager.state.census import Census
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
 from orch_manager.state.volume_copies import LEFT_BEHIND
@@ -62,6 +64,7 @@ class ClusterApi:
         store: Store,
         leader: LeaderTracker,
         unlock_keys: UnlockKeys,
+        census: Census,
         *,
         clock: Clock,
         node_id: str,
@@ -71,6 +74,7 @@ class ClusterApi:
         self._store = store
         self._leader = leader
         self._unlock_keys = unlock_keys
+        self._census = census
         self._clock = clock
         self._node_id = node_id
         self._version = version
@@ -142,7 +146,7 @@ class ClusterApi:
         """Returns the leader's view of the cluster, or the local view if `stale` is set or there is no leader."""
         found = self._leader.locate()
         if self._peers is None or (found is not None and found.here):
-            return self._own_view()
+            return await self._own_view()
         if stale or found is None:
             return await self._probed_view(self._peers)
         try:
@@ -162,7 +166,7 @@ class ClusterApi:
             is_self = view.member.node_id == self._node_id
             return replace(view, reachable=is_self or await peers.is_reachable(view.member.address))
 
-        return self._own_view(await asyncio.gather(*map(probe, members_of(self._store.engine))))
+        return await self._own_view(await asyncio.gather(*map(probe, members_of(self._store.engine))))
 
     def _managers_view(self, probed: Sequence[MemberView] = ()) -> control.ClusterInfoResponse:
         """Returns the part of the local view that does not grow with the cluster."""
@@ -200,8 +204,8 @@ class ClusterApi:
         response.warnings.extend(self._warnings(response))
         return response
 
-    def _own_view(self, probed: Sequence[MemberView] = ()) -> control.ClusterInfoResponse:
-        return self._with_objects(self._managers_view(probed))
+    async def _own_view(self, probed: Sequence[MemberView] = ()) -> control.ClusterInfoResponse:
+        return await in_thread(self._store, partial(self._with_objects, self._managers_view(probed)))
 
     def _with_objects(self, response: control.ClusterInfoResponse) -> control.ClusterInfoResponse:
         nodes = self._store.all(Node)
@@ -220,9 +224,7 @@ class ClusterApi:
             if (problems := node_problems(node))
         )
         response.nodes_by_state.update(Counter(node_status(node) for node in nodes))
-        response.tasks_by_state.update(
-            Counter(task_states.state_name(task.status.state) for task in self._store.all(Task))
-        )
+        response.tasks_by_state.update(self._census.by_state())
         return response
 
     def _left_behind(self) -> list[VolumeCopy]:

@@ -4,54 +4,93 @@ from __future__ import annotations
 
 import re
 import secrets
-from typing import Any, Final
+from bisect import bisect_right
+from collections import deque
+from typing import Final
 
 from orch_manager.authorization.ownership import visible_matches
-from orch_manager.state.queries import kind_of, redacted
-from orch_manager.store.schema import StoreObject
+from orch_manager.state.census import Census
+from orch_manager.state.queries import Predicate, candidates, kind_of, redacted
+from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_proto import defaults
-from orch_proto.control_pb2 import ListRequest, ListResponse
+from orch_proto.control_pb2 import ListRequest, ListResponse, TaskCounts
 from orch_proto.objects_pb2 import Object
+from orch_rpc.authorization import current_call
 from orch_rpc.batching import by_size
 from orch_rpc.errors import InvalidArgument, ResourceExhausted
 
-_TOKEN: Final = re.compile(r"([0-9]{1,19}):(.+)")
+_TIME_DIGITS: Final = 19
+#: The name of a list, and the position of the last object that was sent.
+_TOKEN: Final = re.compile(r"([0-9a-f]{8}):([0-9]{19}.+)")
+#: How many lists keep their order between pages. Any other is sorted again.
+_OPEN_LISTS: Final = 8
 #: Distinguishes this process's revisions, because Raft indexes repeat after a restore and in another cluster.
 _EPOCH: Final = secrets.token_hex(8)
 _REVISION: Final = re.compile(_EPOCH + r":([0-9]{1,19})")
 
 
-def list_objects(store: Store, request: ListRequest) -> ListResponse:
-    """Answers a request. A page token is a position in the order, so any manager can serve the next page.
+class Lister:
+    """Answers requests in the store's threads. A page token has a position, so any manager can serve the next page."""
 
-    Raises:
-        InvalidArgument: a filter or the page token is not valid.
-        ResourceExhausted: the list needs several messages, and the caller did not ask for pages.
-    """
-    response = ListResponse(index=store.index)
-    if request.HasField("changed_since"):
-        response.revision = f"{_EPOCH}:{store.index}"
-        if response.revision == request.changed_since:
+    def __init__(self, store: Store, census: Census) -> None:
+        self._store, self._census = store, census
+        #: The names and sorted positions of the latest lists with several pages.
+        self._open: deque[tuple[str, list[str]]] = deque(maxlen=_OPEN_LISTS)
+
+    def answer(self, request: ListRequest) -> ListResponse:
+        """Returns one page.
+
+        Raises:
+            InvalidArgument: a filter or the page token is not valid.
+            ResourceExhausted: the list needs several messages, and the caller did not ask for pages.
+        """
+        store, response = self._store, ListResponse(index=self._store.index)
+        if request.HasField("changed_since"):
+            response.revision = f"{_EPOCH}:{store.index}"
+            if response.revision == request.changed_since:
+                return response
+        kind, matches = kind_of(request.kind), visible_matches(store, request.filters)
+        if request.task_counts:
+            census = self._census.by_service()
+            for key in (item.id for item in candidates(store, kind, request.filters) if matches(item)):
+                response.task_counts[key].CopyFrom(census[key].counts if key in census else TaskCounts())
             return response
-    matches = visible_matches(store, request.filters)
-    after = _parse_token(request.page_token)
-    items: list[Any] = [item for item in store.all(kind_of(request.kind)) if matches(item) and _position(item) > after]
-    items.sort(key=_position)
-    if response.revision and not request.page_token:
-        response.ids.extend(item.id for item in items)
-    if since := _REVISION.fullmatch(request.changed_since):
-        items = [item for item in items if item.meta.version_index > int(since[1])]
-    limit_bytes = defaults.LIST_PAGE_BYTES if request.paged else defaults.RESPONSE_BYTES
-    view = (view_of(item, brief=request.brief) for item in items)
-    page: list[Object] = next(by_size(view, Object.ByteSize, limit_bytes), [])
-    response.objects.extend(page)
-    if len(page) < len(items):
-        if not request.paged:
-            reason = f"they exceed the limit of {limit_bytes} bytes for one response"
-            raise ResourceExhausted("cannot list the objects", reason, "set `paged` in the request, or add a filter")
-        response.next_page_token = "{}:{}".format(*_position(items[len(page) - 1]))
-    return response
+        name, after = _parse_token(request.page_token)
+        if not (order := dict(self._open.copy()).get(name)):
+            order = sorted(map(_position, self._select(request, kind, matches, response)))
+        rest = (store.get(kind, order[at][_TIME_DIGITS:]) for at in range(bisect_right(order, after), len(order)))
+        # The request need not be the one that opened the list.
+        items = (item for item in rest if item is not None and (not after or matches(item)))
+        limit_bytes = defaults.LIST_PAGE_BYTES if request.paged else defaults.RESPONSE_BYTES
+        views = ((item, view_of(item, brief=request.brief)) for item in items)
+        page = next(by_size(views, lambda pair: pair[1].ByteSize(), limit_bytes), [])
+        response.objects.extend(view for _, view in page)
+        if page and (last := _position(page[-1][0])) < order[-1]:
+            if not request.paged:
+                reason = f"they exceed the limit of {limit_bytes} bytes for one response"
+                advice = "set `paged` in the request, or add a filter"
+                raise ResourceExhausted("cannot list the objects", reason, advice)
+            if name not in dict(self._open.copy()):
+                self._open.append((name := secrets.token_hex(4), order))
+            response.next_page_token = f"{name}:{last}"
+        return response
+
+    def _select(self, request: ListRequest, kind: Kind, matches: Predicate, into: ListResponse) -> list[StoreObject]:
+        """Returns the objects of all pages, and tells a client with a copy which ones to drop."""
+        store, revision = self._store, _REVISION.fullmatch(request.changed_since)
+        since = int(revision[1]) if revision else -1
+        # A limited user must not learn the IDs of others' objects, and sees a network once it is shared.
+        if not current_call().caller.stack_prefix and (changes := store.changes_since(since)) is not None:
+            written = {change.object_id for change in changes if change.kind is kind}
+            items = [item for key in written if (item := store.get(kind, key)) is not None and matches(item)]
+            into.is_delta = True
+            into.removed_ids.extend(written.difference(item.id for item in items))
+            return items
+        items = list(filter(matches, candidates(store, kind, request.filters)))
+        if into.revision and not request.page_token:
+            into.ids.extend(position[_TIME_DIGITS:] for position in sorted(map(_position, items)))
+        return [item for item in items if item.meta.version_index > since] if revision else items
 
 
 def view_of(item: StoreObject, *, brief: bool) -> Object:
@@ -62,20 +101,22 @@ def view_of(item: StoreObject, *, brief: bool) -> Object:
     if view.HasField("config"):
         view.config.spec.ClearField("data")
     else:
+        container = view.task.spec.container
         for name in ("env", "entrypoint", "args", "labels", "oci_annotations"):
-            view.task.spec.container.ClearField(name)
+            container.ClearField(name)
     # A protobuf message does not release the memory of cleared fields until it is freed.
     return Object.FromString(view.SerializeToString())
 
 
-def _position(item: StoreObject) -> tuple[int, str]:
-    return item.meta.created_at_unix_ms, item.id
+def _position(item: StoreObject) -> str:
+    """Returns a string, because sorting those holds the GIL for a fraction of the time that tuples need."""
+    return f"{item.meta.created_at_unix_ms:0{_TIME_DIGITS}}{item.id}"
 
 
-def _parse_token(token: str) -> tuple[int, str]:
+def _parse_token(token: str) -> tuple[str, str]:
     if not token:
-        return -1, ""
+        return "", ""
     match = _TOKEN.fullmatch(token)
     if match is None:
         raise InvalidArgument("cannot list the objects", "the page token is not valid", "start again without one")
-    return int(match[1]), match[2]
+    return match[1], match[2]

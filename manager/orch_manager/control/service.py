@@ -16,7 +16,7 @@ from orch_manager.authorization.protection import Protection
 from orch_manager.certificates.issuer import Issuer
 from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.destinations import DestinationApi
-from orch_manager.control.listing import list_objects
+from orch_manager.control.listing import Lister
 from orch_manager.control.objects import ObjectApi
 from orch_manager.control.sharing import share_network
 from orch_manager.control.stacks.membership import current_author
@@ -40,7 +40,7 @@ from orch_model.nodes import READ_ONLY_CALLS, REPEATABLE_CALLS
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer
 from orch_proto.node_pb2 import LogLines, NodeCall, RelayOutput
-from orch_proto.objects_pb2 import Node, Service
+from orch_proto.objects_pb2 import Cluster, Node, Service
 from orch_rpc.access import Callers, category_of
 from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
@@ -57,6 +57,7 @@ class ControlService(ControlServicer):
 
     Args:
         store: the cluster state.
+        lister: lists objects.
         stacks: handles stacks.
         objects: handles individual objects.
         streams: handles logs, exec and image data.
@@ -76,6 +77,7 @@ class ControlService(ControlServicer):
         self,
         store: Store,
         *,
+        lister: Lister,
         stacks: StackApi,
         objects: ObjectApi,
         streams: StreamApi,
@@ -91,6 +93,7 @@ class ControlService(ControlServicer):
         issuer: Issuer,
     ) -> None:
         self._store = store
+        self._lister = lister
         self._stacks = stacks
         self._objects = objects
         self._streams = streams
@@ -143,13 +146,16 @@ class ControlService(ControlServicer):
     async def Get(self, request: control.GetRequest, context: _Context) -> control.GetResponse:
         """Returns one object."""
         await self._barrier(stale=request.stale or is_stale(context))
-        item = resolve(self._store, kind_of(request.kind), request.reference)
+        kind = kind_of(request.kind)
+        find = partial(resolve, self._store, kind, request.reference)
+        is_exact = kind is Cluster or self._store.get(kind, request.reference) is not None
+        item = find() if is_exact and not current_call().caller.stack_prefix else await in_thread(self._store, find)
         return control.GetResponse(object=redacted(item))
 
     async def List(self, request: control.ListRequest, context: _Context) -> control.ListResponse:
         """Lists the objects of one kind."""
         await self._barrier(stale=request.stale or is_stale(context))
-        response = await in_thread(self._store, lambda: list_objects(self._store, request))
+        response = await in_thread(self._store, lambda: self._lister.answer(request))
         response.datastore_full = isinstance(self._store.engine.status().problem, DatastoreFull)
         return response
 
@@ -302,6 +308,8 @@ class ControlService(ControlServicer):
         nodes = [] if request.call.volume_list.only_recorded else await self._calls.nodes_to_call(only)
         if only is None and request.call.WhichOneof("call") in ("volume_prune", "disk_usage"):
             nodes += self._calls.unattached_nodes()  # so that the user learns which ones were left out
+        if wanted := set(request.node_ids):
+            nodes = [node for node in nodes if node.id in wanted]
         if request.call.HasField("image_resolve"):
             add_credentials(self._store, request.call.image_resolve)
         if request.call.WhichOneof("call") not in READ_ONLY_CALLS:

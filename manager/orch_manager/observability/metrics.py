@@ -18,6 +18,7 @@ from orch_consensus.errors import DatastoreFull
 from orch_manager.clock import Clock
 from orch_manager.members.view import members_of
 from orch_manager.state import task_states
+from orch_manager.state.census import Census
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import name_of
 from orch_manager.store.schema import SCHEMA
@@ -25,9 +26,9 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_model.enums import enum_word
 from orch_model.nodes import NODE_STATUSES, node_status
-from orch_model.services.job_completions import SlotState, count_slots
+from orch_model.services.job_completions import SlotState
 from orch_model.services.modes import desired_tasks, is_job
-from orch_model.services.task_counts import count_tasks, down_nodes
+from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import CertificateSource, HostCertificate, Node, Service, Stack, Task
 from orch_proto.types_pb2 import FailureReason, TaskState, UpdateState
 
@@ -185,11 +186,10 @@ class RaftObserver(Observer):
 
 
 class StateCollector:
-    """A collector that reads the store on each scrape.
+    """The metrics that are read on the event loop on each scrape.
 
     Args:
         store: the cluster state.
-        clock: the time source.
         version: the orch version.
         node_id: this manager's node.
         dropped: dropped task statuses, by reason.
@@ -200,14 +200,12 @@ class StateCollector:
         self,
         store: Store,
         *,
-        clock: Clock,
         version: str,
         node_id: str,
         dropped: Counter[str],
         failures: dict[str, Counter[str]],
     ) -> None:
         self._store = store
-        self._clock = clock
         self._version = version
         self._node_id = node_id
         self._dropped = dropped
@@ -230,12 +228,7 @@ class StateCollector:
         if not status.applied_index:
             return  # a manager without the state would report an empty cluster
         yield from self._members(status)
-        yield from self._nodes()
-        yield from self._tasks()
-        yield from self._services()
-        yield from self._certificates()
         yield self._task_failures()
-        yield self._faulted()
         objects = GaugeMetricFamily("orch_store_objects", "Objects in the store.", labels=["kind"])
         for kind, count in self._store.counts().items():
             objects.add_metric([SCHEMA[kind].label], count)
@@ -248,108 +241,6 @@ class StateCollector:
             dropped.add_metric([reason], count)
         yield dropped
 
-    def _nodes(self) -> Iterator[Metric]:
-        one_hot = GaugeMetricFamily("orch_node_state", "1 for the state a node is in.", labels=["node", "state"])
-        total = GaugeMetricFamily("orch_nodes", "Nodes by state.", labels=["state"])
-        counted: Counter[str] = Counter(dict.fromkeys(NODE_STATUSES, 0))
-        nodes = self._store.all(Node)
-        names = Counter(node.description.hostname for node in nodes)
-        for node in nodes:
-            # A replaced host and its successor share a name, and Prometheus drops duplicate series.
-            name = node.description.hostname if names[node.description.hostname] == 1 else ""
-            current = node_status(node)
-            counted[current] += 1
-            for state in NODE_STATUSES:
-                one_hot.add_metric([name or node.id, state], float(state == current))
-        for state, count in counted.items():
-            total.add_metric([state], count)
-        yield one_hot
-        yield total
-
-    def _tasks(self) -> Iterator[Metric]:
-        family = GaugeMetricFamily("orch_tasks", "Tasks by observed state.", labels=["state"])
-        counted: Counter[str] = Counter({task_states.state_name(state): 0 for state in TaskState.values()})
-        oldest_ms, now_ms = 0, self._clock.unix_ms()
-        for task in self._store.all(Task):
-            counted[task_states.state_name(task.status.state)] += 1
-            if task.status.state <= task_states.PENDING and task_states.should_run(task):
-                oldest_ms = max(oldest_ms, now_ms - task.meta.created_at_unix_ms)
-        for state, count in counted.items():
-            family.add_metric([state], count)
-        yield family
-        yield GaugeMetricFamily(
-            "orch_task_pending_seconds_max", "Age of the oldest task without a node.", value=oldest_ms / 1000
-        )
-
-    def _services(self) -> Iterator[Metric]:
-        labels = ["stack", "service"]
-        desired = GaugeMetricFamily("orch_service_replicas_desired", "Desired replicas.", labels=labels)
-        running = GaugeMetricFamily("orch_service_replicas_running", "Running replicas.", labels=labels)
-        up_to_date = GaugeMetricFamily(
-            "orch_service_replicas_up_to_date", "Running replicas with the current spec.", labels=labels
-        )
-        updating = GaugeMetricFamily(
-            "orch_service_update_state", "1 for the current update state.", labels=[*labels, "state"]
-        )
-        required = GaugeMetricFamily("orch_job_completions_desired", "Completions a job needs.", labels=labels)
-        slots = GaugeMetricFamily("orch_job_slots", "Slots of a job's current run.", labels=[*labels, "state"])
-        reader: StoreReader = self._store
-        down = down_nodes(reader.all(Node))
-        for service in reader.all(Service):
-            if service.pending_delete:
-                continue  # its missing replicas must not raise an alert
-            named = self._labels_of(service)
-            if is_job(service):
-                # A finished job has no running tasks; that must not look like missing replicas.
-                required.add_metric(named, desired_tasks(service) or 0)
-                counts = Counter() if service.fault else count_slots(service, reader.find(Task, service_id=service.id))
-                for slot_state in SlotState:
-                    slots.add_metric([*named, slot_state.value], counts[slot_state])
-                continue
-            desired.add_metric(named, desired_tasks(service) or 0)
-            tasks = count_tasks(service, reader.find(Task, service_id=service.id), down)
-            running.add_metric(named, tasks.running)
-            up_to_date.add_metric(named, tasks.up_to_date)
-            if service.update_status.state:
-                state = enum_word(UpdateState, service.update_status.state)
-                updating.add_metric([*named, state], 1)
-        yield desired
-        yield running
-        yield up_to_date
-        yield updating
-        yield required
-        yield slots
-
-    def _certificates(self) -> Iterator[Metric]:
-        start, expiry, failing = (
-            GaugeMetricFamily(f"orch_certificate_{name}", text, labels=["host", "source"])
-            for name, text in (
-                ("start_timestamp_seconds", "Start of the validity of a routed host's certificate."),
-                ("expiry_timestamp_seconds", "Expiry of a routed host's certificate."),
-                ("failing", "1 if the last attempt to obtain or renew it failed."),
-            )
-        )
-        for certificate in self._store.all(HostCertificate):
-            if self._store.find(Service, host=certificate.id):
-                status = certificate.status
-                labels = [certificate.id, enum_word(CertificateSource, status.source)]
-                start.add_metric(labels, status.not_before_unix_ms / 1000)
-                expiry.add_metric(labels, status.not_after_unix_ms / 1000)
-                failing.add_metric(labels, bool(status.error))
-        yield from (start, expiry, failing)
-
-    def _faulted(self) -> Metric:
-        family = GaugeMetricFamily(
-            "orch_object_faulted", "1 for each object that the leader cannot process.", labels=["kind", "name"]
-        )
-        for labels in sorted({(SCHEMA[type(item)].label, name_of(item)) for item in faulted_objects(self._store)}):
-            family.add_metric(labels, 1)
-        return family
-
-    def _labels_of(self, service: Service) -> list[str]:
-        stack = self._store.get(Stack, service.stack_id)
-        return [stack.annotations.name if stack is not None else "", service.spec.annotations.name]
-
     def _task_failures(self) -> Metric:
         family = CounterMetricFamily(
             "orch_service_task_failures_total", "Tasks that failed.", labels=["stack", "service", "reason"]
@@ -360,7 +251,7 @@ class StateCollector:
                 del self._failures[service_id]
                 continue
             for reason, count in counts.items():
-                family.add_metric([*self._labels_of(service), reason], count)
+                family.add_metric([*_labels_of(self._store, service), reason], count)
         return family
 
     @staticmethod
@@ -401,6 +292,123 @@ class StateCollector:
         yield reach
         if status.datastore is None:
             yield match
+
+
+class ObjectCollector:
+    """The gauges whose number grows with the cluster."""
+
+    def __init__(self, store: Store, census: Census, clock: Clock) -> None:
+        self._store, self._census, self._clock = store, census, clock
+
+    async def in_thread(self) -> list[Metric]:
+        """Runs `collect` beside the event loop. A manager without the state would report an empty cluster."""
+        has_state = self._store.engine.status().applied_index
+        return await self._store.read_in_thread("", self.collect) if has_state else []
+
+    def collect(self) -> list[Metric]:
+        """Returns all metric families."""
+        return [*self._nodes(), *self._tasks(), *self._services(), *self._certificates(), self._faulted()]
+
+    def _nodes(self) -> Iterator[Metric]:
+        each = GaugeMetricFamily("orch_node_state", "1 for the state a node is in.", labels=["node", "state"])
+        total = GaugeMetricFamily("orch_nodes", "Nodes by state.", labels=["state"])
+        counted: Counter[str] = Counter(dict.fromkeys(NODE_STATUSES, 0))
+        nodes = self._store.all(Node)
+        names = Counter(node.description.hostname for node in nodes)
+        for node in nodes:
+            # A replaced host and its successor share a name, and Prometheus drops duplicate series.
+            name = node.description.hostname if names[node.description.hostname] == 1 else ""
+            current = node_status(node)
+            counted[current] += 1
+            each.add_metric([name or node.id, current], 1)
+        for state, count in counted.items():
+            total.add_metric([state], count)
+        yield each
+        yield total
+
+    def _tasks(self) -> Iterator[Metric]:
+        family = GaugeMetricFamily("orch_tasks", "Tasks by observed state.", labels=["state"])
+        counted: Counter[str] = Counter({task_states.state_name(state): 0 for state in TaskState.values()})
+        counted.update(self._census.by_state())
+        now_ms, pending = (
+            self._clock.unix_ms(),
+            (each.pending_since_unix_ms for each in self._census.by_service().values()),
+        )
+        oldest_ms = max([0, *(now_ms - since_ms for since_ms in pending if since_ms is not None)])
+        for state, count in counted.items():
+            family.add_metric([state], count)
+        yield family
+        yield GaugeMetricFamily(
+            "orch_task_pending_seconds_max", "Age of the oldest task without a node.", value=oldest_ms / 1000
+        )
+
+    def _services(self) -> Iterator[Metric]:
+        labels = ["stack", "service"]
+        desired = GaugeMetricFamily("orch_service_replicas_desired", "Desired replicas.", labels=labels)
+        running = GaugeMetricFamily("orch_service_replicas_running", "Running replicas.", labels=labels)
+        up_to_date = GaugeMetricFamily(
+            "orch_service_replicas_up_to_date", "Running replicas with the current spec.", labels=labels
+        )
+        updating = GaugeMetricFamily(
+            "orch_service_update_state", "1 for the current update state.", labels=[*labels, "state"]
+        )
+        required = GaugeMetricFamily("orch_job_completions_desired", "Completions a job needs.", labels=labels)
+        slots = GaugeMetricFamily("orch_job_slots", "Slots of a job's current run.", labels=[*labels, "state"])
+        census = self._census.by_service()
+        for service in self._store.all(Service):
+            if service.pending_delete:
+                continue  # its missing replicas must not raise an alert
+            named = _labels_of(self._store, service)
+            tasks = census[service.id].counts if service.id in census else TaskCounts()
+            if is_job(service):
+                # A finished job has no running tasks; that must not look like missing replicas.
+                required.add_metric(named, desired_tasks(service) or 0)
+                for slot_state in SlotState:
+                    slots.add_metric([*named, slot_state.value], tasks.job_slots.get(slot_state.value, 0))
+                continue
+            desired.add_metric(named, desired_tasks(service) or 0)
+            running.add_metric(named, tasks.running)
+            up_to_date.add_metric(named, tasks.up_to_date)
+            if service.update_status.state:
+                state = enum_word(UpdateState, service.update_status.state)
+                updating.add_metric([*named, state], 1)
+        yield desired
+        yield running
+        yield up_to_date
+        yield updating
+        yield required
+        yield slots
+
+    def _certificates(self) -> Iterator[Metric]:
+        start, expiry, failing = (
+            GaugeMetricFamily(f"orch_certificate_{name}", text, labels=["host", "source"])
+            for name, text in (
+                ("start_timestamp_seconds", "Start of the validity of a routed host's certificate."),
+                ("expiry_timestamp_seconds", "Expiry of a routed host's certificate."),
+                ("failing", "1 if the last attempt to obtain or renew it failed."),
+            )
+        )
+        for certificate in self._store.all(HostCertificate):
+            if self._store.find(Service, host=certificate.id):
+                status = certificate.status
+                labels = [certificate.id, enum_word(CertificateSource, status.source)]
+                start.add_metric(labels, status.not_before_unix_ms / 1000)
+                expiry.add_metric(labels, status.not_after_unix_ms / 1000)
+                failing.add_metric(labels, bool(status.error))
+        yield from (start, expiry, failing)
+
+    def _faulted(self) -> Metric:
+        family = GaugeMetricFamily(
+            "orch_object_faulted", "1 for each object that the leader cannot process.", labels=["kind", "name"]
+        )
+        for labels in sorted({(SCHEMA[type(item)].label, name_of(item)) for item in faulted_objects(self._store)}):
+            family.add_metric(labels, 1)
+        return family
+
+
+def _labels_of(reader: StoreReader, service: Service) -> list[str]:
+    stack = reader.get(Stack, service.stack_id)
+    return [stack.annotations.name if stack is not None else "", service.spec.annotations.name]
 
 
 def _datastore(status: EngineStatus) -> Iterator[Metric]:

@@ -29,6 +29,7 @@ from orch_manager.clock import Clock, IdSource, SystemClock
 from orch_manager.control.autolock import UnlockKeys, current_key
 from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.destinations import DestinationApi
+from orch_manager.control.listing import Lister
 from orch_manager.control.nodes import NodeRules
 from orch_manager.control.objects import ObjectApi
 from orch_manager.control.service import ControlService
@@ -60,7 +61,7 @@ from orch_manager.migration.migrator import Migrator
 from orch_manager.migration.participant import Participant
 from orch_manager.notifications.notifier import Notifier
 from orch_manager.observability.health import Health
-from orch_manager.observability.metrics import ManagerMetrics, RaftObserver, StateCollector
+from orch_manager.observability.metrics import ManagerMetrics, ObjectCollector, RaftObserver, StateCollector
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.delivery import ImageDelivery
 from orch_manager.relay.permits import NodePermits
@@ -69,6 +70,7 @@ from orch_manager.server.bootstrap import write_initial_objects
 from orch_manager.server.leader_services import LeaderServices
 from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions
 from orch_manager.server.readiness import ProblemFile, StateRequired, wait_for_state
+from orch_manager.state.census import Census
 from orch_manager.store.store import Store
 from orch_model.cluster_settings import ACME_OFF
 from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
@@ -180,10 +182,12 @@ class Manager:
         inventory = VolumeInventory(self.registry, calls)
         self._channels = ManagerChannels(options.identity) if options.identity is not None else None
         peers = Peers(self._channels.get) if self._channels is not None else None
+        self._census = Census(self.store)
         cluster = ClusterApi(
             self.store,
             self.leader,
             UnlockKeys(self.store),
+            self._census,
             clock=self._clock,
             node_id=options.node_id,
             version=options.version,
@@ -215,6 +219,7 @@ class Manager:
         self._scope = StackScope(self.store)
         self.control = ControlService(
             self.store,
+            lister=Lister(self.store, self._census),
             stacks=StackApi(self.store, calls, inventory, clock=self._clock, ids=self._ids),
             volumes=VolumeCalls(self.store, calls, inventory, self._ids),
             transfers=transfers,
@@ -248,7 +253,6 @@ class Manager:
             self.metrics.registry.register(
                 StateCollector(
                     self.store,
-                    clock=self._clock,
                     version=self._options.version,
                     node_id=self._options.node_id,
                     dropped=self.registry.dropped_statuses,
@@ -388,8 +392,9 @@ class Manager:
     def _serve_metrics(self) -> None:
         """Starts serving /metrics if an address is set. A failure is logged and does not stop the manager."""
         if address := self._options.metrics_address:
+            objects = ObjectCollector(self.store, self._census, self._clock)
             try:
-                self._stop_metrics = serve_metrics(LoopCollector(self.metrics.registry), address)
+                self._stop_metrics = serve_metrics(LoopCollector(self.metrics.registry, objects.in_thread), address)
             except (OSError, ValueError) as error:
                 _log.error("metrics.listen_failed", address=address, reason=error)
 

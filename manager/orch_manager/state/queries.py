@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final
+from itertools import accumulate
+from typing import Any, Final
 
 from orch_manager.state import task_states
 from orch_manager.state.volume_options import hide_passwords
@@ -31,7 +32,7 @@ from orch_proto.objects_pb2 import (
     VolumeCopy,
 )
 from orch_proto.specs_pb2 import NodeRole
-from orch_proto.types_pb2 import ObjectKind
+from orch_proto.types_pb2 import ObjectKind, TaskState
 from orch_rpc.authorization import current_call
 from orch_rpc.certificates import bundle_digest, subject_and_key
 from orch_rpc.errors import InvalidArgument
@@ -122,13 +123,13 @@ def redacted(item: StoreObject) -> Object:
         prefix = current_call().caller.stack_prefix
         for prefixes in (copied_network.shared_with, copied_network.formerly_shared_with):
             prefixes[:] = [shared for shared in prefixes if prefixes_overlap(prefix, shared)]
-    elif isinstance(item, Node):
-        copied_node = copy_of(item)
-        copied_node.certificate.ClearField("csr_pem")
-        view = copied_node
     wrapper = Object()
-    getattr(wrapper, label_of(type(item))).CopyFrom(view)
-    hide_passwords(getattr(wrapper, label_of(type(item))))
+    shown = getattr(wrapper, label_of(type(item)))
+    shown.CopyFrom(view)
+    if isinstance(shown, Node):
+        shown.certificate.ClearField("csr_pem")
+    elif not isinstance(shown, Task) or shown.spec.container.mounts:
+        hide_passwords(shown)
     return wrapper
 
 
@@ -178,7 +179,7 @@ def _role(item: StoreObject) -> set[str]:
 
 
 def _prefixes(object_id: str) -> set[str]:
-    return {object_id[:length] for length in range(len(object_id) + 1)}
+    return set(accumulate(object_id, initial=""))
 
 
 def _selectors(reader: StoreReader, key: str, item: StoreObject) -> set[str]:  # noqa: PLR0911 - one return per key
@@ -233,14 +234,7 @@ _KEYS: Final = (
 )  # fmt: skip
 
 
-def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
-    """Builds a predicate from filters. Values of one key are ORed, and keys are ANDed.
-
-    The service that stores a standalone container matches only if the filter ``service`` or ``faulted`` selects it.
-
-    Raises:
-        InvalidArgument: a key is unknown, or there are too many names and labels.
-    """
+def _values_by_key(filters: Iterable[Filter]) -> dict[str, set[str]]:
     desired: dict[str, set[str]] = {}
     for condition in filters:
         if condition.key not in _KEYS:
@@ -250,6 +244,56 @@ def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
         desired.setdefault(condition.key, set()).update(condition.values)
     if sum(len(desired.get(key, ())) for key in _SEARCHES) > defaults.FILTER_SEARCHES:
         raise InvalidArgument("cannot filter", f"the limit is {defaults.FILTER_SEARCHES} names and labels")
+    return desired
+
+
+def candidates(reader: StoreReader, kind: Kind, filters: Iterable[Filter]) -> list[Any]:
+    """Returns the objects to try the `predicate` on. Where an index serves a filter, they are few more than match."""
+    desired = _values_by_key(filters)
+    for key in ("id", "service") if kind is Service else ("id",):
+        if key in desired and all(found := [reader.get(kind, value) for value in desired[key]]):
+            return found
+    if kind is not Task:
+        return reader.all(kind)
+    for key, owner, index in (("service", Service, "service_id"), ("node", Node, "node_id")):
+        if key in desired and (ids := _owner_ids(reader, owner, desired[key])) is not None:
+            return [task for each in ids for task in reader.find(Task, **{index: each})]
+    if values := desired.get("stack"):
+        # A service can belong to a stack by its label alone.
+        services = [each.id for each in reader.all(Service) if _matches(reader, "stack", values, each)]
+        lists = [reader.find(Task, service_id=key) for key in services]
+        lists += [reader.find(Task, stack_id=key) for key in values]
+        return list({task.id: task for tasks in lists for task in tasks}.values())
+    if desired.get("desired-state") == {"running"}:
+        states = (state for state in TaskState.values() if state <= task_states.RUNNING)
+        return [task for state in states for task in reader.find(Task, desired_state=state)]
+    return reader.all(Task)
+
+
+def _owner_ids(reader: StoreReader, kind: Kind, values: set[str]) -> set[str] | None:
+    """Returns the IDs of the services or nodes that a filter means, or None if it may mean one that is gone."""
+    ids = {value for value in values if reader.get(kind, value)}
+    if others := values - ids:
+        known: set[str] = set()
+        for item in reader.all(kind):
+            names = {name_of(item), item.description.hostname} if isinstance(item, Node) else {name_of(item)}
+            if found := others & (names | _prefixes(item.id)):
+                ids.add(item.id)
+                known |= found
+        if known != others:
+            return None
+    return ids
+
+
+def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
+    """Builds a predicate from filters. Values of one key are ORed, and keys are ANDed.
+
+    The service that stores a standalone container matches only if the filter ``service`` or ``faulted`` selects it.
+
+    Raises:
+        InvalidArgument: a key is unknown, or there are too many names and labels.
+    """
+    desired = _values_by_key(filters)
 
     def matches(item: StoreObject) -> bool:
         if isinstance(item, Service) and is_standalone(item) and desired.keys().isdisjoint(("service", "faulted")):

@@ -57,7 +57,7 @@ DURATION_MAX_MS: Final = _group.add(
 )
 SIZE_MAX_BYTES: Final = _group.add("largest size", 1 << 50, "bytes", "limit", "of memory or disk space")
 RESPONSE_BYTES: Final = _group.add("gRPC response", 128 * MIB, "bytes", "limit", "plans, and responses from all nodes")
-LIST_PAGE_BYTES: Final = _group.add("page of a list", 3 * MIB, "bytes", "limit", "below gRPC's default limit")
+LIST_PAGE_BYTES: Final = _group.add("page of a list", MIB, "bytes", "limit", "takes milliseconds to encode")
 ENTRY_BYTES: Final = _group.add("log entry", 1280 * 1024, "bytes", "limit", "fits into etcd's requests of 1.5 MiB")
 BATCH_BYTES: Final = _group.add("batch of a split write", MIB, "bytes", "limit", "fits into one log entry")
 STATUS_TEXT_LENGTH: Final = _group.add(

@@ -16,6 +16,7 @@ from orch_cli.output.services import replicas_text
 from orch_cli.output.tasks import format_ports, task_rows
 from orch_cli.output.units import format_ago, format_size
 from orch_docker.service_to_docker import service_document
+from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_INGRESS, PortConfig, TaskState, UpdateState
 from orch_support.text import format_duration
@@ -196,7 +197,7 @@ def test_a_service_says_why_its_update_stands_still() -> None:
     service = Service()
     service.spec.mode.replicated.replicas = 2
     service.update_status.state = UpdateState.UPDATE_STATE_PAUSED
-    assert replicas_text(service, []) == "0/2 (update paused)"
+    assert replicas_text(service, TaskCounts()) == "0/2 (update paused)"
     service.waits_for = "waits for db to start"
     assert service_document(service, {})["UpdateStatus"]["Message"] == "waits for db to start"
 

@@ -13,7 +13,8 @@ from prometheus_client import generate_latest
 from orch_consensus.engine import DatastoreStatus, EndpointStatus
 from orch_consensus.errors import DatastoreError, DatastoreFull
 from orch_manager.control.datastore_health import describe
-from orch_manager.observability.metrics import StateCollector
+from orch_manager.observability.metrics import ObjectCollector, StateCollector
+from orch_manager.state.census import Census
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from simulation.cluster import SimulatedCluster
@@ -122,12 +123,11 @@ def test_metrics_leave_out_what_is_unknown() -> None:
 
     async def scrape(**changes: object) -> str:
         cluster = await on_etcd(with_third(DOWN[2]), **changes)
-        metrics, clock = cluster.manager.metrics, cluster.manager.registry.clock
+        metrics = cluster.manager.metrics
         metrics.export_own_log(enabled=False)
-        metrics.registry.register(
-            StateCollector(cluster.store, clock=clock, version="", node_id="", dropped=Counter(), failures={})
-        )
-        return generate_latest(metrics.registry).decode()
+        metrics.registry.register(StateCollector(cluster.store, version="", node_id="", dropped=Counter(), failures={}))
+        objects = ObjectCollector(cluster.store, Census(cluster.store), cluster.manager.registry.clock)
+        return generate_latest(metrics.registry).decode() + " ".join(each.name for each in await objects.in_thread())
 
     async def scenario() -> None:
         text, page = await scrape(), (Path(__file__).parents[3] / "docs" / "metrics.md").read_text()

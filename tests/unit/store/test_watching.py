@@ -86,7 +86,7 @@ def test_view_and_watch_are_consistent(bench: StoreBench) -> None:
         writers = [asyncio.create_task(write(writer)) for writer in range(5)]
         for _ in range(30):
             await asyncio.sleep(0)
-        tasks, watch = store.view_and_watch(lambda view: view.all(Task), Task)
+        tasks, watch = store.all(Task), store.watch(Task)
         known = {item.id: item for item in tasks}
         await asyncio.gather(*writers)
         for event in watch.drain():

@@ -78,7 +78,7 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
         tasks = await cluster.tasks.list(*filters, brief=True, stack=[stack.id, stack.annotations.name])
         services = await cluster.services.list(*filters, faulted="true", stack=stack.id)
         services += [each for each in await cluster.services.list(stack=stack.id) if not each.fault]
-        nodes = await cluster.nodes.by_id()
+        nodes = await cluster.nodes.by_id(task.node_id for task in tasks)
     print_tasks([task for task in tasks if task.stack_id in ("", stack.id)], nodes, arguments, services=services)
     return EXIT_OK
 
@@ -96,9 +96,8 @@ async def _run_services(arguments: argparse.Namespace) -> int:
             note(f"Nothing found in stack: {arguments.stack}")
             return EXIT_OK
         services = await cluster.services.list(*filters, stack=[stack.id, stack.annotations.name])
-        tasks = await cluster.tasks.list(brief=True, stack=[stack.id, stack.annotations.name])
-        nodes = await cluster.nodes.list()
-    print_listing(SERVICES, service_rows(services, tasks, nodes), arguments)
+        counts = await cluster.services.task_counts(stack=[stack.id, stack.annotations.name])
+    print_listing(SERVICES, service_rows(services, counts), arguments)
     return EXIT_OK
 
 

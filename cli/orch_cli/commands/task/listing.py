@@ -10,7 +10,9 @@ from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
+from orch_proto import defaults
 from orch_proto.control_pb2 import Filter
+from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TaskState
 
 
@@ -25,12 +27,17 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         for reference in arguments.services:
             filters.append(Filter(key="service", values=[(await cluster.services.get(reference)).id]))
-        tasks = await cluster.tasks.list(*filters, brief=True)
+        earlier: list[Task] = []
+        if arguments.all or any(item.key == "desired-state" for item in filters):
+            tasks = await cluster.tasks.list(*filters, brief=True)
+        else:
+            tasks = await cluster.tasks.list(*filters, brief=True, desired_state="running")
+            waiting = (task for task in tasks if task.status.state < TaskState.TASK_STATE_RUNNING)
+            if restarting := sorted({task.service_id for task in waiting if task.restart_count}):
+                earlier = await cluster.tasks.list(brief=True, service=restarting[: defaults.FILTER_VALUES])
         faulted = await cluster.services.list(*filters, faulted="true")
-        nodes = await cluster.nodes.by_id()
-    active_only = not arguments.all and not any(item.key == "desired-state" for item in filters)
-    shown = [task for task in tasks if not active_only or task.desired_state <= TaskState.TASK_STATE_RUNNING]
-    print_tasks(shown, nodes, arguments, earlier=tasks if active_only else (), services=faulted)
+        nodes = await cluster.nodes.by_id(task.node_id for task in tasks)
+    print_tasks(tasks, nodes, arguments, earlier=earlier, services=faulted)
     return EXIT_OK
 
 

@@ -86,7 +86,9 @@ async def _past_rows(cluster: Client, span_ms: int, arguments: argparse.Namespac
     for hostname, reason in usage.errors.items():
         warn(f"the tasks of node {hostname} are missing: {reason}")
     curves = {curve.about.task_id: curve for curve in usage.curves if curve.cpu and curve.cpu_peak and curve.memory}
-    stored, nodes = {task.id: task for task in await cluster.tasks.list(brief=True)}, await cluster.nodes.by_id()
+    listed = await (cluster.tasks.list(brief=True, stack=stack_id) if stack_id else cluster.tasks.list(brief=True))
+    stored = {task.id: task for task in listed}
+    nodes = await cluster.nodes.by_id(curve.node_id for curve in curves.values())
     for key, curve in sorted(curves.items(), key=lambda item: item[1].about.since_unix_ms):
         about = curve.about
         past = Task(id=key, service_id=about.service_id, service_name=about.service_name, slot=about.slot)

@@ -38,16 +38,17 @@ def find_service(state: MirroredState, reference: str) -> Service:
     return service
 
 
-def list_services(request: ApiRequest, state: MirroredState) -> str:
+async def list_services(request: ApiRequest, state: MirroredState) -> str:
     """Lists the services that match the filters, with their task counts on request."""
     filters, with_status = request.filters("id", "name", "label", "mode", "runtime"), request.flag("status")
     filters.restrict("mode", "replicated", "global", "replicated-job", "global-job")
+    counts = await request.backend.client.services.task_counts() if with_status else {}
     items = []
     for service in state.services.values():
         if not service.pending_delete and _matches(service, filters):
             text = state.json_of(service, service_document)
             if with_status:
-                status = service_status_document(service, state.tasks_by_service[service.id], state.down)
+                status = service_status_document(service, counts[service.id])
                 text = f'{text.removesuffix("}")},"ServiceStatus":{json.dumps(status)}}}'
             items.append(text)
     return f"[{','.join(items)}]"

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
-from orch import InvalidArgument, UserRole
+from orch import InvalidArgument, NotFound, UserRole
 from orch_docker.service_to_docker import desired_state_name, task_document
 from orch_gateway.docker.filters import Filters
-from orch_gateway.docker.polling import find, polled
+from orch_gateway.docker.polling import MIRRORS, find, polled
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.swarm.services import find_service
 from orch_gateway.mirror import MirroredState
@@ -20,7 +21,7 @@ from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TASK_STATE_REMOVE, TASK_STATE_RUNNING, TaskState
 
 
-def list_tasks(request: ApiRequest, state: MirroredState) -> str:
+async def list_tasks(request: ApiRequest, state: MirroredState) -> str:
     """Lists the tasks that match the filters."""
     filters = request.filters("id", "name", "label", "service", "node", "desired-state", "_up-to-date", "runtime")
     for word in filters.values("desired-state"):
@@ -31,10 +32,17 @@ def list_tasks(request: ApiRequest, state: MirroredState) -> str:
         find("node", state.nodes, reference, lambda node: node.description.hostname).id
         for reference in filters.values("node")
     }
+    if not service_ids:
+        service_ids = [key for key, each in state.services.items() if filters.has_labels(each.spec.annotations.labels)]
+        if node_ids and state.followed is not None:
+            on_nodes = {task.service_id for task in await request.backend.client.tasks.list(brief=True, node=node_ids)}
+            service_ids = [key for key in service_ids if key in on_nodes]
+    state = await request.http.app[MIRRORS].with_tasks(request.backend, service_ids)
     listed = _awaited if "true" in filters.values("_up-to-date") else _listed
     items = (
         text
-        for service_id in service_ids or state.services
+        for service_id in service_ids
+        if service_id in state.services
         for task, text in listed(state, state.services[service_id], filters)
         if not node_ids or task.node_id in node_ids
     )
@@ -70,9 +78,15 @@ def _awaited(state: MirroredState, service: Service, filters: Filters) -> Iterat
             yield task, text
 
 
-def inspect_task(request: ApiRequest, state: MirroredState) -> str:
+async def inspect_task(request: ApiRequest, state: MirroredState) -> str:
     """Returns one task."""
-    return state.json_of(find("task", state.tasks, request.reference, task_name), task_document)
+    if request.reference in state.tasks:
+        return state.json_of(state.tasks[request.reference], task_document)
+    found = {}
+    with suppress(NotFound):
+        task = await request.backend.client.tasks.get(request.reference)
+        found[task.id] = task
+    return json.dumps(task_document(find("task", found, request.reference, task_name), state.networks))
 
 
 def _matches(task: Task, service: Service, filters: Filters) -> bool:
