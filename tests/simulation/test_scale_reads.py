@@ -22,8 +22,8 @@ from orch_manager.store import journal
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_proto import defaults
-from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Node, Service, Task
 from orch_proto.control_pb2 import WatchRequest
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Node, Service, Task
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, TASK_STATE_FAILED, TaskState
 from simulation.costs import assert_no_growth, lines_run
 from simulation.filled_store import REPLICAS, fill, id_of
