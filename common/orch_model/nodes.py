@@ -83,3 +83,8 @@ def manager_addresses(nodes: Iterable[Node]) -> list[str]:
     """Returns the managers' addresses, such as "10.0.0.5:2377", with the leader first."""
     managers = [node.manager for node in nodes if node.HasField("manager") and node.manager.address]
     return [item.address for item in sorted(managers, key=lambda item: (not item.leader, item.address))]
+
+
+def reconnect_spread_s(nodes: int) -> float:
+    """Returns the time over which a cluster's agents spread their attempts to connect. It is 0 in a small cluster."""
+    return max(0, nodes * defaults.RECONNECT_SPREAD_MS - defaults.AGENT_BACKOFF_FIRST_MS) / 1000

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +34,12 @@ CLIENT_OPTIONS: Final[tuple[tuple[str, int | str], ...]] = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.default_authority", "orch"),
 )
+#: Overrides for an agent's channel. The session has heartbeats and its own time limits, and a busy manager must not
+#: lose a handshake that it has almost finished.
+SESSION_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
+    ("grpc.keepalive_time_ms", defaults.SESSION_KEEPALIVE_MS),
+    ("grpc.min_reconnect_backoff_ms", defaults.RPC_TIMEOUT_MS),
+)
 
 
 def unix_channel(path: Path | str) -> grpc.aio.Channel:
@@ -42,10 +49,12 @@ def unix_channel(path: Path | str) -> grpc.aio.Channel:
     return grpc.aio.insecure_channel(f"unix:{Path(path).absolute()}", options=list(options.items()))
 
 
-def tls_channel(address: Address | str, credentials: grpc.ChannelCredentials) -> grpc.aio.Channel:
+def tls_channel(
+    address: Address | str, credentials: grpc.ChannelCredentials, overrides: Iterable[tuple[str, int]] = ()
+) -> grpc.aio.Channel:
     """Returns a TLS channel to a manager. It connects on first use, and the caller must close it."""
-    options = [*CLIENT_OPTIONS, ("grpc.ssl_target_name_override", MANAGER_SERVER_NAME)]
-    return grpc.aio.secure_channel(str(address), credentials, options=options)
+    options = dict([*CLIENT_OPTIONS, *overrides, ("grpc.ssl_target_name_override", MANAGER_SERVER_NAME)])
+    return grpc.aio.secure_channel(str(address), credentials, options=list(options.items()))
 
 
 def is_listening(path: Path) -> bool:

@@ -12,7 +12,7 @@ import math
 import os
 import socket
 import stat
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -28,6 +28,8 @@ from orch_rpc.errors import Denial
 from orch_rpc.rate_limit import RateLimit
 
 _SWEEP_DELAY_S: Final = 0.1
+#: A sweep reads all connections, so it waits one delay for this many nodes.
+_NODES_PER_DELAY: Final = 250
 _KNOWN_HOSTS: Final = 4096
 #: All ports share one thread, so that a scan never sees the file descriptors that another scan duplicated.
 _THREAD: Final = ThreadPoolExecutor(1, "connection-limits")
@@ -61,7 +63,9 @@ class Connection:
     owner: str = ""
 
 
-def excess(connections: Iterable[Connection], known_hosts: Container[str], now_s: float) -> list[Connection]:
+def excess(
+    connections: Iterable[Connection], known_hosts: Container[str], now_s: float, awaited: int = 0
+) -> list[Connection]:
     """Chooses the connections to close.
 
     Old anonymous connections are evicted to make room for new ones, so holding connections open cannot lock others out.
@@ -72,6 +76,7 @@ def excess(connections: Iterable[Connection], known_hosts: Container[str], now_s
         connections: the open connections, oldest first.
         known_hosts: addresses that have authenticated before. Their connections are evicted last.
         now_s: the current time.
+        awaited: the nodes without a connection. All may connect at once, even from one address, so the limits grow.
     """
     closing: list[Connection] = []
     anonymous: list[tuple[tuple[bool, int], Connection]] = []
@@ -82,24 +87,25 @@ def excess(connections: Iterable[Connection], known_hosts: Container[str], now_s
         if connection.owner:
             if counts[key] > defaults.CONNECTIONS_PER_CERTIFICATE:
                 closing.append(connection)
-        elif counts[key] > defaults.ANONYMOUS_CONNECTIONS_PER_ADDRESS or now_s >= connection.deadline_s:
+        elif counts[key] > defaults.ANONYMOUS_CONNECTIONS_PER_ADDRESS + awaited or now_s >= connection.deadline_s:
             closing.append(connection)
         else:
             anonymous.append(((key not in known_hosts, counts[key]), connection))
     anonymous.sort(key=lambda item: item[0])
-    return closing + [connection for _, connection in anonymous[defaults.ANONYMOUS_CONNECTIONS :]]
+    return closing + [connection for _, connection in anonymous[defaults.ANONYMOUS_CONNECTIONS + awaited :]]
 
 
 class ConnectionLimiter:
-    """Enforces `excess` on one port. Create it on the event loop."""
+    """Enforces `excess` on one port. Create it on the event loop. `nodes` counts the nodes that use the port."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, nodes: Callable[[], int] = lambda: 0) -> None:
         self._port = port
+        self._nodes = nodes
         self._loop = asyncio.get_running_loop()
         #: By inode, oldest first. None stands for a socket that is not a live connection to the port.
         self._sockets: dict[int, Connection | None] = {}
         self._owners: dict[Peer, tuple[str, Caller]] = {}
-        self._known_hosts: deque[str] = deque(maxlen=_KNOWN_HOSTS)
+        self._known_hosts: dict[str, None] = {}
         self._sweeper: asyncio.Task[None] | None = None
         self._is_sweep_due = False
         self._reports = RateLimit(1000 / defaults.LIMIT_REPORT_INTERVAL_MS, 0)
@@ -113,8 +119,9 @@ class ConnectionLimiter:
 
     def authenticated(self, peer: Peer, owner: str, caller: Caller) -> None:
         """Notes that a call with a certificate has arrived on a connection."""
-        if peer not in self._owners and peer[0] not in self._known_hosts:
-            self._known_hosts.append(peer[0])
+        self._known_hosts[peer[0]] = None
+        if len(self._known_hosts) > _KNOWN_HOSTS:
+            del self._known_hosts[next(iter(self._known_hosts))]
         self._owners[peer] = owner, caller
 
     async def close_revoked(self, is_revoked: Callable[[Caller], bool]) -> None:
@@ -137,7 +144,7 @@ class ConnectionLimiter:
         """Sweeps until no anonymous connection is left."""
         deadline_s = math.inf
         while self._is_sweep_due or deadline_s < math.inf:
-            await asyncio.sleep(_SWEEP_DELAY_S)
+            await asyncio.sleep(_SWEEP_DELAY_S * max(1, self._nodes() / _NODES_PER_DELAY))
             if self._is_sweep_due or self._loop.time() >= deadline_s:
                 self._is_sweep_due = False
                 await self._sweep(self._loop.time())
@@ -157,7 +164,8 @@ class ConnectionLimiter:
             del self._owners[peer]
         for connection in connections:
             connection.owner, _ = self._owners.get(connection.peer, ("", None))
-        if closing := excess(connections, set(self._known_hosts), now_s):
+        connected = {owner for owner, caller in self._owners.values() if caller.is_node}
+        if closing := excess(connections, self._known_hosts, now_s, max(0, self._nodes() - len(connected))):
             await self._loop.run_in_executor(_THREAD, self._close, closing)
         hosts = Counter(
             connection.peer[0] for connection in closing if connection.owner or now_s < connection.deadline_s

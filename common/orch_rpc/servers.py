@@ -177,6 +177,7 @@ def new_server(
     interceptors: Sequence[_Interceptor] = (),
     calls_per_connection: int | None = None,
     max_request_bytes: int = defaults.REQUEST_BYTES,
+    keepalive_ms: int = defaults.RPC_TIMEOUT_MS,
 ) -> grpc.aio.Server:
     """Creates a server with orch's options and error mapping.
 
@@ -187,12 +188,12 @@ def new_server(
         interceptors: additional interceptors. Their `OrchError`s are mapped too.
         calls_per_connection: the maximum number of concurrent calls per connection. Clients queue the rest.
         max_request_bytes: the maximum size of a request message.
+        keepalive_ms: how long a connection may be silent before the server pings its peer.
     """
     streams = [("grpc.max_concurrent_streams", calls_per_connection)] if calls_per_connection else []
-    return grpc.aio.server(
-        interceptors=[ErrorInterceptor(observer), *interceptors],
-        options=[*_SERVER_OPTIONS, *streams, ("grpc.max_receive_message_length", max_request_bytes)],
-    )
+    own = [*streams, ("grpc.max_receive_message_length", max_request_bytes), ("grpc.keepalive_time_ms", keepalive_ms)]
+    options = dict([*_SERVER_OPTIONS, *own])
+    return grpc.aio.server(interceptors=[ErrorInterceptor(observer), *interceptors], options=list(options.items()))
 
 
 async def start_on_tls(server: grpc.aio.Server, address: Address, credentials: grpc.ServerCredentials) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import grpc
@@ -87,20 +87,22 @@ def joining_server_credentials(
 # ---- clients ---------------------------------------------------------------------------------------
 
 
-def manager_channel(address: Address | str, identity: Identity) -> grpc.aio.Channel:
+def manager_channel(
+    address: Address | str, identity: Identity, options: Sequence[tuple[str, int]] = ()
+) -> grpc.aio.Channel:
     """Returns a mutual TLS channel to a manager. It connects on first use, and the caller must close it.
 
     Args:
         address: `host:port`. The server must present a manager certificate from this cluster.
         identity: the client's node or user identity.
+        options: gRPC options that replace the usual ones.
 
     Raises:
         Unauthenticated: the client's certificate has expired.
     """
     identity.check_valid()
-    return tls_channel(
-        address, grpc.ssl_channel_credentials(identity.roots_pem, identity.key_pem, identity.certificate_pem)
-    )
+    credentials = grpc.ssl_channel_credentials(identity.roots_pem, identity.key_pem, identity.certificate_pem)
+    return tls_channel(address, credentials, options)
 
 
 def joining_channel(address: Address, roots_pem: bytes) -> grpc.aio.Channel:
@@ -118,10 +120,12 @@ class ManagerChannels:
 
     Args:
         source: provides the client's identity.
+        options: gRPC options that replace the usual ones.
     """
 
-    def __init__(self, source: IdentitySource) -> None:
+    def __init__(self, source: IdentitySource, options: Sequence[tuple[str, int]] = ()) -> None:
         self._source = source
+        self._options = options
         self._identity: Identity | None = None
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._closing: dict[asyncio.Task[None], grpc.aio.Channel] = {}
@@ -144,7 +148,7 @@ class ManagerChannels:
         key = str(address)
         present = self._channels.get(key)
         if present is None or present.get_state() is grpc.ChannelConnectivity.SHUTDOWN:
-            present = self._channels[key] = manager_channel(address, identity)
+            present = self._channels[key] = manager_channel(address, identity, self._options)
         return present
 
     def only(self, address: Address | str) -> grpc.aio.Channel:

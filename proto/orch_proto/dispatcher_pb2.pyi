@@ -309,7 +309,6 @@ class AgentMessage(_message.Message):
     CALL_RESULT_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
     APPLIED_FIELD_NUMBER: _builtins.int
-    TRAFFIC_FIELD_NUMBER: _builtins.int
     REQUESTS_HELD_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def open(self) -> Global___SessionOpen: ...
@@ -326,8 +325,6 @@ class AgentMessage(_message.Message):
     @_builtins.property
     def applied(self) -> Global___Applied: ...
     @_builtins.property
-    def traffic(self) -> Global___TrafficReport: ...
-    @_builtins.property
     def requests_held(self) -> Global___RequestsHeld: ...
     def __init__(
         self,
@@ -339,14 +336,13 @@ class AgentMessage(_message.Message):
         call_result: _node_pb2.NodeCallResult | None = ...,
         leaving: Global___Leaving | None = ...,
         applied: Global___Applied | None = ...,
-        traffic: Global___TrafficReport | None = ...,
         requests_held: Global___RequestsHeld | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leaving", b"leaving", "message", b"message", "open", b"open", "requests_held", b"requests_held", "statuses", b"statuses", "traffic", b"traffic"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leaving", b"leaving", "message", b"message", "open", b"open", "requests_held", b"requests_held", "statuses", b"statuses"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leaving", b"leaving", "message", b"message", "open", b"open", "requests_held", b"requests_held", "statuses", b"statuses", "traffic", b"traffic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "call_result", b"call_result", "description", b"description", "heartbeat", b"heartbeat", "leaving", b"leaving", "message", b"message", "open", b"open", "requests_held", b"requests_held", "statuses", b"statuses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["open", "heartbeat", "statuses", "description", "call_result", "leaving", "applied", "traffic", "requests_held"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["open", "heartbeat", "statuses", "description", "call_result", "leaving", "applied", "requests_held"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -354,7 +350,7 @@ Global___AgentMessage: _TypeAlias = AgentMessage  # noqa: Y015
 
 @_typing.final
 class TrafficReport(_message.Message):
-    """What the proxy has counted since the previous report. A node that serves routes sends one in every heartbeat period."""
+    """What the proxy has counted since the previous report. A node that serves routes sends one with each heartbeat."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -495,12 +491,15 @@ class SessionOpen(_message.Message):
     HIGHEST_TERM_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     RUNNING_TASKS_FIELD_NUMBER: _builtins.int
+    DETACHED_FOR_MS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     holds_assignments: _builtins.str
     """`results_in` of the agent's last assignment set, if any. Reserved for resuming without a COMPLETE set."""
     highest_term: _builtins.int
     """The highest leader term that this agent has accepted."""
     version: _builtins.str
+    detached_for_ms: _builtins.int
+    """How long ago the agent lost its last leader, or 0 if it has had none. It tells a new leader how late others may be."""
     @_builtins.property
     def description(self) -> _objects_pb2.NodeDescription: ...
     @_builtins.property
@@ -516,10 +515,11 @@ class SessionOpen(_message.Message):
         highest_term: _builtins.int = ...,
         version: _builtins.str = ...,
         running_tasks: _abc.Iterable[_builtins.str] | None = ...,
+        detached_for_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "highest_term", b"highest_term", "holds_assignments", b"holds_assignments", "node_id", b"node_id", "running_tasks", b"running_tasks", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "detached_for_ms", b"detached_for_ms", "highest_term", b"highest_term", "holds_assignments", b"holds_assignments", "node_id", b"node_id", "running_tasks", b"running_tasks", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -530,15 +530,19 @@ class Heartbeat(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SEQUENCE_FIELD_NUMBER: _builtins.int
+    TRAFFIC_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
+    @_builtins.property
+    def traffic(self) -> Global___TrafficReport: ...
     def __init__(
         self,
         *,
         sequence: _builtins.int = ...,
+        traffic: Global___TrafficReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["traffic", b"traffic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["sequence", b"sequence", "traffic", b"traffic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -738,10 +742,13 @@ class SessionOpened(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     MANAGERS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     heartbeat_period_ms: _builtins.int
     cluster_id: _builtins.str
     version: _builtins.str
+    nodes: _builtins.int
+    """The number of nodes that are not down. The more there are, the wider agents spread their attempts to connect."""
     @_builtins.property
     def node(self) -> _objects_pb2.Node: ...
     @_builtins.property
@@ -757,10 +764,11 @@ class SessionOpened(_message.Message):
         cluster_id: _builtins.str = ...,
         managers: _abc.Iterable[_builtins.str] | None = ...,
         version: _builtins.str = ...,
+        nodes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "heartbeat_period_ms", b"heartbeat_period_ms", "managers", b"managers", "node", b"node", "session_id", b"session_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "heartbeat_period_ms", b"heartbeat_period_ms", "managers", b"managers", "node", b"node", "nodes", b"nodes", "session_id", b"session_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -776,10 +784,14 @@ class HeartbeatAck(_message.Message):
     PERIOD_MS_FIELD_NUMBER: _builtins.int
     MANAGERS_FIELD_NUMBER: _builtins.int
     CANNOT_WRITE_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     period_ms: _builtins.int
+    """The time from now until the next heartbeat. An unsolicited message can only bring that heartbeat forward."""
     cannot_write: _builtins.bool
     """The leader cannot store this node's statuses, because etcd is full. The node restarts its tasks as if offline."""
+    nodes: _builtins.int
+    """As in `SessionOpened`."""
     @_builtins.property
     def managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The addresses of all managers. Empty if they have not changed."""
@@ -791,10 +803,11 @@ class HeartbeatAck(_message.Message):
         period_ms: _builtins.int = ...,
         managers: _abc.Iterable[_builtins.str] | None = ...,
         cannot_write: _builtins.bool = ...,
+        nodes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_write", b"cannot_write", "managers", b"managers", "period_ms", b"period_ms", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_write", b"cannot_write", "managers", b"managers", "nodes", b"nodes", "period_ms", b"period_ms", "sequence", b"sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

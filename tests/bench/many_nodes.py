@@ -280,7 +280,9 @@ class Bench:
 
     async def idle(self, _result: dict) -> None:
         self.manager.pause_probe(paused=True)
-        for node in self.nodes * 2 if PATIENCE > 1 else ():  # at the normal rate
+        for node in (
+            (self.nodes * 2)[: 10 * defaults.HEARTBEATS_PER_SECOND] if PATIENCE > 1 else ()
+        ):  # at the normal rate
             beat = wire.AgentMessage(heartbeat=wire.Heartbeat(sequence=1))
             asyncio.get_running_loop().call_later(random.uniform(0, 10), node.outgoing.put_nowait, beat)
         await asyncio.sleep(9)
@@ -369,7 +371,7 @@ class Bench:
         await asyncio.sleep(3 * TICK_S)
 
     async def reconnect(self, _result: dict) -> float:
-        """Every node closes its connection and opens a new one at once, as after a change of leader."""
+        """Every node closes its connection and opens a new one, as after a change of leader."""
         await asyncio.gather(*(node.stop() for node in self.nodes))
         return await self.attach({})
 

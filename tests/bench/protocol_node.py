@@ -4,23 +4,23 @@
 from __future__ import annotations
 
 import asyncio
-import random
+import math
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import grpc.aio
 
-from bench.stall_probe import PATIENCE
 from orch_agent.assignments import Assignments
 from orch_agent.session.managers import ManagerQueue
+from orch_agent.session.timing import SessionTiming
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
-from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as wire
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.node_pb2 import NodeCallResult
 from orch_rpc import tls
+from orch_rpc.channels import SESSION_OPTIONS
 from orch_rpc.identity import Identity
 from orch_support.clock import now_unix_ms
 
@@ -50,6 +50,7 @@ class Node:
         self.drained: set[str] = set()
         self.batch, self.holds, self.is_complete, self.is_cut_off = 0, "", False, False
         self.outgoing: asyncio.Queue[wire.AgentMessage] = asyncio.Queue()
+        self.timing, self.rescheduled = SessionTiming(), asyncio.Event()
         self.running: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -64,21 +65,25 @@ class Node:
 
     async def run(self) -> None:
         """Runs one session after another, as `orch_agent.session.client` does."""
-        delay_ms = defaults.AGENT_BACKOFF_FIRST_MS
-        while True:
-            began, address, self.leader = time.monotonic(), self.managers.next(), ""
-            async with tls.manager_channel(address, self.identity) as channel:
-                await self.attempt(channel)
-            if self.leader and self.leader != address:
-                self.managers.set_leader(self.leader)
-                continue
-            self.managers.mark_failed(address)
-            if time.monotonic() - began > defaults.AGENT_BACKOFF_LAST_MS / 1000:
-                delay_ms = defaults.AGENT_BACKOFF_FIRST_MS
-            await asyncio.sleep(delay_ms / 1000 * random.uniform(0.5, 1))
-            delay_ms = min(2 * delay_ms, defaults.AGENT_BACKOFF_LAST_MS)
+        channels = tls.ManagerChannels(self, SESSION_OPTIONS)
+        try:
+            await asyncio.sleep(self.timing.turn_s())
+            while True:
+                began, address, self.leader = time.monotonic(), self.managers.next(), ""
+                had_session = await self.attempt(channels.only(address))
+                if self.leader and self.leader != address:
+                    self.managers.set_leader(self.leader)
+                    await asyncio.sleep(self.timing.turn_s() if had_session else 0)
+                else:
+                    self.managers.mark_failed(address)
+                    await asyncio.sleep(self.timing.next_backoff_s(time.monotonic() - began))
+        finally:
+            await channels.close()
 
-    async def attempt(self, channel: grpc.aio.Channel) -> None:
+    def current(self) -> Identity:
+        return self.identity
+
+    async def attempt(self, channel: grpc.aio.Channel) -> bool:
         """Runs one session, and counts why it ended unless a phase has cut the node off on purpose."""
         call, workers = channel.stream_stream("/orch.v1.Dispatcher/Attach", wire.AgentMessage.SerializeToString)(), []
         try:
@@ -98,19 +103,22 @@ class Node:
                 worker.cancel()
         if why and not (self.is_cut_off and (workers or len(self.bench.managers) > 1)):
             self.bench.broken[why] += 1
+        return bool(workers)
 
     async def session(self, call, workers: list) -> str:
         """Serves one session and returns why it ended."""
         counts = self.bench.counts
         opening = wire.SessionOpen(node_id=self.id, description=self.description, holds_assignments=self.holds)
-        async with asyncio.timeout(3 * PATIENCE):  # ATTACH_WAIT_S
+        async with asyncio.timeout(self.timing.attach_wait_s(is_connected=False)):
             await call.write(wire.AgentMessage(open=opening))
+        async with asyncio.timeout(self.timing.attach_wait_s(is_connected=True)):
             first = wire.ManagerMessage.FromString(await call.read() or b"")
         if not first.HasField("opened"):
             self.leader = first.end.leader_address
             return "" if self.leader else "refused"
         self.is_cut_off = False
-        self.outgoing, self.heard_s = asyncio.Queue(), time.monotonic()
+        self.outgoing, self.give_up_s = asyncio.Queue(), math.inf
+        self.timing.update(first.opened.heartbeat_period_ms, first.opened.nodes, time.monotonic())
         workers += [asyncio.create_task(self.send(call)), asyncio.create_task(self.beat(call))]
         if self.witness:
             self.witness.reset()
@@ -120,7 +128,12 @@ class Node:
             counts["messages"] += 1
             counts["sent_bytes"] += len(data)
             kind = message.WhichOneof("message")
-            if kind != "heartbeat":
+            self.give_up_s = math.inf
+            if kind == "heartbeat":
+                ack = message.heartbeat
+                self.timing.update(ack.period_ms, ack.nodes, self.heard_s, is_answer=ack.sequence > 0)
+                self.rescheduled.set()
+            else:
                 self.bench.active_s = self.heard_s
             if kind == "assignments":
                 self.assigned(message.assignments)
@@ -135,6 +148,7 @@ class Node:
                 result.image_inspect.image.id = "sha256:" + "1" * 64
                 self.outgoing.put_nowait(wire.AgentMessage(call_result=result))
             elif kind == "end":
+                self.leader = message.end.leader_address
                 return message.end.reason
             self.flush()
         return "closed"
@@ -145,11 +159,14 @@ class Node:
                 await call.write(await self.outgoing.get())
 
     async def beat(self, call) -> None:
-        period_s = defaults.HEARTBEAT_PERIOD_MS / 1000
-        await asyncio.sleep(random.uniform(0, period_s))
-        while time.monotonic() - self.heard_s < 2.5 * period_s:  # SILENT_PERIODS
-            self.outgoing.put_nowait(wire.AgentMessage(heartbeat=wire.Heartbeat(sequence=1)))
-            await asyncio.sleep(period_s * random.uniform(0.9, 1.1))
+        while (now_s := time.monotonic()) < self.give_up_s:
+            if now_s >= self.timing.heartbeat_due_s:
+                self.give_up_s = min(self.give_up_s, self.timing.heartbeat_sent(now_s))
+                self.outgoing.put_nowait(wire.AgentMessage(heartbeat=wire.Heartbeat(sequence=1)))
+            self.rescheduled.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(self.timing.heartbeat_due_s, self.give_up_s) - now_s):
+                    await self.rescheduled.wait()
         call.cancel()
 
     def assigned(self, assignments: wire.AssignmentSet) -> None:

@@ -24,12 +24,14 @@ TICK_S = 0.01 * (1 + PATIENCE // 10)
 #: The longest stall in CPU seconds and in elapsed seconds. One more byte follows, which pauses the probe.
 STALLS = struct.Struct("dd")
 _TIMEOUTS = (
+    "AGENT_CONNECT_WAIT_MS",
     "ANONYMOUS_CONNECTION_MS",
     "CONNECT_TIMEOUT_MS",
     "HEARTBEAT_PERIOD_MS",
     "NODE_CALL_TIMEOUT_MS",
     "PROPOSAL_TIMEOUT_MS",
     "RPC_TIMEOUT_MS",
+    "SESSION_KEEPALIVE_MS",
     "STOP_DELAY_MS",
 )
 _new_event_loop = uvloop.new_event_loop
@@ -37,8 +39,6 @@ _new_event_loop = uvloop.new_event_loop
 
 def _adjust_defaults() -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    # All nodes connect from 127.0.0.1, so they get the allowance of all addresses together.
-    defaults.ANONYMOUS_CONNECTIONS_PER_ADDRESS = defaults.ANONYMOUS_CONNECTIONS
     for name in _TIMEOUTS:
         setattr(defaults, name, getattr(defaults, name) * PATIENCE)
     from orch_rpc import channels  # noqa: PLC0415 -- it reads the defaults when it is imported

@@ -158,7 +158,7 @@ class SimulatedAgent:
             self._last_contact_s = registry.clock.monotonic_s()
             if registry.clock.monotonic_s() >= next_beat_s:
                 registry.record_heartbeat(self.node_id)
-                next_beat_s = registry.clock.monotonic_s() + registry.liveness.next_period_ms() / 1000
+                next_beat_s = registry.clock.monotonic_s() + registry.liveness.period_ms / 1000
             for message in session.take_outbox():
                 if message.HasField("call"):
                     response = NodeCallResult(call_id=message.call.call_id)

@@ -31,7 +31,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 from orch_rpc.addresses import Address
 from orch_rpc.certificates import CertificateRole, cluster_of_root, is_issued_by
-from orch_rpc.channels import is_listening
+from orch_rpc.channels import SESSION_OPTIONS, is_listening
 from orch_rpc.errors import Unavailable
 from orch_rpc.identity import Identity, IdentityStore
 from orch_rpc.tls import ManagerChannels, fetch_root
@@ -98,7 +98,7 @@ class ClusterNode:
         self._group = group
         self._identities = identities
         self._certificates = CertificateRenewer(identities, lambda: self.membership.managers)
-        self._channels = ManagerChannels(self._certificates.source)
+        self._channels = ManagerChannels(self._certificates.source, SESSION_OPTIONS)
         self._session_identity: Identity | None = None
         self.manager: ManagerRunner | None = None
         self._page = PageSocket(options.gateway, paths.run_dir, options.page)

@@ -7,6 +7,7 @@ a backoff, the agent reconnects and receives a COMPLETE set. Tasks keep running 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -21,6 +22,7 @@ from orch_agent.observability.metrics import SessionStatus
 from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.managers import ManagerQueue
 from orch_agent.session.relay import RelayServer
+from orch_agent.session.timing import SessionTiming
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
 from orch_proto import defaults, dispatcher_pb2_grpc
@@ -34,10 +36,9 @@ from orch_support import loggers
 
 log = loggers.get("session")
 MAX_OUTGOING = 256
-ATTACH_WAIT_S = 3.0  # A partitioned manager never responds, not even with an error.
 MAX_REDIRECTS = 3  # Breaks the loop if two managers each consider the other the leader.
 CLOSE_TIMEOUT_S = 2.0
-SILENT_PERIODS = 2.5  # Heartbeat periods without a message before the session is dropped.
+TRAFFIC_WAIT_S = 0.2  # How long a heartbeat waits for the counters of routes. Late ones go with the next.
 _Stream = grpc.aio.StreamStreamCall[dispatcher.AgentMessage, dispatcher.ManagerMessage]
 
 
@@ -102,11 +103,12 @@ class SessionClient:
         self._applied = applied
         self._version = version
         self._traffic = traffic
-        self._random = random_source or random.Random()  # noqa: S311 -- only used for jitter
+        self._timing = SessionTiming(random_source)
         self._description_changed = asyncio.Event()
-        self._period_ms = defaults.HEARTBEAT_PERIOD_MS
+        self._heard_at_s = 0.0
         self._period_received = asyncio.Event()
-        self._last_message_at_s = 0.0
+        #: When the session ended, or when the leader was last heard if it fell silent. None before the first session.
+        self._lost_at_s: float | None = None
         self._reconnect_requested = asyncio.Event()
         self._outdated = asyncio.Event()
         self._stop_reason = objects.NODE_STOP_REASON_NONE
@@ -160,12 +162,11 @@ class SessionClient:
         self._closed.set()
 
     async def _run_sessions(self) -> None:
-        delay_ms = defaults.AGENT_BACKOFF_FIRST_MS
         loop = asyncio.get_running_loop()
         redirected = 0
         while not self._closing.is_set():
             started_at, address = loop.time(), self._managers.next()
-            leader = ""
+            leader, turn_s = "", 0.0
             try:
                 await self._run_session(address)
                 self.status.last_error = "the manager ended the session"
@@ -173,7 +174,7 @@ class SessionClient:
                 self.status.last_error, leader = str(broken), broken.leader
             finally:
                 if self.status.connected:
-                    self.status.connected = False
+                    self.status.connected, turn_s = False, self._timing.turn_s()
                     self._reporter.session_ended()
                     self._worker.session_lost()
             log.info("session.ended", manager=address, why=self.status.last_error, leader=leader or "unknown")
@@ -182,15 +183,12 @@ class SessionClient:
             if leader and leader != address and redirected < MAX_REDIRECTS:
                 redirected += 1
                 self._managers.set_leader(leader)
+                await self._back_off(turn_s)  # A leader that hands over redirects all its nodes at once.
                 continue
             redirected = 0
             self._managers.mark_failed(address)
-            if loop.time() - started_at > defaults.AGENT_BACKOFF_LAST_MS / 1000:
-                delay_ms = defaults.AGENT_BACKOFF_FIRST_MS
-            if await self._back_off(delay_ms / 1000 * self._random.uniform(0.5, 1.0)):
-                delay_ms = defaults.AGENT_BACKOFF_FIRST_MS
-            else:
-                delay_ms = min(delay_ms * 2, defaults.AGENT_BACKOFF_LAST_MS)
+            if await self._back_off(self._timing.next_backoff_s(loop.time() - started_at)):
+                self._timing.reset_backoff()
 
     async def _back_off(self, timeout_s: float) -> bool:
         """Waits for the backoff to elapse. Returns True if it was interrupted."""
@@ -213,10 +211,11 @@ class SessionClient:
             channel = self._dial(address)
         except OrchError as error:
             raise _SessionBroken(str(error)) from error  # For example, an expired certificate.
+        is_new = channel.get_state() is not grpc.ChannelConnectivity.READY  # The manager may have frozen since.
         stream = dispatcher_pb2_grpc.DispatcherStub(channel).Attach(None)
         broken: _SessionBroken | None = None
         try:
-            await self._attach(stream)
+            await self._attach(stream, is_new=is_new)
             self._channel = channel
             await self._serve(stream, channel)
         except* (grpc.aio.AioRpcError, AssignmentSequenceError, _SessionBroken) as errors:
@@ -228,7 +227,8 @@ class SessionClient:
         if broken is not None:
             raise broken
 
-    async def _attach(self, stream: _Stream) -> None:
+    async def _attach(self, stream: _Stream, *, is_new: bool) -> None:
+        loop = asyncio.get_running_loop()
         self._initial_description = self._description()
         opening = dispatcher.SessionOpen(
             node_id=self._node_id,
@@ -236,20 +236,23 @@ class SessionClient:
             highest_term=self.status.highest_term,
             version=self._version,
             running_tasks=self._worker.running_task_ids(),
+            detached_for_ms=0 if self._lost_at_s is None else 1 + round((loop.time() - self._lost_at_s) * 1000),
         )
+        wait_s = self._timing.attach_wait_s(is_connected=False)
         try:
-            async with asyncio.timeout(ATTACH_WAIT_S):
+            async with asyncio.timeout(wait_s):
                 await stream.write(dispatcher.AgentMessage(open=opening))
+            wait_s = self._timing.attach_wait_s(is_connected=is_new)
+            async with asyncio.timeout(wait_s):
                 first = await stream.read()
         except TimeoutError as error:
-            raise _SessionBroken(f"the manager did not respond within {ATTACH_WAIT_S:g} s") from error
+            raise _SessionBroken(f"the manager did not respond within {wait_s:.3g} s") from error
         if isinstance(first, dispatcher.ManagerMessage) and first.WhichOneof("message") == "end":
             self._handle_end(first.end)
         if not isinstance(first, dispatcher.ManagerMessage) or first.WhichOneof("message") != "opened":
             raise _SessionBroken("the manager did not open the session")
         self._check_term(first.term)
-        self._period_ms = first.opened.heartbeat_period_ms or defaults.HEARTBEAT_PERIOD_MS
-        self._last_message_at_s = asyncio.get_running_loop().time()
+        self._timing.update(first.opened.heartbeat_period_ms, first.opened.nodes, loop.time())
         self.status.connected = True
         self.status.sessions += 1
         log.info("session.opened", session=first.opened.session_id, term=first.term)
@@ -260,11 +263,22 @@ class SessionClient:
         raise _SessionBroken(end.reason or "the manager ended the session", end.leader_address)
 
     async def _serve(self, stream: _Stream, channel: grpc.aio.Channel) -> None:
+        loop = asyncio.get_running_loop()
+        self._heard_at_s = loop.time()
+        try:
+            async with asyncio.timeout(None) as silence:
+                await self._exchange(stream, channel, silence)
+        except TimeoutError as error:
+            raise _SessionBroken(f"no message from the manager for {loop.time() - self._heard_at_s:.1f} s") from error
+        finally:
+            self._lost_at_s = self._heard_at_s if silence.expired() else loop.time()
+
+    async def _exchange(self, stream: _Stream, channel: grpc.aio.Channel, silence: asyncio.Timeout) -> None:
         outgoing: asyncio.Queue[dispatcher.AgentMessage] = asyncio.Queue(MAX_OUTGOING)
         async with asyncio.TaskGroup() as group:
             senders = [
                 group.create_task(self._send(stream, outgoing)),
-                group.create_task(self._send_heartbeats(outgoing)),
+                group.create_task(self._send_heartbeats(outgoing, silence)),
                 group.create_task(self._send_statuses(outgoing)),
                 group.create_task(self._send_descriptions(outgoing)),
                 group.create_task(self._send_applied(outgoing)),
@@ -272,13 +286,12 @@ class SessionClient:
                 group.create_task(self._end_when_outdated()),
             ]
             if self._traffic is not None:
-                senders += [
-                    group.create_task(send(self._traffic, outgoing)) for send in (self._send_traffic, _send_held)
-                ]
+                senders.append(group.create_task(_send_held(self._traffic, outgoing)))
             relays: set[asyncio.Task[None]] = set()
             while isinstance(message := await stream.read(), dispatcher.ManagerMessage):
                 self._check_term(message.term)
-                self._last_message_at_s = asyncio.get_running_loop().time()
+                self._heard_at_s = asyncio.get_running_loop().time()
+                silence.reschedule(None)
                 match message.WhichOneof("message"):
                     case "assignments":
                         self._worker.apply_assignments(message.assignments)
@@ -287,10 +300,11 @@ class SessionClient:
                     case "traffic_drained":
                         self._worker.mark_drained(message.traffic_drained)
                     case "heartbeat":
-                        self._period_ms = message.heartbeat.period_ms or self._period_ms
+                        ack = message.heartbeat
+                        self._timing.update(ack.period_ms, ack.nodes, self._heard_at_s, is_answer=ack.sequence > 0)
                         self._period_received.set()
-                        self._worker.leader_reports(cannot_write=message.heartbeat.cannot_write)
-                        self._handler.managers_changed(message.heartbeat.managers)
+                        self._worker.leader_reports(cannot_write=ack.cannot_write)
+                        self._handler.managers_changed(ack.managers)
                     case "call":
                         group.create_task(self._handle_call(message.call, outgoing))
                     case "relay":
@@ -315,36 +329,34 @@ class SessionClient:
         while True:
             await stream.write(await outgoing.get())
 
-    async def _send_heartbeats(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
-        sequence = 0
-        while True:
-            await self._wait_one_period()
-            silent_s = asyncio.get_running_loop().time() - self._last_message_at_s
-            if silent_s > SILENT_PERIODS * self._period_ms / 1000:
-                raise _SessionBroken(f"no message from the manager for {silent_s:.1f} s")
-            sequence += 1
-            await outgoing.put(dispatcher.AgentMessage(heartbeat=dispatcher.Heartbeat(sequence=sequence)))
+    async def _send_heartbeats(
+        self, outgoing: asyncio.Queue[dispatcher.AgentMessage], silence: asyncio.Timeout
+    ) -> None:
+        loop = asyncio.get_running_loop()
+        counting: asyncio.Task[dispatcher.TrafficReport | None] | None = None
+        async with asyncio.TaskGroup() as group:
+            for sequence in itertools.count(1):
+                with suppress(TimeoutError):
+                    while True:
+                        self._period_received.clear()
+                        async with asyncio.timeout_at(self._timing.heartbeat_due_s):
+                            await self._period_received.wait()
+                counting, report = counting or group.create_task(self._count_traffic()), None
+                await asyncio.wait([counting], timeout=TRAFFIC_WAIT_S)
+                if counting.done():
+                    report = counting.result()
+                    counting = None
+                give_up_s = self._timing.heartbeat_sent(loop.time())
+                if silence.when() is None:
+                    silence.reschedule(give_up_s)
+                await outgoing.put(
+                    dispatcher.AgentMessage(heartbeat=dispatcher.Heartbeat(sequence=sequence, traffic=report))
+                )
 
-    async def _wait_one_period(self) -> None:
-        """Waits for one period, to which the leader has already added jitter.
-
-        If the period changes meanwhile, the shorter one applies, because the leader's deadline may come from either.
-        """
-        started_s, wait_ms = asyncio.get_running_loop().time(), self._period_ms
-        with suppress(TimeoutError):
-            while True:
-                self._period_received.clear()
-                wait_ms = min(wait_ms, self._period_ms)
-                async with asyncio.timeout_at(started_s + max(wait_ms, 100) / 1000):
-                    await self._period_received.wait()
-
-    async def _send_traffic(self, traffic: TrafficCounter, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
-        """Reports as often as heartbeats are sent, but apart from them, so that a slow HAProxy cannot delay one."""
-        while True:
-            await self._wait_one_period()
-            with FaultBoundary("route counters"):
-                if (report := await traffic.report()) is not None:
-                    await outgoing.put(dispatcher.AgentMessage(traffic=report))
+    async def _count_traffic(self) -> dispatcher.TrafficReport | None:
+        with FaultBoundary("route counters"):
+            return await self._traffic.report() if self._traffic else None
+        return None
 
     async def _send_statuses(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         while True:

@@ -442,6 +442,7 @@ _NODES: Final[_Table] = {
     "SessionOpen": {
         **_fields(WORD, "node_id holds_assignments version"),
         "highest_term": SERIAL,
+        "detached_for_ms": DURATION,
         "running_tasks": Many(defaults.REQUEST_VALUES, WORD),
     },
     "NodeDescription": {

@@ -2,56 +2,97 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import math
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from orch_manager.clock import IdSource
+from orch_model.nodes import reconnect_spread_s
 from orch_proto import defaults
 
 #: A check this late means that the leader was suspended. Shorter delays are normal on a busy host.
 _STALL_S: Final = 1.0
+#: Heartbeats are due at multiples of this. Waking up costs the manager more than answering a heartbeat does.
+_SLOT_MS: Final = 200
 
 
 class Liveness:
-    """The heartbeat deadline of each node. The caller supplies the time.
+    """The heartbeat deadline of each node that is not down. The caller supplies the time.
 
     Args:
-        ids: provides jitter, so that agents do not send heartbeats simultaneously.
+        ids: provides jitter, so that agents do not all send heartbeats simultaneously.
     """
 
     def __init__(self, ids: IdSource) -> None:
         self._ids = ids
-        self._period_ms = defaults.HEARTBEAT_PERIOD_MS
+        self.configured_ms = defaults.HEARTBEAT_PERIOD_MS
+        #: The longest period that an agent may be waiting for.
+        self._longest_ms = 0
         self._due_s: dict[str, float] = {}
+        #: No deadline is earlier than this. It is exact only after `overdue`.
+        self.check_at_s = math.inf
 
     def set_period(self, period_ms: int) -> bool:
-        """Sets the heartbeat period without moving existing deadlines. Returns whether it has changed."""
-        before_ms, self._period_ms = self._period_ms, period_ms
+        """Sets the configured period without moving existing deadlines. Returns whether it has changed."""
+        before_ms, self.configured_ms = self.configured_ms, period_ms
         return period_ms != before_ms
+
+    @property
+    def period_ms(self) -> int:
+        """The configured period, or a longer one that keeps the cluster within `HEARTBEATS_PER_SECOND`."""
+        return max(self.configured_ms, 1000 * len(self._due_s) // defaults.HEARTBEATS_PER_SECOND)
 
     @property
     def grace_ms(self) -> int:
         """How long a node may be silent."""
-        return self._period_ms * defaults.HEARTBEAT_GRACE_PERIODS
+        return self.period_ms * defaults.HEARTBEAT_GRACE_PERIODS
 
-    def next_period_ms(self) -> int:
+    def next_period_ms(self, now_s: float) -> int:
         """Returns the time until an agent's next heartbeat."""
-        jitter_ms = min(defaults.HEARTBEAT_JITTER_MS, self._period_ms // 10)
-        return int(self._period_ms + self._ids.uniform(-jitter_ms, jitter_ms))
+        period_ms = self.period_ms
+        self._longest_ms = max(self._longest_ms, period_ms)
+        jitter_ms = min(defaults.HEARTBEAT_JITTER_MS, period_ms // 10)
+        wait_ms = period_ms + self._ids.uniform(-jitter_ms, jitter_ms)
+        if 2 * jitter_ms > _SLOT_MS:
+            wait_ms += _SLOT_MS / 2 - (now_s * 1000 + wait_ms + _SLOT_MS / 2) % _SLOT_MS
+        return round(wait_ms)
 
-    def record_heartbeat(self, node_id: str, now_s: float) -> bool:
-        """Records a heartbeat. Returns True if the deadline is new or earlier, so that timers need resetting."""
-        before_s, due_s = self._due_s.get(node_id), now_s + self.grace_ms / 1000
-        self._due_s[node_id] = due_s
-        return before_s is None or due_s < before_s
+    def take_shortened(self) -> bool:
+        """Returns True once if the period has halved. A new leader would not wait for agents that keep the old one."""
+        if 2 * self.period_ms > self._longest_ms:
+            return False
+        self._longest_ms = self.period_ms
+        return True
 
-    def expect_first_heartbeat(self, node_id: str, now_s: float) -> None:
-        """Sets a longer initial deadline, after a leader change or for a node that has just joined."""
-        self._due_s.setdefault(node_id, now_s + self._period_ms * defaults.HEARTBEAT_GRACE_PERIODS_UNKNOWN / 1000)
+    def record_heartbeat(self, node_id: str, now_s: float) -> None:
+        """Sets the deadline of a node that is about to be told the current period."""
+        self._set(node_id, now_s + self.grace_ms / 1000)
+
+    def record_message(self, node_id: str, now_s: float) -> None:
+        """Extends a deadline. It never shortens one, because the node may still keep an earlier, longer period."""
+        self._set(node_id, max(self._due_s.get(node_id, now_s), now_s + self.grace_ms / 1000))
+
+    def record_disconnect(self, node_id: str, now_s: float) -> None:
+        """Limits the wait for a node whose stream has closed. Its agent notices that at its next heartbeat."""
+        if node_id in self._due_s:
+            wait_ms = max(self.configured_ms * defaults.HEARTBEAT_GRACE_PERIODS, self.period_ms + self.configured_ms)
+            self._set(node_id, min(self._due_s[node_id], now_s + wait_ms / 1000 + 2 * self.spread_s))
+
+    def expect_first_heartbeats(self, node_ids: Iterable[str], now_s: float) -> None:
+        """Sets a longer initial deadline, after a leader change or for nodes that have just joined."""
+        new = [node_id for node_id in node_ids if node_id not in self._due_s]
+        self._due_s.update(dict.fromkeys(new, now_s))  # they count towards the period
+        due_s = now_s + self.period_ms * defaults.HEARTBEAT_GRACE_PERIODS_UNKNOWN / 1000 + 2 * self.spread_s
+        for node_id in new:
+            self._set(node_id, due_s)
 
     def try_again(self, node_id: str, now_s: float) -> None:
         """Sets a short deadline for an overdue node that could not be marked down."""
-        self._due_s.setdefault(node_id, now_s + self._period_ms / 1000)
+        self._set(node_id, self._due_s.get(node_id, now_s + self.configured_ms / 1000))
+
+    def _set(self, node_id: str, due_s: float) -> None:
+        self._due_s[node_id] = due_s
+        self.check_at_s = min(self.check_at_s, due_s)
 
     def expects(self, node_id: str) -> bool:
         """Returns whether a node has a deadline, which means that it has not been reported overdue."""
@@ -62,6 +103,11 @@ class Liveness:
         """The IDs of the nodes with a deadline."""
         return self._due_s.keys()
 
+    @property
+    def spread_s(self) -> float:
+        """The time over which the agents spread their attempts to connect."""
+        return reconnect_spread_s(len(self._due_s))
+
     def clear(self) -> None:
         """Discards the deadlines of an earlier term."""
         self._due_s.clear()
@@ -71,20 +117,18 @@ class Liveness:
         self._due_s.pop(node_id, None)
 
     def overdue(self, now_s: float) -> list[str]:
-        """Removes and returns the nodes whose deadline has passed.
+        """Removes and returns the nodes whose deadline has passed. It reads all deadlines, but only at `check_at_s`.
 
         A deadline that passed long ago means that this process was suspended and heartbeats are still unread. In that
         case every node gets a full grace period and none is returned.
         """
-        first_s = self.next_due_s()
-        if first_s is not None and now_s - first_s > max(self._period_ms / 1000, _STALL_S):
-            self._due_s = {node_id: max(due_s, now_s + self.grace_ms / 1000) for node_id, due_s in self._due_s.items()}
+        if now_s < self.check_at_s:
             return []
+        if now_s - min(self._due_s.values(), default=now_s) > max(self.configured_ms / 1000, _STALL_S):
+            due_s = now_s + self.grace_ms / 1000
+            self._due_s = {node_id: max(before_s, due_s) for node_id, before_s in self._due_s.items()}
         late = sorted(node_id for node_id, due_s in self._due_s.items() if due_s <= now_s)
         for node_id in late:
             del self._due_s[node_id]
+        self.check_at_s = min(self._due_s.values(), default=math.inf)
         return late
-
-    def next_due_s(self) -> float | None:
-        """Returns the earliest deadline, if any."""
-        return min(self._due_s.values(), default=None)

@@ -45,6 +45,7 @@ class AgentSession:
         self.unwritten: tuple[NodeDescription, str] | None = None
         self.end_reason: SessionEnd | None = None
         self._outbox: deque[ManagerMessage] = deque()
+        self.is_closed = asyncio.Event()
         self._calls: dict[str, asyncio.Future[NodeCallResult]] = {}
 
     def send(self, message: ManagerMessage) -> None:
@@ -118,6 +119,7 @@ class AgentSession:
 
     def closed(self) -> None:
         """Fails all pending calls after the stream has closed."""
+        self.is_closed.set()
         for response in self._calls.values():
             if not response.done():
                 response.set_exception(

@@ -35,8 +35,10 @@ _Frame = TypeVar("_Frame")
 class Relay:
     """One stream to a node, as its caller sees it."""
 
-    def __init__(self, relay_id: str, node_id: str, call: RelayCall) -> None:
+    def __init__(self, relay_id: str, node_id: str, call: RelayCall, session_closed: asyncio.Event) -> None:
         self.relay_id = relay_id
+        #: The agent ends its relays with its session, so there is no need to wait for a keepalive to fail.
+        self.session_closed = session_closed
         self.node_id = node_id
         self.call = call
         self.opened = asyncio.Event()
@@ -127,7 +129,7 @@ class RelayBroker:
         call.client = caller.share
         refusal = ResourceExhausted(f"cannot reach node {node_id}", "too many streams are open", "close some")
         with self._slots.hold(call.client, refusal):
-            relay = Relay(self._registry.ids.new(), node_id, call)
+            relay = Relay(self._registry.ids.new(), node_id, call, session.is_closed)
             self._relays[relay.relay_id] = relay
             try:
                 session.send(ManagerMessage(relay=RelayDirective(relay_id=relay.relay_id)))
@@ -165,9 +167,10 @@ class RelayBroker:
             asyncio.create_task(self._pump_up(relay, context), name="relay-up"),
             asyncio.create_task(self._pump_down(relay, context), name="relay-down"),
             asyncio.create_task(relay.done.wait(), name="relay-done"),
+            asyncio.create_task(relay.session_closed.wait(), name="relay-session"),
         ]
         try:
-            await asyncio.wait((pumps[0], pumps[2]), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((pumps[0], *pumps[2:]), return_when=asyncio.FIRST_COMPLETED)
             if relay.done.is_set() and not pumps[0].done():
                 if relay.kills_command:
                     await context.write(RelayDown(input=RelayInput(signal=signal.SIGKILL)))

@@ -49,6 +49,7 @@ class Listeners:
         joining_servicers: adds the servicers available to nodes without a certificate.
         interceptors: applied to every call.
         observer: notified of every call.
+        nodes: returns the number of nodes in the cluster.
     """
 
     def __init__(
@@ -59,11 +60,12 @@ class Listeners:
         joining_servicers: AddServicers,
         interceptors: Sequence[Any],
         observer: CallObserver,
+        nodes: Callable[[], int] = lambda: 0,
     ) -> None:
         self._options = options
-        self._connections = ConnectionLimiter(options.address.port if options.address is not None else 0)
+        self._connections = ConnectionLimiter(options.address.port if options.address is not None else 0, nodes)
         interceptors = [CallLimits(self._connections.authenticated), *interceptors]
-        self._main = servers.new_server(observer, interceptors=interceptors)
+        self._main = servers.new_server(observer, interceptors=interceptors, keepalive_ms=defaults.SESSION_KEEPALIVE_MS)
         all_servicers(self._main)
         self._joining: grpc.aio.Server | None = None
         if options.address is not None:

@@ -76,7 +76,7 @@ from orch_model.cluster_settings import ACME_OFF
 from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
 from orch_proto.control_pb2_grpc import add_ControlServicer_to_server
 from orch_proto.dispatcher_pb2_grpc import add_DispatcherServicer_to_server, add_RelayServicer_to_server
-from orch_proto.objects_pb2 import Cluster, StoreChanges
+from orch_proto.objects_pb2 import Cluster, Node, StoreChanges
 from orch_proto.raft_pb2_grpc import add_MigrationServicer_to_server, add_RaftServicer_to_server
 from orch_raft.transport.client import GrpcTransport
 from orch_rpc.addresses import Address
@@ -295,6 +295,7 @@ class Manager:
             joining_servicers=lambda server: add_CAServicer_to_server(self._authority, server),
             interceptors=[StateRequired(self.store), *interceptors],
             observer=self.metrics.rpc_served,
+            nodes=lambda: self.store.counts()[Node],
         )
 
     def _add_all(self, server: grpc.aio.Server) -> None:

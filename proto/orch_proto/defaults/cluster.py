@@ -25,6 +25,9 @@ FOUND_VOLUME_COPIES: Final = _group.add(
     "those that tasks mount have no limit",
 )
 HEARTBEAT_PERIOD_MS: Final = _group.add("heartbeat", 5_000, "ms", "default", "as in Swarm")
+HEARTBEATS_PER_SECOND: Final = _group.add(
+    "heartbeats of all nodes per second", 60, "count", "limit", "above 300 nodes, the period grows"
+)
 HEARTBEAT_JITTER_MS: Final = _group.add("heartbeat jitter", 500, "ms", "default", "as in Swarm")
 HEARTBEAT_GRACE_PERIODS: Final = _group.add("heartbeats missed until DOWN", 3, "count", "default", "as in Swarm")
 RESTORED_NODE_GRACE_MS: Final = _group.add(
@@ -54,6 +57,15 @@ EVENT_OUTPUT_BYTES: Final = _group.add("size of those lines", 4096, "bytes", "li
 EVENT_LABELS_BYTES: Final = _group.add("labels in an event", 16 * 1024, "bytes", "limit", "the longest are left out")
 AGENT_BACKOFF_FIRST_MS: Final = _group.add("agent's first backoff", 100, "ms", "default", "as in Swarm")
 AGENT_BACKOFF_LAST_MS: Final = _group.add("agent's longest backoff", 8_000, "ms", "default", "as in Swarm")
+RECONNECT_SPREAD_MS: Final = _group.add(
+    "spread of attempts to connect, per node", 4, "ms", "default", "what a handshake and a new session cost the leader"
+)
+AGENT_CONNECT_WAIT_MS: Final = _group.add(
+    "agent's wait for a connection", 3_000, "ms", "limit", "a partitioned manager does not even refuse it"
+)
+SESSION_KEEPALIVE_MS: Final = _group.add(
+    "silence before gRPC pings an agent or its manager", 60_000, "ms", "default", "heartbeats make pings unnecessary"
+)
 CONNECT_TIMEOUT_MS: Final = _group.add(
     "connecting to a node", 2_000, "ms", "limit", "covers the TLS handshake with a distant or busy host"
 )
@@ -70,7 +82,7 @@ ALONE_AFTER_MS: Final = _group.add(
     15_000,
     "ms",
     "default",
-    "longer than a leader election; a leader that cannot reach the node has marked it DOWN by then",
+    "longer than a leader election; a cut-off node of a cluster of up to 300 is DOWN by then",
 )
 REPLACEMENTS_KEPT: Final = _group.add(
     "task history per slot on a disconnected agent",

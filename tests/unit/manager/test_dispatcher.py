@@ -266,7 +266,7 @@ def test_invalid_statuses_are_dropped() -> None:
 def test_heartbeat_deadlines() -> None:
     """A node is reported overdue once, after three silent periods or six after an election."""
     liveness = Liveness(IdSource())
-    liveness.expect_first_heartbeat("a", 0.0)
+    liveness.expect_first_heartbeats(["a"], 0.0)
     liveness.record_heartbeat("b", 0.0)
     assert liveness.overdue(14.9) == []
     assert liveness.overdue(15.0) == ["b"]
@@ -275,7 +275,7 @@ def test_heartbeat_deadlines() -> None:
     assert liveness.overdue(44.8) == []
     assert liveness.overdue(44.9) == ["a"]
     assert not liveness.expects("a")
-    assert 4_500 <= liveness.next_period_ms() <= 5_500
+    assert 4_400 <= liveness.next_period_ms(45.0) <= 5_600
 
 
 def test_suspended_leader_extends_deadlines() -> None:

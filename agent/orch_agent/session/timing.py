@@ -1,0 +1,54 @@
+"""Decides when the agent connects, and how long it waits for a manager. Performs no I/O."""
+
+from __future__ import annotations
+
+import random
+
+from orch_model.nodes import reconnect_spread_s
+from orch_proto import defaults
+
+#: How many periods a heartbeat may stay unanswered. A long period counts as the default one.
+_UNANSWERED_PERIODS = 1.5
+
+
+class SessionTiming:
+    """What the last leader said about the cluster, and the waits that follow from it."""
+
+    def __init__(self, random_source: random.Random | None = None) -> None:
+        self._random = random_source or random.Random()  # noqa: S311 -- only used for jitter
+        self.heartbeat_due_s = 0.0
+        self._period_s = defaults.HEARTBEAT_PERIOD_MS / 1000
+        self._spread_s = 0.0
+        self._backoff_ms = defaults.AGENT_BACKOFF_FIRST_MS
+
+    def update(self, period_ms: int, nodes: int, now_s: float, *, is_answer: bool = True) -> None:
+        """Records what the leader has said. Only an answer may put the next heartbeat off: it has a new deadline."""
+        self._period_s = max(period_ms / 1000, 0.1) if period_ms else self._period_s
+        self._spread_s = reconnect_spread_s(nodes)
+        due_s = now_s + self._period_s
+        self.heartbeat_due_s = due_s if is_answer else min(due_s, self.heartbeat_due_s)
+
+    def heartbeat_sent(self, now_s: float) -> float:
+        """Schedules the next heartbeat, and returns when to look for another leader if this one stays silent."""
+        self.heartbeat_due_s = now_s + self._period_s
+        return now_s + _UNANSWERED_PERIODS * min(self._period_s, defaults.HEARTBEAT_PERIOD_MS / 1000) + self._spread_s
+
+    def attach_wait_s(self, *, is_connected: bool) -> float:
+        """Returns how long a manager has to open a session. One that has completed the handshake is only busy."""
+        return (defaults.RPC_TIMEOUT_MS if is_connected else defaults.AGENT_CONNECT_WAIT_MS) / 1000 + self._spread_s
+
+    def turn_s(self) -> float:
+        """Returns a random wait that keeps the nodes of a large cluster from connecting all at once."""
+        return self._random.uniform(0, self._spread_s)
+
+    def next_backoff_s(self, attempt_s: float) -> float:
+        """Returns the wait after an attempt or a session that has lasted for `attempt_s`."""
+        if attempt_s > defaults.AGENT_BACKOFF_LAST_MS / 1000:
+            self.reset_backoff()
+        wait_s = self._backoff_ms / 1000 * self._random.uniform(0.5, 1.0)
+        self._backoff_ms = min(self._backoff_ms * 2, defaults.AGENT_BACKOFF_LAST_MS)
+        return max(wait_s, self.turn_s())
+
+    def reset_backoff(self) -> None:
+        """Starts again with the shortest backoff."""
+        self._backoff_ms = defaults.AGENT_BACKOFF_FIRST_MS
