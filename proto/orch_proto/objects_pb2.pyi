@@ -168,16 +168,16 @@ class _ChangeActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ChangeAc
     DESCRIPTOR: _descriptor.EnumDescriptor
     CHANGE_ACTION_UNSPECIFIED: _ChangeAction.ValueType  # 0
     CHANGE_ACTION_CREATE: _ChangeAction.ValueType  # 1
-    CHANGE_ACTION_UPDATE: _ChangeAction.ValueType  # 2
     CHANGE_ACTION_DELETE: _ChangeAction.ValueType  # 3
+    CHANGE_ACTION_UPDATE: _ChangeAction.ValueType  # 4
 
 class ChangeAction(_ChangeAction, metaclass=_ChangeActionEnumTypeWrapper):
     """---- log entries and snapshots of the store --------------------------------------------------------"""
 
 CHANGE_ACTION_UNSPECIFIED: ChangeAction.ValueType  # 0
 CHANGE_ACTION_CREATE: ChangeAction.ValueType  # 1
-CHANGE_ACTION_UPDATE: ChangeAction.ValueType  # 2
 CHANGE_ACTION_DELETE: ChangeAction.ValueType  # 3
+CHANGE_ACTION_UPDATE: ChangeAction.ValueType  # 4
 Global___ChangeAction: _TypeAlias = ChangeAction  # noqa: Y015
 
 @_typing.final
@@ -2242,14 +2242,26 @@ class StoreChange(_message.Message):
     OBJECT_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     ID_FIELD_NUMBER: _builtins.int
+    CLEARED_FIELDS_FIELD_NUMBER: _builtins.int
+    INHERITED_FIELDS_FIELD_NUMBER: _builtins.int
+    SERVICE_VERSION_FIELD_NUMBER: _builtins.int
     action: Global___ChangeAction.ValueType
     kind: _types_pb2.ObjectKind.ValueType
     """delete"""
     id: _builtins.str
     """delete"""
+    service_version: _builtins.int
     @_builtins.property
     def object(self) -> Global___Object:
-        """create, update"""
+        """create; update: the ID, the version that it is based on and the fields that change"""
+
+    @_builtins.property
+    def cleared_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """An update clears the fields with these numbers, and then merges `object` into the stored object."""
+
+    @_builtins.property
+    def inherited_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """A task takes the fields with these numbers from its service, which must have this version."""
 
     def __init__(
         self,
@@ -2258,10 +2270,13 @@ class StoreChange(_message.Message):
         object: Global___Object | None = ...,
         kind: _types_pb2.ObjectKind.ValueType = ...,
         id: _builtins.str = ...,
+        cleared_fields: _abc.Iterable[_builtins.int] | None = ...,
+        inherited_fields: _abc.Iterable[_builtins.int] | None = ...,
+        service_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "id", b"id", "kind", b"kind", "object", b"object"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cleared_fields", b"cleared_fields", "id", b"id", "inherited_fields", b"inherited_fields", "kind", b"kind", "object", b"object", "service_version", b"service_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

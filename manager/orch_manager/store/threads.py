@@ -44,7 +44,7 @@ class FrozenState(PendingState):
     def hide(self, events: Iterable[Event]) -> None:
         """Hides changes to the live state. The caller holds the lock."""
         for event in events:
-            if event.object_id not in self._covered[event.kind]:
+            if not self.overrides(event.kind, event.object_id):
                 self.set(event.kind, event.object_id, event.old)
 
 

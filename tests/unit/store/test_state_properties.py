@@ -26,6 +26,8 @@ pytestmark = pytest.mark.slow
 IDS = st.sampled_from(["a", "b", "c", "d"])
 NAMES = st.sampled_from(["", "web", "db"])
 NODES = st.sampled_from(["", "n1", "n2"])
+#: A task's service, from which its record may inherit the spec and the labels.
+IDS_BY_NODE = {"": "", "n1": "a", "n2": "b"}
 
 
 @st.composite
@@ -50,8 +52,12 @@ def perform(tx: Transaction, plan: Sequence[tuple[str, str, str, str, int]]) -> 
             continue
         item: Task | Service = tx.edit(kind, object_id) if verb == "update" else kind(id=object_id)
         if isinstance(item, Task):
-            item.node_id, item.slot, item.service_id = text, number, text
+            item.node_id, item.slot, item.service_id = text, number, IDS_BY_NODE[text]
+            item.spec.force_update = number
+            item.service_labels.clear()
+            item.service_labels.update({"number": "1"} if number == 1 else {})
         else:
+            item.spec.task.force_update, item.spec.annotations.labels["number"] = number, str(number)
             item.spec.annotations.name, item.stack_id = text, text
         if verb == "update":
             tx.update(item)

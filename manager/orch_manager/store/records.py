@@ -1,0 +1,78 @@
+"""Writes an object into a log record as its difference from the state, and rebuilds it from there.
+
+A record leaves out the top-level fields that an update does not change, and those that a task shares with its service.
+It names the version of each object that it relies on, so every manager rebuilds the same object or rejects the record.
+"""
+
+from collections.abc import Collection
+from operator import attrgetter
+from typing import Any
+
+from orch_manager.store.schema import SCHEMA, StoreObject, copy_of
+from orch_proto.objects_pb2 import Service, StoreChange, Task
+
+#: The fields of a task that usually equal a part of its service, by number.
+_INHERITED = {
+    Task.SPEC_FIELD_NUMBER: attrgetter("spec.task"),
+    Task.SERVICE_LABELS_FIELD_NUMBER: attrgetter("spec.annotations.labels"),
+    Task.ENDPOINT_FIELD_NUMBER: attrgetter("endpoint"),
+}
+#: Every record has these fields.
+_ALWAYS = ("id", "meta")
+
+
+def write(change: StoreChange, old: StoreObject | None, new: StoreObject, service: Service | None) -> None:
+    """Fills in the record that turns `old` into `new`. `service` is a task's service as the record will find it."""
+    part = getattr(change.object, SCHEMA[type(new)].label)
+    part.CopyFrom(new)
+    before = {} if old is None else dict(old.ListFields())
+    for field, value in new.ListFields():
+        previous = before.pop(field, None)
+        if field.name in _ALWAYS:
+            continue
+        if previous is not None and previous == value:
+            part.ClearField(field.name)
+            continue
+        if previous is not None:
+            change.cleared_fields.append(field.number)
+        if service is not None and field.number in _INHERITED and _INHERITED[field.number](service) == value:
+            part.ClearField(field.name)
+            change.inherited_fields.append(field.number)
+            change.service_version = service.meta.version_index
+    change.cleared_fields.extend(field.number for field in before if field.name not in _ALWAYS)
+    if old is not None and old.meta.created_at_unix_ms == new.meta.created_at_unix_ms:
+        part.meta.ClearField("created_at_unix_ms")
+
+
+def write_status(change: StoreChange, old: Task, new: Task) -> None:
+    """Does the work of `write` faster, for a task of which only the status and the time of its start have changed."""
+    part = change.object.task
+    part.id, part.meta.version_index = new.id, new.meta.version_index
+    part.meta.updated_at_unix_ms = new.meta.updated_at_unix_ms
+    part.status.CopyFrom(new.status)
+    change.cleared_fields.append(Task.STATUS_FIELD_NUMBER)
+    if not old.running_since_unix_ms:
+        part.running_since_unix_ms = new.running_since_unix_ms
+
+
+def rebuild(change: StoreChange, part: Any, old: StoreObject | None) -> StoreObject:
+    """Returns the object that a record describes, apart from what it inherits."""
+    item: Any = copy_of(old or part)
+    if old is not None:
+        fields = item.DESCRIPTOR.fields_by_number
+        for number in change.cleared_fields:
+            item.ClearField(fields[number].name)
+        item.MergeFrom(part)
+        if not isinstance(item, Task):
+            item = copy_of(item)  # a message never frees the memory of cleared fields, which may be large
+    return item  # type: ignore[no-any-return]
+
+
+def inherit(task: Task, service: Service, numbers: Collection[int]) -> None:
+    """Copies fields from a task's service."""
+    for number in numbers:
+        value = _INHERITED[number](service)
+        if number == Task.SERVICE_LABELS_FIELD_NUMBER:
+            task.service_labels.update(value)
+        else:
+            getattr(task, Task.DESCRIPTOR.fields_by_number[number].name).CopyFrom(value)
