@@ -11,8 +11,8 @@ from orch_proto.objects_pb2 import EngineDescription, Task
 
 #: The format version of snapshots and log entries. A manager rejects newer versions.
 SCHEMA_VERSION: Final = 1
-#: The version that agents report when they connect. Increase it when a release adds to `_FEATURES`.
-AGENT_PROTOCOL_VERSION: Final = 1
+#: The version that agents report when they connect. Increase it when their session or `_FEATURES` changes.
+AGENT_PROTOCOL_VERSION: Final = 2
 #: The first protocol version that implements a feature, the feature's name, and whether a task uses it. Newest first.
 _FEATURES: Final[tuple[tuple[int, str, Callable[[Task], bool]], ...]] = ()
 

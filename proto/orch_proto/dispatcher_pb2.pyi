@@ -59,6 +59,27 @@ ASSIGNMENT_ACTION_UPDATE: AssignmentAction.ValueType  # 1
 ASSIGNMENT_ACTION_REMOVE: AssignmentAction.ValueType  # 2
 Global___AssignmentAction: _TypeAlias = AssignmentAction  # noqa: Y015
 
+class _EndpointState:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _EndpointStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EndpointState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ENDPOINT_STATE_UNSPECIFIED: _EndpointState.ValueType  # 0
+    ENDPOINT_STATE_SERVING: _EndpointState.ValueType  # 1
+    ENDPOINT_STATE_SILENT: _EndpointState.ValueType  # 2
+    """starting or unhealthy"""
+    ENDPOINT_STATE_STOPPING: _EndpointState.ValueType  # 3
+
+class EndpointState(_EndpointState, metaclass=_EndpointStateEnumTypeWrapper): ...
+
+ENDPOINT_STATE_UNSPECIFIED: EndpointState.ValueType  # 0
+ENDPOINT_STATE_SERVING: EndpointState.ValueType  # 1
+ENDPOINT_STATE_SILENT: EndpointState.ValueType  # 2
+"""starting or unhealthy"""
+ENDPOINT_STATE_STOPPING: EndpointState.ValueType  # 3
+Global___EndpointState: _TypeAlias = EndpointState  # noqa: Y015
+
 @_typing.final
 class NodeRefusal(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -903,6 +924,8 @@ class AssignmentSet(_message.Message):
     CONFIRM_FIELD_NUMBER: _builtins.int
     CLUSTER_SUBNETS_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
+    ENDPOINT_BATCHES_FIELD_NUMBER: _builtins.int
+    DROPPED_TOPICS_FIELD_NUMBER: _builtins.int
     type: Global___AssignmentSetType.ValueType
     applies_to: _builtins.str
     results_in: _builtins.str
@@ -920,6 +943,14 @@ class AssignmentSet(_message.Message):
     def policy(self) -> Global___AssignedPolicy:
         """Present in the last part of a COMPLETE set, and whenever the rules have changed."""
 
+    @_builtins.property
+    def endpoint_batches(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Zstandard frames, each an EndpointBatch. The leader encodes them once for all nodes."""
+
+    @_builtins.property
+    def dropped_topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The node no longer follows these topics, and forgets their contents."""
+
     def __init__(
         self,
         *,
@@ -931,14 +962,201 @@ class AssignmentSet(_message.Message):
         confirm: _builtins.bool = ...,
         cluster_subnets: Global___ClusterSubnets | None = ...,
         policy: Global___AssignedPolicy | None = ...,
+        endpoint_batches: _abc.Iterable[_builtins.bytes] | None = ...,
+        dropped_topics: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_subnets", b"cluster_subnets", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_to", b"applies_to", "changes", b"changes", "cluster_subnets", b"cluster_subnets", "confirm", b"confirm", "more", b"more", "policy", b"policy", "results_in", b"results_in", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_to", b"applies_to", "changes", b"changes", "cluster_subnets", b"cluster_subnets", "confirm", b"confirm", "dropped_topics", b"dropped_topics", "endpoint_batches", b"endpoint_batches", "more", b"more", "policy", b"policy", "results_in", b"results_in", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AssignmentSet: _TypeAlias = AssignmentSet  # noqa: Y015
+
+@_typing.final
+class EndpointBatch(_message.Message):
+    """A snapshot of a topic, or its changes. A topic holds the services with the same audience, or the table of peers.
+    Topics and handles are valid within one session.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class StatesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: Global___EndpointState.ValueType
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: Global___EndpointState.ValueType = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class PeersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    SERVICES_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    STATES_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    REMOVED_SERVICES_FIELD_NUMBER: _builtins.int
+    PEERS_FIELD_NUMBER: _builtins.int
+    REMOVED_PEERS_FIELD_NUMBER: _builtins.int
+    topic: _builtins.int
+    after: _builtins.int
+    """The version that the node must have. Absent in a snapshot, which replaces the topic. What is too large for one
+    batch continues in others, in which it equals `version`.
+    """
+    version: _builtins.int
+    @_builtins.property
+    def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceEndpoints]:
+        """New and changed services, without their tasks."""
+
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RowNode]: ...
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskRow]: ...
+    @_builtins.property
+    def states(self) -> _containers.ScalarMap[_builtins.int, Global___EndpointState.ValueType]:
+        """The new states of rows, by handle."""
+
+    @_builtins.property
+    def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The handles of rows and nodes."""
+
+    @_builtins.property
+    def removed_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Their rows go with them."""
+
+    @_builtins.property
+    def peers(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
+        """The public key of each node, by data-path address. The key is empty if the node has none."""
+
+    @_builtins.property
+    def removed_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        topic: _builtins.int = ...,
+        after: _builtins.int | None = ...,
+        version: _builtins.int = ...,
+        services: _abc.Iterable[Global___ServiceEndpoints] | None = ...,
+        nodes: _abc.Iterable[Global___RowNode] | None = ...,
+        rows: _abc.Iterable[Global___TaskRow] | None = ...,
+        states: _abc.Mapping[_builtins.int, Global___EndpointState.ValueType] | None = ...,
+        removed: _abc.Iterable[_builtins.int] | None = ...,
+        removed_services: _abc.Iterable[_builtins.str] | None = ...,
+        peers: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        removed_peers: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "nodes", b"nodes", "peers", b"peers", "removed", b"removed", "removed_peers", b"removed_peers", "removed_services", b"removed_services", "rows", b"rows", "services", b"services", "states", b"states", "topic", b"topic", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__after: _TypeAlias = _typing.Literal["after"]  # noqa: Y015
+    _WhichOneofArgType__after: _TypeAlias = _typing.Literal["_after", b"_after"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__after) -> _WhichOneofReturnType__after | None: ...
+
+Global___EndpointBatch: _TypeAlias = EndpointBatch  # noqa: Y015
+
+@_typing.final
+class RowNode(_message.Message):
+    """A node that rows of the topic refer to."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HANDLE_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    handle: _builtins.int
+    id: _builtins.str
+    address: _builtins.str
+    """Its data-path address."""
+    def __init__(
+        self,
+        *,
+        handle: _builtins.int = ...,
+        id: _builtins.str = ...,
+        address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "handle", b"handle", "id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RowNode: _TypeAlias = RowNode  # noqa: Y015
+
+@_typing.final
+class TaskRow(_message.Message):
+    """One task on one network. A row that changes in more than its state is removed, and added with a new handle."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HANDLE_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    NETWORK_ID_FIELD_NUMBER: _builtins.int
+    ENDPOINT_FIELD_NUMBER: _builtins.int
+    handle: _builtins.int
+    node: _builtins.int
+    """RowNode.handle"""
+    state: Global___EndpointState.ValueType
+    service_id: _builtins.str
+    network_id: _builtins.str
+    """The row is ignored while the service does not list this network."""
+    @_builtins.property
+    def endpoint(self) -> Global___TaskEndpoint:
+        """Without the node and `stopping`, and without `hostname` if that is "SERVICE.SLOT.TASK"."""
+
+    def __init__(
+        self,
+        *,
+        handle: _builtins.int = ...,
+        node: _builtins.int = ...,
+        state: Global___EndpointState.ValueType = ...,
+        service_id: _builtins.str = ...,
+        network_id: _builtins.str = ...,
+        endpoint: Global___TaskEndpoint | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "handle", b"handle", "network_id", b"network_id", "node", b"node", "service_id", b"service_id", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskRow: _TypeAlias = TaskRow  # noqa: Y015
 
 @_typing.final
 class AssignedPolicy(_message.Message):
@@ -1068,7 +1286,6 @@ class Assignment(_message.Message):
     CONFIG_FIELD_NUMBER: _builtins.int
     NETWORK_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
-    SERVICE_FIELD_NUMBER: _builtins.int
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def task(self) -> _objects_pb2.Task: ...
@@ -1081,8 +1298,6 @@ class Assignment(_message.Message):
     @_builtins.property
     def volume(self) -> _objects_pb2.Volume: ...
     @_builtins.property
-    def service(self) -> Global___ServiceEndpoints: ...
-    @_builtins.property
     def certificate(self) -> _objects_pb2.HostCertificate: ...
     def __init__(
         self,
@@ -1092,14 +1307,13 @@ class Assignment(_message.Message):
         config: _objects_pb2.Config | None = ...,
         network: _objects_pb2.Network | None = ...,
         volume: _objects_pb2.Volume | None = ...,
-        service: Global___ServiceEndpoints | None = ...,
         certificate: _objects_pb2.HostCertificate | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "config", b"config", "item", b"item", "network", b"network", "secret", b"secret", "service", b"service", "task", b"task", "volume", b"volume"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "config", b"config", "item", b"item", "network", b"network", "secret", b"secret", "task", b"task", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "config", b"config", "item", b"item", "network", b"network", "secret", b"secret", "service", b"service", "task", b"task", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "config", b"config", "item", b"item", "network", b"network", "secret", b"secret", "task", b"task", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_item: _TypeAlias = _typing.Literal["task", "secret", "config", "network", "volume", "service", "certificate"]  # noqa: Y015
+    _WhichOneofReturnType_item: _TypeAlias = _typing.Literal["task", "secret", "config", "network", "volume", "certificate"]  # noqa: Y015
     _WhichOneofArgType_item: _TypeAlias = _typing.Literal["item", b"item"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_item) -> _WhichOneofReturnType_item | None: ...
 
@@ -1137,8 +1351,6 @@ class ServiceEndpoints(_message.Message):
     NETWORKS_FIELD_NUMBER: _builtins.int
     PORTS_FIELD_NUMBER: _builtins.int
     INGRESS_NETWORK_ID_FIELD_NUMBER: _builtins.int
-    MESH_ADDRESSES_FIELD_NUMBER: _builtins.int
-    DATA_PATH_KEYS_FIELD_NUMBER: _builtins.int
     PROXY_PROTOCOL_FIELD_NUMBER: _builtins.int
     STACK_ID_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
@@ -1167,14 +1379,6 @@ class ServiceEndpoints(_message.Message):
     @_builtins.property
     def ports(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.PortConfig]: ...
     @_builtins.property
-    def mesh_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The data-path addresses of all nodes. Set if the service has ingress ports or routes, which any node may serve."""
-
-    @_builtins.property
-    def data_path_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___DataPathKey]:
-        """The public keys of all nodes that have one. Set if the service is on an encrypted network."""
-
-    @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Route]:
         """Served by the nodes that have `AssignedPolicy.ingress`, from the endpoints with `takes_requests`."""
 
@@ -1195,8 +1399,6 @@ class ServiceEndpoints(_message.Message):
         networks: _abc.Iterable[Global___ServiceOnNetwork] | None = ...,
         ports: _abc.Iterable[_types_pb2.PortConfig] | None = ...,
         ingress_network_id: _builtins.str = ...,
-        mesh_addresses: _abc.Iterable[_builtins.str] | None = ...,
-        data_path_keys: _abc.Iterable[Global___DataPathKey] | None = ...,
         proxy_protocol: _builtins.int = ...,
         stack_id: _builtins.str = ...,
         routes: _abc.Iterable[_types_pb2.Route] | None = ...,
@@ -1208,7 +1410,7 @@ class ServiceEndpoints(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "data_path_keys", b"data_path_keys", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "mesh_addresses", b"mesh_addresses", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "previous_ports", b"previous_ports", "previous_spec_version", b"previous_spec_version", "proxy_protocol", b"proxy_protocol", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "previous_ports", b"previous_ports", "previous_spec_version", b"previous_spec_version", "proxy_protocol", b"proxy_protocol", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1237,28 +1439,6 @@ class CanaryShare(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CanaryShare: _TypeAlias = CanaryShare  # noqa: Y015
-
-@_typing.final
-class DataPathKey(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
-    KEY_FIELD_NUMBER: _builtins.int
-    data_path_address: _builtins.str
-    key: _builtins.bytes
-    def __init__(
-        self,
-        *,
-        data_path_address: _builtins.str = ...,
-        key: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "key", b"key"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___DataPathKey: _TypeAlias = DataPathKey  # noqa: Y015
 
 @_typing.final
 class ServiceOnNetwork(_message.Message):

@@ -177,10 +177,12 @@ class SimulatedAgent:
                     session.set_result(response)
             # Local replacements are reported before the new assignments are applied.
             await self._report(registry, session)
-            changes = session.assignments.changes()
-            self._take(changes, complete=complete)
-            complete = False
             session.wake.clear()
+            if parts := [message.assignments for message in await registry.take_assignments(session)]:
+                self._take([change for part in parts for change in part.changes], complete=complete)
+                complete = False
+                registry.confirmed(session, parts[-1].results_in)
+            registry.broadcaster.finished(session)
             waiting = [asyncio.ensure_future(session.wake.wait()), asyncio.ensure_future(self._news.wait())]
             await asyncio.wait(waiting, timeout=0.5, return_when=asyncio.FIRST_COMPLETED)
             for item in waiting:

@@ -10,12 +10,12 @@ from contextlib import suppress
 import pytest
 
 import orch
+from followers import describe
 from orch._convergence.wait import last_progress
 from orch_cli.output.plan import format_plan
 from orch_cli.output.services import replicas_text
 from orch_cli.output.tasks import task_rows
 from orch_docker.service_to_docker import service_document
-from orch_manager.dispatcher.endpoints import describe
 from orch_manager.state import task_states
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.task_counts import count_tasks

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from orch_manager.dispatcher.endpoints import describe
+from followers import describe
 from orch_proto.objects_pb2 import Network, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument

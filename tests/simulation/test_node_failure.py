@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from orch_manager.dispatcher.endpoints import describe
+from followers import describe
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_model.services.task_counts import is_on_node

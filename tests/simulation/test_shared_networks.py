@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
+from followers import describe
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.scope import StackScope
 from orch_manager.control.sharing import share_network
-from orch_manager.dispatcher.endpoints import describe
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Network, Service, Task
 from orch_proto.specs_pb2 import StackSpec

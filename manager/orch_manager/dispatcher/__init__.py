@@ -1,5 +1,6 @@
 """Communicates with agents over one stream each, sending assignment changes and receiving status batches.
 
-`service` serves the streams, and `registry` tracks their sessions. `assignments` and `endpoints` compute what each node
-needs. `statuses` validates reports, `liveness` tracks heartbeats, and `calls` sends requests to nodes.
+`service` serves the streams, and `registry` tracks their sessions. `feed` publishes `endpoints` in `topics` that nodes
+share, `assignments` adds what one node needs, and `broadcast` paces the sending. `statuses` validates reports,
+`liveness` tracks heartbeats, and `calls` sends requests to nodes.
 """

@@ -1,76 +1,101 @@
 """Tracks which nodes may still send new connections to stopping tasks.
 
-A task is removed from every node's load balancer before it stops. Each affected node confirms the change, and after the
-last confirmation the task's own node may proceed. A lost confirmation is harmless, because that node waits no longer
-than the task's stop delay.
+A task is removed from every node's load balancer before it stops. The tasks of one topic and one broadcast form a
+round, which each follower confirms once. After the last confirmation their own nodes may proceed. A detached follower
+confirms in its next session, or is no longer waited for once it is down. A lost confirmation is harmless, because no
+node waits longer than the task's stop delay.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Final
+
+#: A node that never confirms forgets older rounds, whose tasks have long stopped.
+_ROUNDS_KEPT: Final = 256
+
+
+@dataclass(slots=True)
+class _Round:
+    number: int
+    task_ids: Collection[str]
+    waiting: int
+
+
+@dataclass(slots=True)
+class _Debt:
+    """What one node has yet to confirm."""
+
+    rounds: deque[_Round] = field(default_factory=lambda: deque(maxlen=_ROUNDS_KEPT))
+    #: The numbers of the assignment sets that asked for it in this session, each with its latest round.
+    asked: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=_ROUNDS_KEPT))
 
 
 class DrainTracker:
     """The draining tasks and the confirmations that they are waiting for."""
 
     def __init__(self) -> None:
-        #: For each draining task, its node and the number of outstanding confirmations.
-        self._draining: dict[str, tuple[str, int]] = {}
-        #: For each node, the drains not yet sent, and those sent in each assignment set.
-        self._unsent: dict[str, list[str]] = {}
-        self._sent: dict[str, deque[tuple[int, list[str]]]] = {}
+        self._number = 0
+        self._debts: dict[str, _Debt] = {}
+        #: The nodes that may send traffic to any task, until they confirm this round.
+        self._doubted: dict[str, int] = {}
 
-    def start(self, task_id: str, node_id: str, balancers: Collection[str]) -> bool:
-        """Starts draining a task.
+    def doubt(self, node_ids: Collection[str]) -> None:
+        """Makes all drains wait for these nodes, until they have confirmed what they follow now.
 
-        Args:
-            task_id: the task.
-            node_id: the node that runs it.
-            balancers: the nodes that must stop sending it traffic.
-
-        Returns:
-            True if no confirmation is needed.
+        A new leader does not know what the nodes have been told. And when a service moves to another topic, the
+        followers of the old one still have its tasks.
         """
-        if balancers:
-            self._draining[task_id] = (node_id, len(balancers))
-        for balancer in balancers:
-            self._unsent.setdefault(balancer, []).append(task_id)
-        return not balancers
+        self._add_round((), node_ids)
+        self._doubted.update(dict.fromkeys(node_ids, self._number))
+
+    def start(self, task_ids: Collection[str], followers: set[str]) -> set[str]:
+        """Starts a round for tasks whose removal has been published. Returns the nodes that must confirm it."""
+        self._add_round(task_ids, node_ids := followers | self._doubted.keys())
+        return node_ids
+
+    def _add_round(self, task_ids: Collection[str], node_ids: Collection[str]) -> None:
+        self._number += 1
+        added = _Round(self._number, task_ids, len(node_ids))
+        for node_id in node_ids:
+            (self._debts.get(node_id) or self._debts.setdefault(node_id, _Debt())).rounds.append(added)
 
     def mark_sent(self, node_id: str, number: int) -> bool:
-        """Records that assignment set `number` includes a node's pending drains. Returns whether there were any."""
-        task_ids = self._unsent.pop(node_id, None)
-        if task_ids:
-            self._sent.setdefault(node_id, deque()).append((number, task_ids))
-        return bool(task_ids)
+        """Records that assignment set `number` brings a node up to date. Returns whether it must be confirmed."""
+        debt = self._debts.get(node_id)
+        if debt is None or (debt.asked and debt.asked[-1][1] == debt.rounds[-1].number):
+            return False
+        debt.asked.append((number, debt.rounds[-1].number))
+        return True
 
-    def confirmed(self, node_id: str, number: int) -> dict[str, list[str]]:
-        """Records that a node has applied set `number`. Returns the tasks that may now stop, by node."""
-        free: dict[str, list[str]] = {}
-        waiting = self._sent.get(node_id, ())
-        while waiting and waiting[0][0] <= number:
-            for task_id in waiting.popleft()[1]:
-                owner_id, left = self._draining.pop(task_id, ("", 0))
-                if left > 1:
-                    self._draining[task_id] = (owner_id, left - 1)
-                elif owner_id:
-                    free.setdefault(owner_id, []).append(task_id)
+    def confirmed(self, node_id: str, number: int) -> list[str]:
+        """Records that a node has applied set `number`. Returns the tasks that may now stop."""
+        debt, latest = self._debts.get(node_id), 0
+        while debt and debt.asked and debt.asked[0][0] <= number:
+            latest = debt.asked.popleft()[1]
+        return self._settle(node_id, latest)
+
+    def session_started(self, node_id: str) -> None:
+        """Asks a node again for the confirmations that its earlier session did not send."""
+        if node_id in self._debts:
+            self._debts[node_id].asked.clear()
+
+    def node_gone(self, node_id: str) -> list[str]:
+        """Stops waiting for a node that is down or removed. Returns the tasks that may now stop."""
+        return self._settle(node_id, self._number)
+
+    def _settle(self, node_id: str, latest: int) -> list[str]:
+        if (debt := self._debts.get(node_id)) is None:
+            return []
+        free: list[str] = []
+        while debt.rounds and debt.rounds[0].number <= latest:
+            (settled := debt.rounds.popleft()).waiting -= 1
+            if not settled.waiting:
+                free += settled.task_ids
+        if self._doubted.get(node_id, 0) <= latest:
+            self._doubted.pop(node_id, None)
+        if not debt.rounds:
+            del self._debts[node_id]
         return free
-
-    def drop_node(self, node_id: str) -> None:
-        """Handles a closed session. Tasks that needed its confirmation wait for their full stop delay."""
-        self.forget(self._unsent.pop(node_id, ()))
-        for _, task_ids in self._sent.pop(node_id, ()):
-            self.forget(task_ids)
-
-    def forget(self, task_ids: Iterable[str]) -> None:
-        """Stops tracking these tasks."""
-        for task_id in task_ids:
-            self._draining.pop(task_id, None)
-
-    def clear(self) -> None:
-        """Discards all state when a new term starts."""
-        self._draining.clear()
-        self._unsent.clear()
-        self._sent.clear()

@@ -1,27 +1,14 @@
-"""Decides what the nodes that serve routes need: settings, networks and certificates."""
+"""Decides how the nodes that serve routes reach a service's tasks."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from orch_manager.state.routes import is_ingress
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.rules import routes_to_tasks
 from orch_model.ingress.syntax import route_name
 from orch_model.network.features import DIRECT_DRIVERS
-from orch_proto.dispatcher_pb2 import AssignedIngress
-from orch_proto.objects_pb2 import Cluster, Network, Service
-
-
-def ingress_settings(reader: StoreReader, node_id: str) -> AssignedIngress | None:
-    """Returns the settings of a node's HAProxy, or None if the node does not serve routes."""
-    if not is_ingress(reader, node_id):
-        return None
-    cluster = next(iter(reader.all(Cluster)), Cluster())
-    config = cluster.spec.ingress
-    return AssignedIngress(
-        acme_thumbprint=cluster.acme_thumbprint, trusted_proxies=config.trusted_proxies, access_log=config.access_log
-    )
+from orch_proto.objects_pb2 import Network, Service
 
 
 def takes_requests(service: Service | None) -> bool:

@@ -10,9 +10,10 @@ from typing import Any, Final
 import grpc
 
 from orch_manager.dispatcher.assignments import NodeAssignments
-from orch_proto.dispatcher_pb2 import ManagerMessage, SessionEnd
+from orch_proto.dispatcher_pb2 import ManagerMessage, SessionEnd, TrafficDrained
 from orch_proto.node_pb2 import NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import NodeDescription
+from orch_rpc.batching import by_size
 from orch_rpc.errors import Cancelled, ResourceExhausted, Unavailable
 
 #: The value that `context.read()` returns once the peer has closed its side of a stream.
@@ -21,6 +22,7 @@ END_OF_STREAM: Final[Any] = grpc.aio.EOF  # type: ignore[attr-defined]  # missin
 _OUTBOX_MESSAGES: Final = 1_000
 #: The limit on concurrent calls to one node.
 _OPEN_CALLS: Final = 100
+_DRAINED_BATCH_ITEMS: Final = 1_000
 
 
 class AgentSession:
@@ -37,15 +39,15 @@ class AgentSession:
         self.node_id = node_id
         self.assignments = assignments
         self.wake = asyncio.Event()
-        # The complete set must be sent first, even if nothing changes.
-        self.wake.set()
-        self.assignments_dirty = True
+        self.assignments_dirty = False
         self.heartbeat_ack_dirty = False
         #: The description and address that the datastore could not take. Each heartbeat tries again.
         self.unwritten: tuple[NodeDescription, str] | None = None
         self.end_reason: SessionEnd | None = None
         self._outbox: deque[ManagerMessage] = deque()
         self.is_closed = asyncio.Event()
+        #: The drained tasks that the agent has yet to hear of, by `TrafficDrained.at_once`.
+        self._drained: dict[bool, list[str]] = {}
         self._calls: dict[str, asyncio.Future[NodeCallResult]] = {}
 
     def send(self, message: ManagerMessage) -> None:
@@ -82,10 +84,18 @@ class AgentSession:
             self.assignments.refuse(task_id)
             self.mark_assignments()
 
+    def note_drained(self, task_id: str, *, at_once: bool) -> None:
+        """Tells the agent that a task may stop, when the sender next wakes."""
+        self._drained.setdefault(at_once, []).append(task_id)
+
     def take_outbox(self) -> list[ManagerMessage]:
         """Removes and returns the queued messages."""
         messages = list(self._outbox)
         self._outbox.clear()
+        while self._drained:
+            at_once, task_ids = self._drained.popitem()
+            parts = by_size(task_ids, lambda _: 1, _DRAINED_BATCH_ITEMS)
+            messages += (ManagerMessage(traffic_drained=TrafficDrained(task_ids=ids, at_once=at_once)) for ids in parts)
         return messages
 
     async def call(self, call: NodeCall, timeout_s: float) -> NodeCallResult:

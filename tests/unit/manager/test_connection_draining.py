@@ -6,30 +6,39 @@ from orch_manager.dispatcher.connection_draining import DrainTracker
 
 
 def test_task_may_stop_after_last_confirmation() -> None:
-    """The task's node is notified exactly once, regardless of later confirmations."""
+    """The tasks of a round are released exactly once, regardless of later confirmations."""
     drains = DrainTracker()
-    assert not drains.start("t", "a", ["a", "b"])
+    assert drains.start(["t", "u"], {"a", "b"}) == {"a", "b"}
     assert drains.mark_sent("a", 4)
     assert not drains.mark_sent("a", 5)
-    assert drains.confirmed("a", 3) == {}
-    assert drains.confirmed("a", 5) == {}
-    assert drains.confirmed("b", 9) == {}, "nothing was sent to b yet"
+    assert drains.confirmed("a", 3) == []
+    assert drains.confirmed("a", 5) == []
+    assert drains.confirmed("b", 9) == [], "nothing was sent to b yet"
     assert drains.mark_sent("b", 10)
-    assert drains.confirmed("b", 10) == {"a": ["t"]}
-    assert drains.confirmed("b", 11) == {}
+    drains.start(["v"], {"b"})
+    assert drains.confirmed("b", 10) == ["t", "u"]
+    assert drains.confirmed("b", 11) == []
 
 
-def test_unbalanced_task_may_stop_immediately() -> None:
-    """A task that is in no load balancer needs no confirmation."""
-    assert DrainTracker().start("t", "a", [])
-
-
-def test_lost_node_never_confirms() -> None:
-    """Tasks that wait for a lost node are never reported as drained. Other tasks are unaffected."""
+def test_a_detached_node_confirms_in_its_next_session() -> None:
+    """What its earlier session was asked does not count. Tasks that it does not balance are unaffected."""
     drains = DrainTracker()
-    drains.start("t", "a", ["a", "b"])
-    drains.mark_sent("a", 1)
-    drains.drop_node("b")
-    drains.start("u", "a", ["a"])
+    drains.start(["t"], {"b"})
+    drains.mark_sent("b", 7)
+    drains.start(["u"], {"a"})
     drains.mark_sent("a", 2)
-    assert drains.confirmed("a", 2) == {"a": ["u"]}
+    assert drains.confirmed("a", 2) == ["u"]
+    drains.session_started("b")
+    assert drains.mark_sent("b", 1)
+    assert drains.confirmed("b", 1) == ["t"]
+
+
+def test_a_doubted_node_holds_up_every_task() -> None:
+    """That ends when it has confirmed what it follows, or is down."""
+    drains = DrainTracker()
+    drains.doubt(["a", "b"])
+    assert drains.start(["t"], set()) == {"a", "b"}
+    assert drains.mark_sent("a", 1)
+    assert drains.confirmed("a", 1) == []
+    assert drains.node_gone("b") == ["t"]
+    assert drains.start(["u"], set()) == set()

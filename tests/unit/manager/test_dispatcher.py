@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
+from followers import Follower, describe
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher import statuses
-from orch_manager.dispatcher.assignments import NodeAssignments, split_into_messages
+from orch_manager.dispatcher.assignments import concerns_agent, split_into_messages
 from orch_manager.dispatcher.data_paths import conflict_reason
-from orch_manager.dispatcher.endpoints import EndpointCache
 from orch_manager.dispatcher.liveness import Liveness
 from orch_manager.state import task_states
 from orch_manager.store.tables import State
@@ -50,54 +48,55 @@ def running(name: str, net: str, node_id: str) -> Task:
     return task
 
 
-def summarize(changes: list[AssignmentChange]) -> set[tuple[int, str, str]]:
-    found = set()
-    for change in changes:
+def summarize(node: Follower) -> set[tuple[int, str, str]]:
+    """Delivers the next set, and returns the action, kind and ID of each change."""
+    delta = node.deliver()
+    found = {(1, "service", key) for key in delta.services} | {(2, "service", key) for key in delta.services_removed}
+    for change in node.changes:
         kind = change.assignment.WhichOneof("item")
         assert kind is not None
-        item: Any = getattr(change.assignment, kind)
-        found.add((change.action, kind, item.service_id if kind == "service" else item.id))
+        found.add((change.action, kind, getattr(change.assignment, kind).id))
     return found
 
 
 def test_node_receives_only_what_it_needs() -> None:
     """A node never sees another node's secret, network or service, and loses its own when the task exits."""
     state = world()
-    book = EndpointCache(state)
-    node = NodeAssignments("a", state, book)
-    node.mark_everything()
-    assert summarize(node.changes()) == {
+    node = Follower("a", state)
+    assert summarize(node) == {
         (1, "task", "web-1"),
         (1, "network", "front"),
         (1, "secret", "web-key"),
         (1, "service", "web"),
     }
-    assert node.changes() == []
+    assert node.session.take() == []
     old = state.get(Task, "web-1")
     assert old is not None
     ended = running("web", "front", "a")
     ended.status.state = task_states.FAILED
     state.put(ended)
-    assert node.observe(Task, "web-1", old, ended)
-    assert summarize(node.changes()) == {(2, "network", "front"), (2, "secret", "web-key"), (2, "service", "web")}
+    assert concerns_agent(old, ended)
+    node.session.task_changed("web-1")
+    assert summarize(node) == {(2, "network", "front"), (2, "secret", "web-key"), (2, "service", "web")}
     state.remove(Task, "web-1")
-    assert node.observe(Task, "web-1", ended, None)
-    assert summarize(node.changes()) == {(2, "task", "web-1")}
+    assert concerns_agent(ended, None)
+    node.session.task_changed("web-1")
+    assert summarize(node) == {(2, "task", "web-1")}
 
 
 def test_status_is_not_echoed() -> None:
     """A status change is not sent back to its node, but a change of desired state is sent."""
     state = world()
-    node = NodeAssignments("a", state, EndpointCache(state))
-    node.mark_everything()
-    node.changes()
+    node = Follower("a", state)
+    node.deliver()
     old, new = state.get(Task, "web-1"), running("web", "front", "a")
     new.status.message = "healthy"
-    assert not node.observe(Task, "web-1", old, new)
+    assert not concerns_agent(old, new)
     new.desired_state = task_states.SHUTDOWN
     state.put(new)
-    assert node.observe(Task, "web-1", old, new)
-    assert summarize(node.changes()) == {(1, "task", "web-1")}
+    assert concerns_agent(old, new)
+    node.session.task_changed("web-1")
+    assert summarize(node) == {(1, "task", "web-1")}
 
 
 def test_published_services_are_known_everywhere() -> None:
@@ -107,13 +106,10 @@ def test_published_services_are_known_everywhere() -> None:
     published.CopyFrom(state.get(Service, "web") or Service())
     published.endpoint.ports.add(target_port=80, published_port=8080)
     state.put(published)
-    book = EndpointCache(state)
-    node = NodeAssignments("b", state, book)
-    node.mark_everything()
-    services = {item for item in summarize(node.changes()) if item[1] == "service"}
+    node = Follower("b", state)
+    services = {item for item in summarize(node) if item[1] == "service"}
     assert services == {(1, "service", "web"), (1, "service", "db")}
-    description = book.get("web")
-    assert description is not None
+    description = describe(state, state.get(Service, "web"))
     assert description.ingress_network_id == "front"
     assert [endpoint.address for endpoint in description.networks[0].endpoints] == ["10.0.0.5"]
     assert list(description.networks[0].aliases) == ["web", "also"]
@@ -129,8 +125,7 @@ def test_only_healthy_live_tasks_get_traffic() -> None:
         task = running("web", "front", "a")
         task.status.state, task.desired_state = state_now, desired
         state.put(task)
-        description = EndpointCache(state).get("web")
-        assert description is not None
+        description = describe(state, state.get(Service, "web"))
         assert not description.networks[0].endpoints
 
 
@@ -140,19 +135,16 @@ def test_every_node_has_the_network_of_a_published_port() -> None:
     network = Network(id="front")
     network.ipam.pools.add(subnet="10.0.0.0/24", gateway="10.0.0.1")
     state.put(network)
-    book = EndpointCache(state)
-    node = NodeAssignments("b", state, book)
-    node.mark_everything()
-    assert (1, "network", "front") not in summarize(node.changes())
+    node = Follower("b", state)
+    assert (1, "network", "front") not in summarize(node)
     for mode, expected in ((PublishMode.PUBLISH_MODE_INGRESS, 1), (PublishMode.PUBLISH_MODE_HOST, 2)):
         published = Service()
         published.CopyFrom(state.get(Service, "web") or Service())
         del published.endpoint.ports[:]
         published.endpoint.ports.add(target_port=80, published_port=8080, mode=mode)
         state.put(published)
-        book.forget("web")
-        node.service_changed("web")
-        assert (expected, "network", "front") in summarize(node.changes())
+        node.feed.service_changed("web")
+        assert (expected, "network", "front") in summarize(node)
 
 
 def test_ingress_network_follows_tasks() -> None:
@@ -167,14 +159,12 @@ def test_ingress_network_follows_tasks() -> None:
     for item in ("new", "front"):
         service.spec.task.networks.add(target=item)
     state.put(service)
-    description = EndpointCache(state).get("web")
-    assert description is not None
+    description = describe(state, state.get(Service, "web"))
     assert description.ingress_network_id == "front"
     replaced = running("web", "front", "a")
     replaced.networks.add(network_id="new", addresses=["10.0.9.5/24"])
     state.put(replaced)
-    description = EndpointCache(state).get("web")
-    assert description is not None
+    description = describe(state, state.get(Service, "web"))
     assert description.ingress_network_id == "new"
 
 
@@ -193,10 +183,8 @@ def test_routes_cover_tasks_on_live_nodes() -> None:
         node.status.state = node_state
         node.description.data_path_address = "192.0.2.1"
         state.put(node)
-        description = EndpointCache(state).get("web")
-        assert description is not None
+        description = describe(state, state.get(Service, "web"))
         assert [item.data_path_address for item in description.networks[0].silent] == expected
-        assert not description.mesh_addresses
 
 
 def test_former_network_stays_until_last_task_exits() -> None:
@@ -215,8 +203,7 @@ def test_former_network_stays_until_last_task_exits() -> None:
     for state_now, ingress in ((task_states.STARTING, "front"), (task_states.RUNNING, "side")):
         replacement.status.state = state_now
         state.put(replacement)
-        description = EndpointCache(state).get("web")
-        assert description is not None
+        description = describe(state, state.get(Service, "web"))
         assert description.ingress_network_id == ingress
         side, front = description.networks
         assert (side.network_id, front.network_id) == ("side", "front")
@@ -225,8 +212,7 @@ def test_former_network_stays_until_last_task_exits() -> None:
     old = running("web", "front", "a")
     old.status.state = task_states.SHUTDOWN
     state.put(old)
-    description = EndpointCache(state).get("web")
-    assert description is not None
+    description = describe(state, state.get(Service, "web"))
     assert [on_network.network_id for on_network in description.networks] == ["side"]
 
 
@@ -235,13 +221,13 @@ def test_large_sets_are_split() -> None:
     changes = [AssignmentChange(action=1) for _ in range(250)]
     for change in changes:
         change.assignment.config.CopyFrom(Config(id="x"))
-    parts = list(split_into_messages(changes, complete=True, applies_to="", results_in="s-1"))
+    parts = [message.assignments for message in split_into_messages(changes, [])]
     assert [(len(part.changes), part.more) for part in parts] == [(100, True), (100, True), (50, False)]
     for change in changes:
         change.assignment.config.spec.data = bytes(900_000)
-    parts = list(split_into_messages(changes[:5], complete=False, applies_to="s-1", results_in="s-2"))
-    assert [len(part.changes) for part in parts] == [2, 2, 1]
-    assert len(list(split_into_messages([], complete=True, applies_to="", results_in="s-1"))) == 1
+    parts = [message.assignments for message in split_into_messages(changes[:5], [bytes(900_000)] * 2)]
+    assert [(len(part.changes), len(part.endpoint_batches)) for part in parts] == [(2, 0), (2, 0), (1, 1), (0, 1)]
+    assert len(split_into_messages([], [])) == 1
 
 
 def test_invalid_statuses_are_dropped() -> None:
@@ -307,8 +293,7 @@ def test_a_task_on_a_node_that_is_down_gets_no_traffic() -> None:
     node = Node(id="a")
     node.status.state = NodeState.NODE_STATE_DOWN
     state.put(node)
-    description = EndpointCache(state).get("web")
-    assert description is not None
+    description = describe(state, state.get(Service, "web"))
     assert not description.networks[0].endpoints
 
 
@@ -412,12 +397,11 @@ def test_invalid_replacements_are_rejected() -> None:
 def test_rejected_replacement_is_unassigned() -> None:
     """The agent receives a removal for a rejected replacement, even in a complete set."""
     state = world()
-    node = NodeAssignments("a", state, EndpointCache(state))
-    node.mark_everything()
-    node.refuse(fresh_id(1))
-    assert (2, "task", fresh_id(1)) in summarize(node.changes())
-    node.refuse(fresh_id(1))
-    assert summarize(node.changes()) == {(2, "task", fresh_id(1))}
+    node = Follower("a", state)
+    node.session.refuse(fresh_id(1))
+    assert (2, "task", fresh_id(1)) in summarize(node)
+    node.session.refuse(fresh_id(1))
+    assert summarize(node) == {(2, "task", fresh_id(1))}
 
 
 def test_running_replacement_wins() -> None:

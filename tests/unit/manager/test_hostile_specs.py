@@ -6,14 +6,14 @@ import pytest
 
 from orch_manager.admission import validation
 from orch_manager.authorization.scope import StackScope
-from orch_manager.dispatcher.endpoints import _task_endpoints
+from orch_manager.dispatcher.endpoints import rows_of
 from orch_manager.store.tables import State
 from orch_model.bounds.check import violations
 from orch_model.templates.placeholders import fill_in
 from orch_proto.control_pb2 import UpdateRequest
 from orch_proto.objects_pb2 import Node, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_VOLUME
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_VOLUME, TASK_STATE_RUNNING
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import PermissionDenied
 
@@ -75,9 +75,9 @@ def test_a_huge_host_name_is_not_sent_to_other_nodes() -> None:
     task = Task(service_labels={"a": "x" * 10_000})
     task.spec.container.hostname = "{{.Service.Labels.a}}" * 200
     task.networks.add(network_id="n", addresses=["10.0.0.2/24"])
-    endpoint = _task_endpoints(task, Node())["n"]
-    assert endpoint is not None
-    assert 0 < endpoint.ByteSize() < 1000
+    task.node_id, task.status.state, state = "a", TASK_STATE_RUNNING, State()
+    state.put(Node(id="a"))
+    assert 0 < len(rows_of(state, task, "", is_routed=False)["n"].endpoint) < 1000
 
 
 def test_a_huge_hostname_template_is_refused() -> None:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from followers import Follower
 from orch_manager.admission import validation
-from orch_manager.dispatcher.assignments import NodeAssignments
-from orch_manager.dispatcher.endpoints import EndpointCache
 from orch_manager.state import task_states
 from orch_manager.state.queries import redacted
 from orch_manager.state.registry_credentials import check_mountable, credentials_for
@@ -48,9 +47,9 @@ def state() -> State:
 
 
 def secrets_of(state: State, node_id: str) -> set[str]:
-    node = NodeAssignments(node_id, state, EndpointCache(state))
-    node.mark_everything()
-    return {change.assignment.secret.id for change in node.changes() if change.assignment.HasField("secret")}
+    node = Follower(node_id, state)
+    node.deliver()
+    return set(node.agent.assigned.secrets)
 
 
 def test_node_gets_credentials_for_its_tasks(state: State) -> None:

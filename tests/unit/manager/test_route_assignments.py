@@ -7,31 +7,25 @@ from typing import TypeVar
 
 import pytest
 
-from orch_agent.assignments import AssignmentDelta, Assignments
+from followers import Follower
 from orch_agent.network.desired_state import LocalNode, services_on_networks
 from orch_agent.network.route_endpoints import route_endpoints
-from orch_manager.dispatcher.assignments import NodeAssignments, split_into_messages
-from orch_manager.dispatcher.endpoints import EndpointCache
 from orch_manager.state import task_states
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import State
 from orch_model.network.ingress import ingress_network
-from orch_proto.dispatcher_pb2 import AssignmentChange
 from orch_proto.objects_pb2 import NODE_STATE_READY, Cluster, HostCertificate, Network, Node, Service, Task
 
 HOST = "shop.example.com"
 _T = TypeVar("_T", bound=StoreObject)
 
 
-class Edge:
+class Edge(Follower):
     """A node without tasks, in a cluster whose other node runs a routed service on an internal network."""
 
     def __init__(self) -> None:
         self.state = State()
-        self.cache = EndpointCache(self.state)
-        self.session = NodeAssignments("edge", self.state, self.cache)
-        self.agent = Assignments()
-        self.changes: list[AssignmentChange] = []
+        super().__init__("edge", self.state)
         self.put(Cluster(id="cluster", acme_thumbprint="print"))
         for number, name in enumerate(("edge", "far"), 1):
             node = Node(id=name)
@@ -49,7 +43,6 @@ class Edge:
         self.put(task("first", "old"))
         self.put(HostCertificate(id=HOST, pem=b"key"))
         self.put(HostCertificate(id="unrouted.example.com", pem=b"other key"))
-        self.session.mark_everything()
 
     def edit(self, kind: type[_T], object_id: str) -> _T:
         found = self.state.get(kind, object_id)
@@ -57,22 +50,10 @@ class Edge:
         return deepcopy(found)
 
     def put(self, item: StoreObject) -> None:
-        old = self.state.get(type(item), item.id)
         item.meta.version_index += 1
         self.state.put(item)
-        self.session.observe(type(item), item.id, old, item)
-        if isinstance(item, Task | Service):
-            self.cache.forget("web")
-            self.session.service_changed("web")
-
-    def deliver(self) -> AssignmentDelta:
-        self.changes, result = self.session.changes(), self.agent.result
-        (message,) = split_into_messages(self.changes, complete=not result, applies_to=result, results_in="next")
-        if (policy := self.session.changed_policy()) is not None:
-            message.policy.CopyFrom(policy)
-        delta = self.agent.apply(message)
-        assert delta is not None
-        return delta
+        self.feed.everything_changed()
+        self.session.mark_everything()
 
     def reached(self) -> dict[str, str]:
         """Delivers the changes, and returns the network through which each task gets requests."""
@@ -101,7 +82,9 @@ def test_an_ingress_node_gets_the_service_its_network_and_its_certificate() -> N
     assert assigned.services["web"].networks[0].endpoints[0].spec_version == 7
     far = services_on_networks(assigned.services["web"], LocalNode("far", "192.0.2.2"), {"old"}, peers=assigned.peers)
     assert far["old"].peers == ("192.0.2.1",)
-    assert edge.session.service_changed("web"), "drains wait for this node"
+    topic = edge.feed.topic_of("web")
+    assert topic is not None
+    assert edge.feed.audiences.of(topic.audience) == {"edge"}, "drains wait for this node"
 
 
 def test_a_certificate_is_sent_only_when_it_changes() -> None:

@@ -63,13 +63,21 @@ def run_as_leader(directory: Path, scenario: Callable[[SessionRegistry], Awaitab
                 for name in "ab":
                     await registry.register(name, NodeDescription(hostname=name), "", 0)
                 for session in registry.sessions.values():
-                    session.assignments.changes()
+                    await receive(registry, session.node_id)
                 await scenario(registry)
                 leading.cancel()
         finally:
             await store.stop()
 
     asyncio.run(lead())
+
+
+async def receive(registry: SessionRegistry, node_id: str) -> None:
+    """Waits until a node's session is woken, and then takes its assignments and confirms them."""
+    session = registry.sessions[node_id]
+    await until(lambda: session.assignments_dirty)
+    for message in await registry.take_assignments(session):
+        registry.confirmed(session, message.assignments.results_in)
 
 
 def is_down(registry: SessionRegistry, node_id: str) -> bool:
@@ -82,31 +90,6 @@ def lose_all_events(registry: SessionRegistry) -> None:
     (watch,) = registry.store._feed.watches
     assert watch._queue_events
     watch._queue_events = 0
-
-
-def test_tasks_that_stop_together_all_wait_for_every_node(tmp_path: Path) -> None:
-    """Nodes are notified of a service once per batch of events, but each of its tasks needs their confirmation."""
-
-    def stop_two_tasks(transaction: Transaction) -> None:
-        for task_id in ("web-1", "web-2"):
-            task = transaction.edit(Task, task_id)
-            task.desired_state = task_states.SHUTDOWN
-            transaction.update(task)
-
-    async def scenario(registry: SessionRegistry) -> None:
-        def drained() -> list[str]:
-            messages = registry.sessions["a"].take_outbox()
-            return [task_id for message in messages for task_id in message.traffic_drained.task_ids]
-
-        await registry.store.update(stop_two_tasks, reason="test")
-        await until(lambda: registry.drains.mark_sent("a", 1))
-        registry.confirmed("a", 1)
-        assert drained() == []
-        assert registry.drains.mark_sent("b", 1)
-        registry.confirmed("b", 1)
-        assert drained() == ["web-1", "web-2"]
-
-    run_as_leader(tmp_path, scenario)
 
 
 def test_changes_survive_lost_events(tmp_path: Path) -> None:

@@ -1,0 +1,106 @@
+"""Decides when sessions send their assignments. A message costs far more than its bytes, so changes are merged."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from typing import Final
+
+from orch_manager.dispatcher.session import AgentSession
+from orch_proto import defaults
+
+#: The sessions that are woken in one turn of the event loop, and the most that build or write a message at a time.
+WAVE_SESSIONS: Final = 16
+_SENDING_SESSIONS: Final = 48
+#: If no session finishes for this long, their nodes are not reading, and they no longer count.
+_STUCK_S: Final = 0.1
+#: A broadcast first waits this long for each session, a fraction of what it takes, for the rest of the same change.
+_LINGER_S: Final = 50e-6
+#: The pause after a broadcast, as a multiple of its duration, and its bounds.
+_PAUSE_FACTOR: Final = 3
+_SHORTEST_PAUSE_S: Final = 0.02
+_LONGEST_PAUSE_S: Final = defaults.STOP_DELAY_MS / 1000
+
+
+class Broadcaster:
+    """Wakes many sessions, a few at a time. Broadcasts take a bounded share of the time, so they merge under load.
+
+    Args:
+        sessions: the attached sessions, by node ID.
+    """
+
+    def __init__(self, sessions: dict[str, AgentSession]) -> None:
+        self._sessions = sessions
+        self._node_ids: set[str] = set()
+        self._is_wanted = asyncio.Event()
+        self._is_urgent = asyncio.Event()
+        self._queue: deque[AgentSession] = deque()
+        self._has_queue = asyncio.Event()
+        self._is_through = asyncio.Event()
+        self._sending: set[AgentSession] = set()
+        self._has_room = asyncio.Event()
+
+    def request(self, node_ids: Iterable[str] = (), *, is_urgent: bool = False) -> None:
+        """Asks for a broadcast that includes these nodes. An urgent one cuts the pause short."""
+        self._node_ids.update(node_ids)
+        self._is_wanted.set()
+        if is_urgent:
+            self._is_urgent.set()
+
+    def enqueue(self, sessions: Iterable[AgentSession]) -> None:
+        """Wakes sessions as soon as there is room."""
+        self._queue.extend(sessions)
+        self._is_through.clear()
+        self._has_queue.set()
+
+    def finished(self, session: AgentSession) -> None:
+        """Records that a session has sent its assignments or has closed."""
+        self._sending.discard(session)
+        if len(self._sending) <= _SENDING_SESSIONS - WAVE_SESSIONS:
+            self._has_room.set()
+
+    async def run(self, prepare: Callable[[], Awaitable[set[str]]]) -> None:
+        """Broadcasts until cancelled. `prepare` publishes the changes and returns the nodes that they concern."""
+        loop = asyncio.get_running_loop()
+        self._queue.clear()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._wake_queued(), name="dispatcher-queue")
+            while True:
+                await self._is_wanted.wait()
+                await asyncio.sleep(_LINGER_S * len(self._sessions))
+                self._is_wanted.clear()
+                self._is_urgent.clear()
+                node_ids, self._node_ids = await prepare() | self._node_ids, set()
+                if not node_ids:
+                    continue
+                started_s = loop.time()
+                self.enqueue(filter(None, map(self._sessions.get, sorted(node_ids))))
+                await self._is_through.wait()
+                pause_s = _PAUSE_FACTOR * (loop.time() - started_s)
+                await _wait(self._is_urgent, min(max(pause_s, _SHORTEST_PAUSE_S), _LONGEST_PAUSE_S))
+
+    async def _wake_queued(self) -> None:
+        while True:
+            await self._has_queue.wait()
+            if len(self._sending) > _SENDING_SESSIONS - WAVE_SESSIONS:
+                self._has_room.clear()
+                if not await _wait(self._has_room, _STUCK_S):
+                    self._sending.clear()
+            for _ in range(min(WAVE_SESSIONS, len(self._queue))):
+                # One that is still marked from an earlier broadcast is stuck, and sends everything when it can.
+                if not (session := self._queue.popleft()).assignments_dirty and session.end_reason is None:
+                    self._sending.add(session)
+                    session.mark_assignments()
+            if not self._queue:
+                self._has_queue.clear()
+                self._is_through.set()
+            await asyncio.sleep(0)
+
+
+async def _wait(event: asyncio.Event, timeout_s: float) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    return event.is_set()

@@ -1,0 +1,177 @@
+"""The shared logs from which nodes learn endpoints, and the index of who needs what."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Hashable, Iterable
+from itertools import count, takewhile
+from typing import Final
+
+import zstandard
+
+from orch_manager.dispatcher.endpoints import Row
+from orch_proto.dispatcher_pb2 import EndpointBatch, RowNode, ServiceEndpoints
+from orch_rpc.batching import by_size
+
+#: A log is kept to about twice the size of a snapshot, beyond which the snapshot serves a slow node better.
+_LOG_BYTES_PER_ENTRY: Final = 64
+_SHORTEST_LOG_BYTES: Final = 16 * 1024
+_compress: Final = zstandard.ZstdCompressor(level=1).compress
+
+
+class Audiences:
+    """The nodes that have an interest in each thing. A detached node keeps its interests until it is forgotten."""
+
+    def __init__(self) -> None:
+        self._nodes: dict[Hashable, set[str]] = {}
+        self._interests: dict[str, set[Hashable]] = {}
+
+    def of(self, interests: Iterable[Hashable]) -> set[str]:
+        """Returns the nodes that have any of these interests."""
+        return set().union(*(self._nodes.get(interest, ()) for interest in interests))
+
+    def note(self, node_id: str, interest: Hashable, *, has: bool) -> None:
+        """Records whether a node has an interest."""
+        if has:
+            self._nodes.setdefault(interest, set()).add(node_id)
+            self._interests.setdefault(node_id, set()).add(interest)
+        elif interest in self._interests.get(node_id, ()):
+            self._interests[node_id].remove(interest)
+            self._nodes[interest].remove(node_id)
+            if not self._nodes[interest]:
+                del self._nodes[interest]
+
+    def forget(self, node_id: str) -> None:
+        """Drops all interests of a node."""
+        for interest in list(self._interests.get(node_id, ())):
+            self.note(node_id, interest, has=False)
+        self._interests.pop(node_id, None)
+
+
+class Topic:
+    """What one audience must know, as a snapshot and a bounded log of changes. Each is encoded once for all nodes.
+
+    Args:
+        number: identifies the topic in this term.
+        audience: a node follows the topic if it has any of these interests.
+    """
+
+    def __init__(self, number: int, audience: frozenset[str]) -> None:
+        self.number = number
+        self.audience = audience
+        self.version = 0
+        #: The services in the topic, and those of them for which its followers need the table of peers.
+        self.service_ids: set[str] = set()
+        self.need_peers: set[str] = set()
+        #: Each entry is an encoded `EndpointBatch`. Protobuf merges concatenated messages, so together they are one.
+        self._entries: dict[Hashable, bytes] = {}
+        #: The handles of rows by task and network, and of nodes by ID and address.
+        self._handles: dict[tuple[str, str], int] = {}
+        self._next_handle = count(1)
+        self._rows_on: Counter[tuple[str, str]] = Counter()
+        #: The changes for the next version: new entries, and the rest.
+        self._added: list[bytes] = []
+        self._changes = EndpointBatch()
+        #: Each version with its frames. The log leads from `_log_start` to the current version.
+        self._log: deque[tuple[int, list[bytes]]] = deque()
+        self._log_start = self._log_bytes = 0
+        self._snapshot: tuple[int, list[bytes]] | None = None
+        self._snapshot_credit_bytes = 0
+
+    def set_header(self, header: ServiceEndpoints) -> None:
+        """Adds a service, or changes anything but its rows."""
+        self.service_ids.add(header.service_id)
+        self._add(header.service_id, EndpointBatch(services=[header]))
+
+    def remove_service(self, service_id: str, rows: Iterable[Row]) -> None:
+        """Removes a service with its rows."""
+        for row in rows:
+            self._remove_row(row)
+        del self._entries[service_id]
+        self.service_ids.remove(service_id)
+        self.need_peers.discard(service_id)
+        self._changes.removed_services.append(service_id)
+
+    def set_row(self, old: Row | None, new: Row | None) -> None:
+        """Adds, changes or removes a row. If only its state changes, nodes get only its handle."""
+        if old and new and old._replace(state=new.state) == new:
+            handle = self._handles[new.task_id, new.network_id]
+            self._entries[handle] = self._row_entry(handle, new).SerializeToString()
+            self._changes.states[handle] = new.state
+            return
+        if new:
+            self._rows_on[new.node] += 1
+            if new.node not in self._handles:
+                handle = self._handles[new.node] = next(self._next_handle)
+                node_id, address = new.node
+                self._add(handle, EndpointBatch(nodes=[RowNode(handle=handle, id=node_id, address=address)]))
+        if old:
+            self._changes.removed.append(self._remove_row(old))
+        if new:
+            handle = self._handles[new.task_id, new.network_id] = next(self._next_handle)
+            self._add(handle, self._row_entry(handle, new))
+
+    def set_peer(self, address: str, key: bytes | None) -> None:
+        """Adds, changes or removes a data-path address."""
+        entry = EndpointBatch(peers={address: key or b""})
+        if key is None and self._entries.pop(address, b""):
+            self._changes.removed_peers.append(address)
+        elif key is not None and self._entries.get(address) != entry.SerializeToString():
+            self._add(address, entry)
+
+    def _row_entry(self, handle: int, row: Row) -> EndpointBatch:
+        entry, node = EndpointBatch(), self._handles[row.node]
+        entry.rows.add(
+            handle=handle, node=node, state=row.state, service_id=row.service_id, network_id=row.network_id
+        ).endpoint.MergeFromString(row.endpoint)
+        return entry
+
+    def _add(self, key: Hashable, entry: EndpointBatch) -> None:
+        self._entries[key] = entry.SerializeToString()
+        self._added.append(self._entries[key])
+
+    def _remove_row(self, row: Row) -> int:
+        self._rows_on[row.node] -= 1
+        if not self._rows_on[row.node]:
+            self._changes.removed.append(handle := self._handles.pop(row.node))
+            del self._rows_on[row.node], self._entries[handle]
+        del self._entries[handle := self._handles.pop((row.task_id, row.network_id))]
+        return handle
+
+    def commit(self) -> bool:
+        """Turns the changes into a new version. Returns whether there were any."""
+        changes, self._changes = self._changes.SerializeToString(), EndpointBatch()
+        if not self._added and not changes:
+            return False
+        self.version += 1
+        frames = self._frames([changes, *self._added], after=self.version - 1)
+        self._added = []
+        self._log.append((self.version, frames))
+        self._log_bytes += sum(map(len, frames))
+        self._snapshot_credit_bytes -= sum(map(len, frames))
+        while self._log_bytes > max(_SHORTEST_LOG_BYTES, _LOG_BYTES_PER_ENTRY * len(self._entries)):
+            self._log_start, dropped = self._log.popleft()
+            self._log_bytes -= sum(map(len, dropped))
+        if self._snapshot and (self._snapshot_credit_bytes < 0 or self._snapshot[0] < self._log_start):
+            self._snapshot = None
+        return True
+
+    def since(self, version: int | None) -> list[bytes]:
+        """Returns the frames that bring a node from a version, or from nothing, to the current one."""
+        frames: list[bytes] = []
+        if version is None or version < self._log_start:
+            if self._snapshot is None:
+                self._snapshot = self.version, self._frames(self._entries.values(), after=None)
+                # It is reused until the log that must follow it has a quarter of its size.
+                self._snapshot_credit_bytes = sum(map(len, self._snapshot[1])) // 4
+            version, frames = self._snapshot
+        newer = list(takewhile(lambda logged: logged[0] > version, reversed(self._log)))
+        return [*frames, *(frame for _, each in reversed(newer) for frame in each)]
+
+    def _frames(self, entries: Iterable[bytes], *, after: int | None) -> list[bytes]:
+        frames = []
+        for part in list(by_size(entries, len)) or [[]]:
+            head = EndpointBatch(topic=self.number, after=after, version=self.version)
+            frames.append(_compress(b"".join([head.SerializeToString(), *part])))
+            after = self.version
+        return frames
