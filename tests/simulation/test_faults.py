@@ -14,7 +14,7 @@ from orch_manager.control_loops.cleanup import reaper, removal
 from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.scheduler import placement
 from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.dispatcher import assignments, endpoints, statuses
+from orch_manager.dispatcher import assignments, feed, statuses
 from orch_manager.dispatcher.service import _Stream
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
@@ -33,7 +33,7 @@ SITES: dict[str, tuple[Any, str, str]] = {
     "accounting": (NodeSet, "put_task", "scheduler"),
     "reaping": (reaper.TaskReaper, "observe", "task reaper"),
     "storing": (Transaction, "_record_create", "orchestrator"),
-    "endpoints": (endpoints, "describe", "dispatcher"),
+    "endpoints": (feed, "header_of", "dispatcher"),
     "assigning": (assignments, "_needs", "dispatcher"),
 }
 
