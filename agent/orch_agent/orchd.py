@@ -33,6 +33,7 @@ from orch_agent.gateway.activation import GatewayActivator, gateway_command
 from orch_agent.gateway.node_sockets import DOCKER_SOCKET, open_node_sockets
 from orch_agent.host import systemd_notify
 from orch_agent.host.membership import NodeMembership, NodeStateFile
+from orch_agent.host.routes import watch_host
 from orch_agent.local_control.scope import check_local_scope
 from orch_agent.local_control.service import LocalControlService
 from orch_agent.network.data_path import check_data_path_port, resolve_data_path_address
@@ -50,6 +51,7 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from orch_rpc.identity import IdentityStore
 from orch_support import loggers
 from orch_support.state_files import remove_file, write_file
+from orch_support.waiting import wait_for_event
 
 log = loggers.get("orchd")
 GARBAGE_THRESHOLD = 20_000  # Measured in allocations. Messages are numerous and short-lived, and rarely form cycles.
@@ -378,15 +380,19 @@ class Orchd:
 
     async def _follow_address_until_stopped(self) -> None:
         """Restarts the agent and the manager when the host's address changes. Tasks keep running."""
+        changed = asyncio.Event()
+        watching = self._group.create_task(watch_host(changed.set))
+        stopping = self._group.create_task(self._stopping.wait())
+        stopping.add_done_callback(lambda _: changed.set())
         while not self._stopping.is_set():
+            changed.clear()
             member, is_busy = self._member, self._membership_change.locked()
             if member and not is_busy and self._address_tracker.updated(member.membership) != member.membership:
                 async with self._membership_change:
                     await member.stop()
                     await self._start_member(member.membership, ManagerStartup())
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(defaults.ADDRESS_CHECK_INTERVAL_MS / 1000):
-                    await self._stopping.wait()
+            await wait_for_event(changed, defaults.ADDRESS_CHECK_INTERVAL_MS / 1000 if is_busy else None)
+        watching.cancel()
 
     async def _start_member(self, membership: NodeMembership, startup: ManagerStartup) -> ClusterNode:
         options = self._options

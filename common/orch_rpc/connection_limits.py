@@ -8,6 +8,7 @@ See docs/decisions/0034-limits-on-peers.md.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import os
 import socket
@@ -23,13 +24,15 @@ from urllib.parse import unquote
 from orch_proto import defaults
 from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
-from orch_rpc.callers import ANONYMOUS, Caller
+from orch_rpc.callers import ANONYMOUS, Caller, CallerKind
 from orch_rpc.errors import Denial
 from orch_rpc.rate_limit import RateLimit
+from orch_support.waiting import wait_for_event
 
 _SWEEP_DELAY_S: Final = 0.1
 #: A sweep reads all connections, so it waits one delay for this many nodes.
 _NODES_PER_DELAY: Final = 250
+_CHECKS_PER_SWEEP: Final = 30
 _KNOWN_HOSTS: Final = 4096
 #: All ports share one thread, so that a scan never sees the file descriptors that another scan duplicated.
 _THREAD: Final = ThreadPoolExecutor(1, "connection-limits")
@@ -108,6 +111,8 @@ class ConnectionLimiter:
         self._known_hosts: dict[str, None] = {}
         self._sweeper: asyncio.Task[None] | None = None
         self._is_sweep_due = False
+        self._has_accepted = asyncio.Event()
+        self._has_users = asyncio.Event()
         self._reports = RateLimit(1000 / defaults.LIMIT_REPORT_INTERVAL_MS, 0)
 
     def accepted(self) -> None:
@@ -123,13 +128,21 @@ class ConnectionLimiter:
         if len(self._known_hosts) > _KNOWN_HOSTS:
             del self._known_hosts[next(iter(self._known_hosts))]
         self._owners[peer] = owner, caller
+        if caller.kind is CallerKind.USER:
+            self._has_users.set()
 
     async def close_revoked(self, is_revoked: Callable[[Caller], bool]) -> None:
-        """Closes the connections of revoked callers until cancelled. Their calls get time to end with the reason."""
+        """Closes the connections of revoked users until cancelled. Their calls get time to end with the reason."""
         earlier: set[Peer] = set()
-        while True:
+        for number in itertools.count(1):
+            await self._has_users.wait()
             await asyncio.sleep(defaults.REVOCATION_CHECK_MS / 1000)
-            revoked = {peer for peer, (_, caller) in self._owners.items() if is_revoked(caller)}
+            users = {peer: caller for peer, (_, caller) in self._owners.items() if caller.kind is CallerKind.USER}
+            if not users:
+                self._has_users.clear()
+            elif number % _CHECKS_PER_SWEEP == 0:
+                self.accepted()  # Only a sweep notices that a user has hung up.
+            revoked = {peer for peer, caller in users.items() if is_revoked(caller)}
             if due := revoked & earlier:
                 closing = [each for each in list(self._sockets.values()) if each and each.peer in due]
                 await self._loop.run_in_executor(_THREAD, self._close, closing)
@@ -137,6 +150,7 @@ class ConnectionLimiter:
             earlier = revoked
 
     def _wake(self) -> None:
+        self._has_accepted.set()
         if self._sweeper is None or self._sweeper.done():
             self._sweeper = self._loop.create_task(self._run(), name="connection-limits")
 
@@ -144,12 +158,14 @@ class ConnectionLimiter:
         """Sweeps until no anonymous connection is left."""
         deadline_s = math.inf
         while self._is_sweep_due or deadline_s < math.inf:
+            if not self._is_sweep_due:
+                await wait_for_event(self._has_accepted, deadline_s - self._loop.time())
             await asyncio.sleep(_SWEEP_DELAY_S * max(1, self._nodes() / _NODES_PER_DELAY))
-            if self._is_sweep_due or self._loop.time() >= deadline_s:
-                self._is_sweep_due = False
-                await self._sweep(self._loop.time())
-                anonymous = (connection for connection in self._sockets.values() if connection and not connection.owner)
-                deadline_s = min((connection.deadline_s for connection in anonymous), default=math.inf)
+            self._has_accepted.clear()
+            self._is_sweep_due = False
+            await self._sweep(self._loop.time())
+            anonymous = (connection for connection in self._sockets.values() if connection and not connection.owner)
+            deadline_s = min((connection.deadline_s for connection in anonymous), default=math.inf)
 
     async def _sweep(self, now_s: float) -> None:
         # System calls run in a thread: during a flood there are thousands, which would delay Raft's heartbeats.

@@ -23,6 +23,8 @@ _log = loggers.get("metrics")
 #: How long a scrape waits for the event loop.
 SCRAPE_WAIT_S: Final = 5.0
 _REQUEST_BYTES: Final = 16 * 1024
+#: How often the standard server looks whether it should stop. It need not, because stopping wakes it.
+_POLL_S: Final = 24 * 3600
 
 
 class _RequestHandler(WSGIRequestHandler):
@@ -86,7 +88,7 @@ class LoopCollector(Collector):
 def serve_metrics(collector: Collector, address: str) -> Callable[[], None]:
     """Serves /metrics on ``host:port`` in a thread and returns a function that stops it.
 
-    Must be called on the event loop. Stopping blocks for up to half a second.
+    Must be called on the event loop.
 
     Raises:
         OSError: the address cannot be bound.
@@ -108,10 +110,11 @@ def serve_metrics(collector: Collector, address: str) -> Callable[[], None]:
 
     server.verify_request = on_accept  # type: ignore[method-assign, assignment]
     server.handle_error = on_error  # type: ignore[method-assign, assignment]
-    thread = threading.Thread(target=server.serve_forever, name="metrics", daemon=True)
+    thread = threading.Thread(target=server.serve_forever, args=(_POLL_S,), name="metrics", daemon=True)
     thread.start()
 
     def stop() -> None:
+        server.socket.shutdown(socket.SHUT_RDWR)  # wakes the thread
         server.shutdown()
         server.server_close()
         thread.join(SCRAPE_WAIT_S)

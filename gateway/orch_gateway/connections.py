@@ -24,6 +24,7 @@ from orch_rpc.addresses import Address
 from orch_rpc.callers import share_of
 from orch_rpc.rate_limit import RateLimit
 from orch_support import loggers
+from orch_support.waiting import until_tick_s
 
 log = loggers.get("gateway")
 _READ_TIMEOUT_S: Final = defaults.GATEWAY_READ_TIMEOUT_MS / 1000
@@ -79,6 +80,8 @@ class ConnectionTable:
         self._counts: Counter[str] = Counter()
         self._tasks: dict[asyncio.Task[None], GatewayListener] = {}
         self._last_used = time.monotonic()
+        #: Set from when a connection is accepted until a `sweep` finds none.
+        self.in_use = asyncio.Event()
 
     def __getitem__(self, protocol: asyncio.BaseProtocol) -> HttpConnection:
         return self._connections[protocol]
@@ -114,6 +117,8 @@ class ConnectionTable:
         now = time.monotonic()
         if self._connections or self._tasks:
             self._last_used = now
+        else:
+            self.in_use.clear()
         for protocol, connection in list(self._connections.items()):
             if connection.socket.fileno() < 0:
                 del self._connections[protocol]
@@ -139,6 +144,7 @@ class ConnectionTable:
             return
         task = loop.create_task(self._serve(listener, client))
         self._tasks[task] = listener
+        self.in_use.set()
         task.add_done_callback(self._tasks.pop)
 
     async def _serve(self, listener: GatewayListener, client: socket.socket) -> None:
@@ -202,7 +208,8 @@ class ConnectionTable:
     async def close_revoked(self) -> None:
         """Disconnects the users whose certificates the manager no longer confirms, until cancelled."""
         while True:
-            await asyncio.sleep(defaults.REVOCATION_CHECK_MS / 1000)
+            await self.in_use.wait()
+            await asyncio.sleep(until_tick_s(defaults.REVOCATION_CHECK_MS / 1000))
             # A refused connection serves nothing, so it may stay open to say why.
             users = {each.principal for each in self._connections.values() if not each.refusal}
             await asyncio.gather(*(self._close_if_revoked(user) for user in users if user.serial))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import signal
 import socket
@@ -29,6 +28,7 @@ from orch_gateway.web.origins import Origins
 from orch_gateway.web.sessions import Sessions
 from orch_model.gateway_listeners import receive_listener
 from orch_proto import defaults
+from orch_support.waiting import until_tick_s, wait_for_event
 
 _SWEEP_INTERVAL_S: Final = 1.0
 _SHUTDOWN_GRACE_S: Final = 0.5
@@ -68,25 +68,28 @@ class GatewayServer:
         closing_revoked = asyncio.create_task(self._connections.close_revoked())
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._stopping.set)
+            loop.add_signal_handler(number, self._stop)
         loop.add_reader(channel, self._receive, channel)
         while not self._stopping.is_set() and (
-            self._connections.sweep() < idle_s or self._connections.has_pending_input(channel)
+            (unused_s := self._connections.sweep()) < idle_s or self._connections.has_pending_input(channel)
         ):
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(min(idle_s, _SWEEP_INTERVAL_S)):
-                    await self._stopping.wait()
+            await wait_for_event(self._connections.in_use, idle_s - unused_s)
+            await wait_for_event(self._stopping, until_tick_s(min(idle_s, _SWEEP_INTERVAL_S)))
         # Nothing is awaited between the last sweep and here, so an idle exit cannot drop an accepted connection.
         loop.remove_reader(channel)
         self._connections.stop_accepting()
         closing_revoked.cancel()
         await runner.cleanup()
 
+    def _stop(self) -> None:
+        self._stopping.set()
+        self._connections.in_use.set()  # wakes `_run`
+
     def _receive(self, channel: socket.socket) -> None:
         try:
             listener, listening = receive_listener(channel)
         except (EOFError, ConnectionError):
-            self._stopping.set()
+            self._stop()
             return
         if listening is None:
             self._connections.remove(listener)

@@ -114,7 +114,6 @@ class RaftLoop:
         """
         self.running = True
         self._update_membership()
-        self._set_timer("tick", self._options.tick_s, self._tick)
         self._wake()
         while self._applier.index < self._core.commit_index and self._failure is None:  # noqa: ASYNC110
             await asyncio.sleep(0)  # let the scheduled iterations run
@@ -326,6 +325,8 @@ class RaftLoop:
             self._process_ready(core.ready())
         self._writer.write_next()
         self._update_role(core)
+        if "tick" not in self._timers and self._needs_ticks():
+            self._set_timer("tick", self._options.tick_s, self._tick)
         if core.commit_unannounced and "commit" not in self._timers:
             self._set_timer("commit", self._options.commit_notice_ms / 1000, self._announce_commit)
         if self._applier.has_work or (self._proposals.waiting and self._may_propose_more(core)):
@@ -497,12 +498,20 @@ class RaftLoop:
     def _set_timer(self, name: str, delay_s: float, callback: Callable[[], None]) -> None:
         self._timers[name] = asyncio.get_running_loop().call_later(delay_s, callback)
 
+    def _needs_ticks(self) -> bool:
+        """Returns False for a leader without other members or pending proposals, which has nothing to time."""
+        return not self.is_leader or len(self.membership.members) > 1 or len(self._proposals) > 0
+
     def _tick(self) -> None:
         if not self.running:
             return
-        self._set_timer("tick", self._options.tick_s, self._tick)
         now_s = time.monotonic()
         stalled_s = self._watchdog.tick(now_s)
+        if self._needs_ticks():
+            self._set_timer("tick", self._options.tick_s, self._tick)
+        else:
+            del self._timers["tick"]
+            self._watchdog.pause()
         if stalled_s:
             self._observer.loop_stalled(stalled_s)
             _log.warning("raft.event_loop_stalled", seconds=f"{stalled_s:.2f}")

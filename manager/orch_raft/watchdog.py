@@ -33,6 +33,10 @@ class LoopWatchdog:
         self._stalls.append(now_s)
         return late_s
 
+    def pause(self) -> None:
+        """Records that no tick is due, so that the time until the next one is not a stall."""
+        self._last_s = 0.0
+
     def should_hand_over(self, now_s: float) -> bool:
         """Returns whether recent stalls call for a leadership transfer. True at most once a minute."""
         often = len(self._stalls) == _STALLS and now_s - self._stalls[0] < _WINDOW_S

@@ -107,5 +107,6 @@ class AddressTracker:
             if (name := _interface_of(host, interfaces))
         }
         if origins != saved:
-            write_file(self._path, json.dumps(origins, default=asdict).encode())
+            with contextlib.suppress(OSError):  # A full disk must not hide a change.
+                write_file(self._path, json.dumps(origins, default=asdict).encode())
         return origins

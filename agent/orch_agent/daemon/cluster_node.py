@@ -23,7 +23,7 @@ from orch_agent.daemon.upgrade import replace_outdated_network_processes
 from orch_agent.gateway.activation import GatewayActivator
 from orch_agent.gateway.page_socket import PageOptions, PageSocket
 from orch_agent.host.membership import NodeMembership, NodeStateFile
-from orch_agent.host.processes import haproxy_command, network_command, proxy_command
+from orch_agent.host.processes import haproxy_command, network_command, proxy_command, wait_for_exit
 from orch_agent.host.systemd_scope import ContainerScope
 from orch_kernel import KernelError
 from orch_network.limits import HAPROXY_PROCESS, NETWORK_PROCESS, PROXY_PROCESS
@@ -40,6 +40,7 @@ from orch_runtime.daemon import ensure_keeper, is_keeper_running
 from orch_runtime.errors import RuntimeFailure
 from orch_support import loggers
 from orch_support.clock import now_unix_ms
+from orch_support.waiting import until_tick_s
 
 log = loggers.get("member")
 KEEPER_CHECK_S = 1.0
@@ -350,7 +351,10 @@ class ClusterNode:
     async def _watch_keeper(self) -> None:
         """Restarts the keeper if it dies. This happens only if it hits a bug or an operator kills it."""
         while True:
-            await asyncio.sleep(KEEPER_CHECK_S)
+            with contextlib.suppress(OSError, ValueError):  # It has gone, or is only just starting.
+                if is_keeper_running(str(self._paths.runtime_root)):
+                    await wait_for_exit(int((self._paths.runtime_root / "keeper.lock").read_text()))
+            await asyncio.sleep(until_tick_s(KEEPER_CHECK_S))
             if is_keeper_running(str(self._paths.runtime_root)):
                 continue
             log.error("keeper.died", why="unknown", then="restarting it; containers keep running")

@@ -15,6 +15,7 @@ from orch_network.protocol import OP_PING
 from orch_proto import defaults
 from orch_runtime.protocol import OP_VERSION
 from orch_support import loggers
+from orch_support.waiting import until_tick_s
 
 log = loggers.get("node")
 _INTERVAL_S = defaults.NODE_CHECK_INTERVAL_MS / 1000
@@ -98,11 +99,12 @@ class NodeHealth:
     async def _watch_process(self, name: str, link: PacketLink, operation: str, on_change: Callable[[], None]) -> None:
         health = ProcessHealth(name)
         while True:
-            responses, disconnects, started_s = link.responses, link.disconnects, time.monotonic()
+            responses, disconnects = link.responses, link.disconnects
+            due_s = time.monotonic() + until_tick_s(_INTERVAL_S)
             # Any response counts, because the probe may be queued behind other requests.
             with suppress(LinkLost, LinkRefused):
-                await link.call(operation, timeout_s=_INTERVAL_S)
-            await asyncio.sleep(started_s + _INTERVAL_S - time.monotonic())
+                await link.call(operation, timeout_s=due_s - time.monotonic())
+            await asyncio.sleep(due_s - time.monotonic())
             problem = health.observe(
                 time.monotonic(), answered=link.responses > responses, crashed=link.disconnects > disconnects
             )
@@ -112,7 +114,7 @@ class NodeHealth:
         while True:
             for directory, problem in (await asyncio.to_thread(self._check_storage)).items():
                 self._record(directory, problem and f"{directory} {problem}", on_change)
-            await asyncio.sleep(_INTERVAL_S)
+            await asyncio.sleep(until_tick_s(_INTERVAL_S))
 
     def _check_storage(self) -> dict[Path, str]:
         found = dict.fromkeys(self._reserves, "")

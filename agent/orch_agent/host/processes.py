@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from orch_kernel.descriptors import pidfd_open
 from orch_kernel.interpreter import python_module
 from orch_network.limits import PROXY_DIRECTORY
 from orch_support import loggers
@@ -21,6 +23,17 @@ STOP_WAIT_S = 10.0
 NETWORK_MODULE = "orch_network.netd"
 PROXY_MODULE = "orch_network.proxy.main"
 HAPROXY_MODULE = "orch_agent.ingress.launcher"
+
+
+async def wait_for_exit(pid: int) -> None:
+    """Waits until any process has exited. Raises `ProcessLookupError` if it does not exist."""
+    loop, exited, pidfd = asyncio.get_running_loop(), asyncio.Event(), pidfd_open(pid)
+    try:
+        loop.add_reader(pidfd, exited.set)
+        await exited.wait()
+    finally:
+        loop.remove_reader(pidfd)
+        os.close(pidfd)
 
 
 class ChildProcess:

@@ -18,8 +18,8 @@ from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 from orch_support import loggers
 
 log = loggers.get("node")
-#: RTMGRP_IPV4_ROUTE and RTMGRP_IPV6_ROUTE of linux/rtnetlink.h.
-_ROUTE_GROUPS: Final = 0x40 | 0x400
+#: RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR, RTMGRP_IPV4_ROUTE and RTMGRP_IPV6_ROUTE of linux/rtnetlink.h.
+_GROUPS: Final = 0x10 | 0x100 | 0x40 | 0x400
 #: Routes change in bursts. Changes within this time are reported together.
 _BURST_S: Final = 0.1
 #: The links to orch's own routers. Their IPv4 addresses are link-local, and so are never reported either.
@@ -42,13 +42,13 @@ def host_routes() -> list[str]:
     )
 
 
-async def watch_routes(changed: Callable[[], None]) -> None:
-    """Calls ``changed`` whenever the result of `host_routes` changes, until cancelled."""
+async def watch_host(changed: Callable[[], None]) -> None:
+    """Calls ``changed`` at the start, and whenever the host's addresses or routes change, until cancelled."""
     loop = asyncio.get_running_loop()
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_ROUTE) as events:
-        events.bind((0, _ROUTE_GROUPS))
-        known = host_routes()
+        events.bind((0, _GROUPS))
         while True:
+            changed()
             # The content of an event does not matter, and an overflow (ENOBUFS) also means that something changed.
             with suppress(OSError):
                 await loop.sock_recv(events, 1)
@@ -56,6 +56,16 @@ async def watch_routes(changed: Callable[[], None]) -> None:
             with suppress(OSError):
                 while events.recv(1):
                     pass
-            if (current := host_routes()) != known:
-                known = current
-                changed()
+
+
+async def watch_routes(changed: Callable[[], None]) -> None:
+    """Calls ``changed`` whenever the result of `host_routes` changes, until cancelled."""
+    known = host_routes()
+
+    def compare() -> None:
+        nonlocal known
+        if (current := host_routes()) != known:
+            known = current
+            changed()
+
+    await watch_host(compare)

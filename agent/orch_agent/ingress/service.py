@@ -30,6 +30,7 @@ from orch_proto.node_pb2 import RoutesServedCall
 from orch_proto.objects_pb2 import HostCertificate
 from orch_proto.types_pb2 import Route
 from orch_support import loggers
+from orch_support.waiting import until_tick_s, wait_for_event
 
 log = loggers.get("ingress")
 _CHECK_S: Final = 2.0
@@ -61,7 +62,7 @@ class Ingress:
         self._changed: set[str] = set()
         self._is_closed = False
         self._driver: Driver | None = None
-        self._checked_at_s = -_CHECK_S
+        self._check_at_s = 0.0
         self._has_failed = False
         #: The PID of the process that `_counted` describes, or "". None if it has counted for an earlier agent.
         self._counted_pid = None if process.is_enabled else ""
@@ -148,16 +149,14 @@ class Ingress:
                     reported = self.problem
                     log.info("ingress.problem", problem=reported or "none")
                     on_problem()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(delay_s):
-                        await self._wake.wait()
+                await wait_for_event(self._wake, delay_s)
         finally:
             self._disconnect()
 
     async def _try_round(self) -> float:
         """Runs a round, and returns the seconds until the next."""
-        if is_due := time.monotonic() - self._checked_at_s >= _CHECK_S:
-            self._checked_at_s = time.monotonic()
+        if is_due := time.monotonic() >= self._check_at_s:
+            self._check_at_s = time.monotonic() + until_tick_s(_CHECK_S)
             await self.process.check()
         try:
             is_done = not self._has_assignments or await self._round(check_process=is_due)
@@ -174,7 +173,8 @@ class Ingress:
         self._has_failed = False
         if not self._wake.is_set():
             self._applied.set()
-        return _RETIRE_S if self._driver is not None and self._driver.retiring else _CHECK_S
+        is_retiring = self._driver is not None and self._driver.retiring
+        return _RETIRE_S if is_retiring else self._check_at_s - time.monotonic()
 
     def _routes(self, service_id: str) -> dict[RouteKey, Route]:
         assigned = self._assigned()

@@ -7,18 +7,20 @@ import json
 import os
 import re
 from collections import deque
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Iterator
+from contextlib import ExitStack, aclosing, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from itertools import chain, islice
 from pathlib import Path
 from typing import BinaryIO
 
+from orch_agent.task.log_watcher import LogWatcher
 from orch_proto import defaults
 from orch_proto import node_pb2 as node_calls
 from orch_support.loggers import report_damage
 
+#: The pause between reads of a log that keeps growing, or that cannot be watched.
 FOLLOW_INTERVAL_S = 0.1
 #: The pause after skipping lines, which limits the cost of following a task that writes without end.
 _FLOOD_PAUSE_S = 0.5
@@ -29,6 +31,7 @@ _RECORD_OVERHEAD_BYTES = 64
 #: Holds the longest record, and more than `last_output` returns.
 _END_BYTES = 128 * 1024
 _TIME = re.compile(r"^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(?:Z|\+00:00)$")
+_watcher = LogWatcher()
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +96,7 @@ class LogReader:
     """
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self.path = path
         self._handle: BinaryIO | None = None
         self._partial_line = b""
         self._bytes_read = 0
@@ -127,7 +130,7 @@ class LogReader:
     def _present_end(self) -> int:
         """Returns a value that `_bytes_read` does not exceed before the records that exist now are read."""
         end = self._bytes_read
-        for file in log_files(self._path):
+        for file in log_files(self.path):
             with suppress(FileNotFoundError):
                 end += file.stat().st_size
         return end
@@ -135,7 +138,7 @@ class LogReader:
     def _parse(self, lines: Collection[bytes]) -> list[LogEntry]:
         records = [record for record in map(parse_record, lines) if record is not None]
         if len(records) < len(lines):
-            report_damage(self._path, "unreadable log lines are skipped")
+            report_damage(self.path, "unreadable log lines are skipped")
         return records
 
     def _read_lines(self) -> list[bytes] | None:
@@ -144,7 +147,8 @@ class LogReader:
             if not data:
                 newer = self._open_next_file()
                 if newer is None:
-                    self._rewind_if_truncated()
+                    if self._rewind_if_truncated():
+                        continue
                     return None
                 # A rotated file is no longer written to, so one more read reaches its true end.
                 data = self._read_chunk()
@@ -166,7 +170,7 @@ class LogReader:
         """Opens the file after the current one, or the oldest file if the current one was deleted."""
         current = _identity(os.fstat(self._handle.fileno())) if self._handle is not None else None
         files = {}
-        for file in log_files(self._path):
+        for file in log_files(self.path):
             with suppress(FileNotFoundError):  # Not created yet, or being renamed.
                 files[_identity(file.stat())] = file
         identities = list(files)
@@ -176,17 +180,19 @@ class LogReader:
         try:
             found = files[identities[position]].open("rb")
         except FileNotFoundError:
-            return None  # The next poll finds it under its new name.
+            return None  # The next read finds it under its new name.
         if _identity(os.fstat(found.fileno())) != identities[position]:
             found.close()
             return None
         return found
 
-    def _rewind_if_truncated(self) -> None:
-        """Rewinds after truncation. A log that is limited to one file is truncated when it is full."""
-        if self._handle is not None and os.fstat(self._handle.fileno()).st_size < self._handle.tell():
-            self._handle.seek(0)
-            self._partial_line = b""
+    def _rewind_if_truncated(self) -> bool:
+        """Returns whether it has rewound. A log that is limited to one file is truncated when it is full."""
+        if self._handle is None or os.fstat(self._handle.fileno()).st_size >= self._handle.tell():
+            return False
+        self._handle.seek(0)
+        self._partial_line = b""
+        return True
 
 
 def _identity(status: os.stat_result) -> tuple[int, int]:
@@ -301,9 +307,26 @@ async def stream_records(
         existing = matching_records(reader, options)
         while chunk := await asyncio.to_thread(_next_chunk, existing):
             yield chunk
-        joiner = LineJoiner()
-        while options.follow and is_finished is not None:
+        if options.follow and is_finished is not None:
+            async with aclosing(_follow(reader, options, is_finished)) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+    finally:
+        reader.close()
+
+
+async def _follow(
+    reader: LogReader, options: node_calls.LogsOptions, is_finished: asyncio.Event
+) -> AsyncGenerator[list[LogEntry]]:
+    """Yields new records. It reads at once after a quiet time, and otherwise once per interval."""
+    joiner = LineJoiner()
+    finishing: asyncio.Future[bool] = asyncio.create_task(is_finished.wait())
+    with _watcher.in_use(), ExitStack() as stack:
+        stack.callback(finishing.cancel)
+        while True:
             finished, is_idle = is_finished.is_set(), True
+            # The watch comes before the read, so that no write falls between them.
+            change = None if finished else _watcher.next_change(reader.path.parent)
             async for fresh in _fresh_records(reader, options.backlog_lines):
                 is_idle = False
                 if matching := [record for record in joiner.join(fresh) if _matches(record, options)]:
@@ -314,10 +337,7 @@ async def stream_records(
                 yield matching
             if finished:
                 return
-            try:
-                async with asyncio.timeout(FOLLOW_INTERVAL_S):
-                    await is_finished.wait()
-            except TimeoutError:
-                continue
-    finally:
-        reader.close()
+            if is_idle and change is not None:
+                await asyncio.wait({finishing, change}, return_when=asyncio.FIRST_COMPLETED)
+            else:
+                await asyncio.wait({finishing}, timeout=FOLLOW_INTERVAL_S)

@@ -12,16 +12,18 @@ from orch_images.layers.size_limit import CHECK_INTERVAL_S, LayerLimit
 from orch_images.layers.snapshots import Snapshots
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
+from orch_support.waiting import until_tick_s
 
 
 async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapshots: Snapshots) -> None:
     """Checks the running containers among `controllers`, a live view by task ID, until cancelled."""
     limits: dict[TaskController, LayerLimit] = {}
     while True:
-        await asyncio.sleep(CHECK_INTERVAL_S)
+        await asyncio.sleep(until_tick_s(CHECK_INTERVAL_S))
         running = [task for task in controllers.values() if task.status.container.pid and not task.is_finished]
         limits = {task: limits[task] if task in limits else _limit_of(task, snapshots) for task in running}
-        for controller, violation in (await asyncio.to_thread(_violations, limits)).items():
+        violations = await asyncio.to_thread(_violations, limits) if limits else {}
+        for controller, violation in violations.items():
             message = f"out of disk space: {violation}; write to a volume, or raise storage_opt.size"
             await controller.kill(TaskFailure(message, types.FAILURE_REASON_DISK_LIMIT))
 

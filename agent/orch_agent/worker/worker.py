@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 
@@ -31,6 +30,7 @@ from orch_proto import types_pb2 as types
 from orch_runtime import protocol as runtime_protocol
 from orch_support import loggers
 from orch_support.clock import now_unix_ms
+from orch_support.waiting import wait_for_event
 
 OFFLINE_POLL_S = 0.5
 log = loggers.get("worker")
@@ -79,7 +79,7 @@ class Worker:
         #: Locally created tasks that no leader has accepted yet, and tasks whose final status is acknowledged.
         self._local: set[str] = set()
         self._acknowledged: set[str] = set()
-        self._run_finished = asyncio.Event()
+        self._offline_work = asyncio.Event()
         reporter.on_final_acknowledged = self._on_final_acknowledged
         self._adopted = asyncio.Event()
 
@@ -148,12 +148,13 @@ class Worker:
     def session_lost(self) -> None:
         """Handles the end of a session. The next one starts with a COMPLETE set."""
         self._assignments.reset()
-        if self._lost_at_s is None:
-            self._lost_at_s = asyncio.get_running_loop().time()
+        self.leader_reports(cannot_write=True)
 
     def leader_reports(self, *, cannot_write: bool) -> None:
         """Treats a leader that cannot write as absent, because it cannot replace tasks either."""
         self._lost_at_s = (self._lost_at_s or asyncio.get_running_loop().time()) if cannot_write else None
+        if cannot_write:
+            self._offline_work.set()
 
     def _start_or_update(self, task_ids: Iterable[str]) -> None:
         for task_id in task_ids:
@@ -198,7 +199,7 @@ class Worker:
             with FaultBoundary(controller.task.id):
                 await controller.give_up(error)
         finally:
-            self._run_finished.set()
+            self._offline_work.set()
 
     async def _wait_for_abandoned(self, controller: TaskController) -> None:
         """Delays a new task until any abandoned task that has its slot or one of its volumes has stopped.
@@ -259,7 +260,7 @@ class Worker:
             self._lost_at_s = asyncio.get_running_loop().time()
         was_offline = False
         while True:
-            self._run_finished.clear()
+            self._offline_work.clear()
             if self.is_offline != was_offline:
                 was_offline = self.is_offline
                 log.warning("worker.offline" if was_offline else "worker.online", tasks=len(self.controllers))
@@ -268,9 +269,7 @@ class Worker:
                     with FaultBoundary(service_id):
                         self._replace_finished(service_id)
                         self._start_due_tasks(service_id)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(OFFLINE_POLL_S):
-                    await self._run_finished.wait()
+            await wait_for_event(self._offline_work, None if self._lost_at_s is None else OFFLINE_POLL_S)
 
     def _snapshots(self, service_id: str) -> list[objects.Task]:
         return [each.snapshot() for each in self.controllers.values() if each.task.service_id == service_id]

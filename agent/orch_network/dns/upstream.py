@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -61,9 +62,12 @@ class Upstream:
         self._servers = UpstreamServers(())
         self._in_flight: dict[str, int] = {}
         self._total = 0
-        self._reload()
+        self._reread_at_s = 0.0
 
-    def _reload(self) -> None:
+    def _node_servers(self) -> UpstreamServers:
+        if time.monotonic() < self._reread_at_s:
+            return self._servers
+        self._reread_at_s = time.monotonic() + _REREAD_EVERY_S
         try:
             status = os.stat(self._path)
             stamp = (status.st_mtime_ns, status.st_ino)
@@ -73,12 +77,12 @@ class Upstream:
                 self._stamp = stamp
         except OSError:
             self._servers, self._stamp = UpstreamServers(()), None
-        self._loop.after(_REREAD_EVERY_S, self._reload)
+        return self._servers
 
     @property
     def servers(self) -> tuple[str, ...]:
         """The node's current name servers."""
-        return self._servers.addresses
+        return self._node_servers().addresses
 
     @property
     def in_flight(self) -> int:
@@ -99,7 +103,7 @@ class Upstream:
 
         ``reply`` is called immediately if there are no servers or too many queries are in flight.
         """
-        servers = task_servers or self._servers
+        servers = task_servers or self._node_servers()
         if not servers.addresses:
             reply(None, "no_upstream")
             return

@@ -32,12 +32,15 @@ class _Backlog:
         self.silent: dict[str, str] = {}
         #: The tasks and streams whose current line was cut.
         self._cut: set[tuple[str, str]] = set()
+        #: Set when lines arrive, and when `fill` has ended.
+        self.changed = asyncio.Event()
 
     async def fill(self, batches: AsyncGenerator[list[LogLine]]) -> None:
         async with aclosing(batches):
             async for batch in batches:
                 for line in batch:
                     self._add(line)
+                self.changed.set()
                 self.rows.sort(key=itemgetter("at"))
                 if (excess := len(self.rows) - defaults.PAGE_LOG_LINES) > 1:
                     skipped = sum(row.get("skipped", 1) for row in self.rows[:excess])
@@ -84,12 +87,15 @@ async def _logs(call: Call) -> AsyncGenerator[Json | str]:
     )
     backlog = _Backlog()
     filling = asyncio.create_task(backlog.fill(batches))
+    filling.add_done_callback(lambda _: backlog.changed.set())
     try:
         while not filling.done() or backlog.rows or backlog.silent:
-            message = ""
-            if backlog.rows or backlog.silent:
-                yield (message := backlog.take())
-                await call.inputs.get()  # so that lines never queue up before the answers to other calls
+            if not backlog.rows and not backlog.silent:
+                backlog.changed.clear()
+                await backlog.changed.wait()
+                continue
+            yield (message := backlog.take())
+            await call.inputs.get()  # so that lines never queue up before the answers to other calls
             await asyncio.sleep(len(message) / defaults.PAGE_LOG_BYTES_PER_S + (0 if backlog.rows else _PAUSE_S))
         filling.result()
         yield {"ended": True}

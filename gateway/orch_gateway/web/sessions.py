@@ -10,6 +10,7 @@ from dataclasses import replace
 from orch import Client, OrchError, Principal, ResourceExhausted, Unauthenticated, UserRole
 from orch_gateway.web.calls import Viewer
 from orch_proto import defaults
+from orch_support.waiting import until_tick_s
 
 
 class Sessions:
@@ -26,6 +27,7 @@ class Sessions:
         self.page = client.for_page().page
         #: The token and the user of each open page, by the future that receives why its session has ended.
         self._open: dict[asyncio.Future[str], tuple[str, str]] = {}
+        self._has_opened = asyncio.Event()
 
     async def viewer(self, token: str, address: str) -> Viewer:
         """Returns the user of a session.
@@ -54,6 +56,7 @@ class Sessions:
             raise ResourceExhausted("cannot connect", f"{user} has too many open pages", "close some")
         ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._open[ended] = token, user
+        self._has_opened.set()
         try:
             yield ended
         finally:
@@ -62,7 +65,10 @@ class Sessions:
     async def run(self) -> None:
         """Checks the open pages with one call per interval, until cancelled."""
         while True:
-            await asyncio.sleep(defaults.REVOCATION_CHECK_MS / 1000)
+            if not self._open:
+                self._has_opened.clear()
+                await self._has_opened.wait()
+            await asyncio.sleep(until_tick_s(defaults.REVOCATION_CHECK_MS / 1000))
             if tokens := list({token for token, _ in self._open.values()}):
                 with suppress(OrchError):  # without a manager, a page can do nothing anyway
                     reasons = dict(zip(tokens, await self._end_reasons(tokens), strict=True))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any, Final
@@ -27,7 +26,7 @@ from orch_model.log_cursor import LogCursor
 from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayOutput
-from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Service, Task
+from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Service, Stack, Task
 from orch_rpc.actions import node_call_action, task_action
 from orch_rpc.authorization import current_call
 from orch_rpc.batching import log_batches
@@ -35,12 +34,12 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, Unav
 from orch_support.clock import now_unix_ms
 
 _Context = Any
-#: Holds the lines of nodes, and the ID of each node whose stream has ended.
-_LogQueue = asyncio.Queue[tuple[str, list[LogLine]] | str]
+#: Holds the lines of nodes, the ID of each node whose stream has ended, and None when there may be new tasks.
+_LogQueue = asyncio.Queue[tuple[str, list[LogLine]] | str | None]
 #: The number of log batches buffered for a slow client.
 _QUEUE_BATCHES: Final = 64
 _LINES_PER_TURN: Final = 4000
-#: How often to check for new tasks while following logs.
+#: The shortest time between two checks for new tasks, or for a node, while following logs.
 _POLL_S: Final = 0.5
 
 
@@ -90,30 +89,36 @@ class StreamApi:
                 readers.add(reader)
                 reader.add_done_callback(readers.discard)
 
+        async def report_changes() -> None:
+            while not signal.closed:
+                await signal.wait()
+                await queue.put(None)
+                await asyncio.sleep(_POLL_S)
+
+        async def report_elections() -> None:
+            async for _ in self._store.engine.leadership():
+                await queue.put(None)
+
+        signal = self._store.signal(Task, Service, Stack)
         try:
             start_readers()
             options.tail_lines = -1  # tasks that start later are shown in full
-            poll_at_s = time.monotonic() + _POLL_S
-            while targets.may_grow or not merger.finished:
-                timeout_s = merger.wait_s()
-                if options.follow:
-                    until_poll_s = max(0.0, poll_at_s - time.monotonic())
-                    timeout_s = until_poll_s if timeout_s is None else min(timeout_s, until_poll_s)
-                try:
-                    async with asyncio.timeout(timeout_s):
+            if options.follow:
+                readers |= {asyncio.create_task(report_changes()), asyncio.create_task(report_elections())}
+            while not merger.finished or targets.may_grow:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(merger.wait_s()):
                         item = await queue.get()
-                except TimeoutError:
-                    item = None
-                if isinstance(item, str):
-                    merger.finish(item)
-                elif item is not None:
-                    merger.add(item[0], map(self._named, item[1]))
+                    if item is None:
+                        start_readers()
+                    elif isinstance(item, str):
+                        merger.finish(item)
+                    else:
+                        merger.add(item[0], map(self._named, item[1]))
                 for batch in log_batches(merger.take()):
                     yield batch
-                if options.follow and time.monotonic() >= poll_at_s:
-                    start_readers()
-                    poll_at_s = time.monotonic() + _POLL_S
         finally:
+            signal.close()
             for reader in readers:
                 reader.cancel()
             await asyncio.gather(*readers, return_exceptions=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Final
 
 from orch_consensus.engine import ConsensusEngine, Member, MembershipAction, MembershipChange
@@ -27,6 +27,8 @@ class MembershipChanger:
         self._engine = engine
         #: Must be held from reading the membership until the change is applied.
         self.lock = asyncio.Lock()
+        #: Called after each attempt to change the membership.
+        self.on_attempt: Callable[[], None] = lambda: None
 
     async def apply(self, action: MembershipAction, member: Member) -> None:
         """Applies one membership change. The caller must hold the lock.
@@ -46,6 +48,8 @@ class MembershipChanger:
             else:
                 _log.info("membership.changed", action=action.value, node=member.node_id, address=member.address)
                 return
+            finally:
+                self.on_attempt()
 
     async def transfer_leadership(self, *, excluded: Collection[str] = ()) -> bool:
         """Transfers leadership to the most up-to-date voter. Returns False on a follower or without a candidate.

@@ -30,11 +30,12 @@ from orch_raft.membership_encoding import membership_from_proto
 from orch_raft.storage import bootstrap_cluster
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable, rpc_errors
 from orch_support import loggers
+from orch_support.waiting import wait_for_event
 
 _log = loggers.get("migration")
 #: How often a manager that has staged a migration looks for its outcome.
 POLL_S: Final = 0.1
-_IDLE_S: Final = 5.0
+_ERASE_RETRY_S: Final = 5.0
 _WHAT: Final = "cannot take part in the migration"
 #: The first part of the error when a manager does not answer.
 NO_ANSWER: Final = "cannot reach it"
@@ -72,7 +73,8 @@ class Participant(MigrationServicer):
         self._client_certificate = client_certificate
         self._staged: StagedMigration | None = None
         self._unlock_key: bytes | None = None
-        self._has_staged = asyncio.Event()
+        self._may_resolve = asyncio.Event()
+        store.on_retired = self._may_resolve.set
         self._may_erase = asyncio.Event()
         #: Held while the state directory is changed.
         self.lock = asyncio.Lock()
@@ -186,7 +188,7 @@ class Participant(MigrationServicer):
         )
         await asyncio.to_thread(self._directory.stage, staged, write)
         self._staged, self._unlock_key = staged, unlock_key
-        self._has_staged.set()
+        self._may_resolve.set()
         _log.info("migration.staged", index=plan.index)
 
     async def _finish(self) -> bool:
@@ -220,7 +222,8 @@ class Participant(MigrationServicer):
             elif self._store.is_retired:
                 raise StateMoved(self._directory.path)
             else:
-                await _wait(self._has_staged)
+                await self._may_resolve.wait()
+                self._may_resolve.clear()
 
     async def _resolve(self, staged: StagedMigration) -> None:
         members = membership_from_proto(staged.membership).members
@@ -266,8 +269,9 @@ class Participant(MigrationServicer):
     async def keep_erasing(self) -> None:
         """Retries `erase_obsolete` until cancelled."""
         while True:
+            self._may_erase.clear()
             await self.erase_obsolete()
-            await _wait(self._may_erase)
+            await wait_for_event(self._may_erase, _ERASE_RETRY_S if self._directory.obsolete_states() else None)
 
     async def erase_obsolete(self) -> str:
         """Erases the states that migrations have left in etcd. Returns a warning if that fails."""
@@ -290,10 +294,3 @@ class Participant(MigrationServicer):
 
 def _for_erasing(access: DatastoreAccess, term: int) -> DatastoreAccess:
     return DatastoreAccess(spec=access.spec, state_id=access.state_id, known_term=term)
-
-
-async def _wait(event: asyncio.Event) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(_IDLE_S):
-            await event.wait()
-    event.clear()

@@ -94,8 +94,10 @@ class ProblemFile:
             self._written = (reason, advice)
 
     async def follow(self, engine: ConsensusEngine) -> None:
-        """Reports the datastore's problems until cancelled."""
-        while True:
-            problem = engine.status().problem
-            self.report(*((problem.reason, problem.advice) if problem is not None else ()))
-            await asyncio.sleep(_REPORT_S)
+        """Reports the datastore's problems until cancelled. Without one, it waits for a migration's election."""
+        self.report()
+        async for _ in engine.leadership():
+            while (status := engine.status()).datastore is not None:
+                self.report(*((status.problem.reason, status.problem.advice) if status.problem is not None else ()))
+                await asyncio.sleep(_REPORT_S)
+            self.report()
