@@ -6,6 +6,7 @@ import time
 import uuid
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from orch._connection.connection import Connection
 from orch._node_calls import ask_nodes
@@ -24,7 +25,7 @@ from orch_proto.objects_pb2 import Cluster, Node, NodeState
 from orch_rpc.errors import Unavailable
 
 
-@dataclass(slots=True)
+@dataclass
 class Examination:
     """The results of `Nodes.examine_network`."""
 
@@ -47,7 +48,11 @@ class Examination:
 
     def name(self, node_id: str) -> str:
         """Returns a node's hostname."""
-        return next(node.hostname or node.node_id for node in self.nodes if node.node_id == node_id)
+        return self._names[node_id]
+
+    @cached_property
+    def _names(self) -> dict[str, str]:
+        return {node.node_id: node.hostname or node.node_id for node in self.nodes}
 
     def probes(self) -> Iterable[tuple[str, str, PeerProbe]]:
         """Yields the source node ID, target node ID and result of each probe."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing
 from typing import Literal
 
@@ -64,6 +64,7 @@ class Nodes(Objects[Node]):
         steps: int = 60,
         by: Literal["node", "service", "task"] = "node",
         node: str = "",
+        among: Collection[str] | None = None,
         stack_id: str = "",
         service_id: str = "",
         slots: Sequence[int] = (),
@@ -77,6 +78,7 @@ class Nodes(Objects[Node]):
             steps: the most steps to return. 0 returns only the latest readings.
             by: adds a curve for each service on each node, or for each task.
             node: the name or ID of one node. By default, all ready nodes are asked.
+            among: the IDs of the nodes to ask, if not all of them are needed.
             stack_id: only the curves of this stack.
             service_id: only the curves of this service.
             slots: only the curves of the tasks in these slots.
@@ -86,7 +88,7 @@ class Nodes(Objects[Node]):
         call = UsageCall(steps=steps, stack_id=stack_id, service_id=service_id, slots=slots, only_cpu=only_cpu)
         details = {"service": call.DETAIL_SERVICES, "task": call.DETAIL_TASKS}
         call.detail, call.wait_ms = details.get(by, call.DETAIL_UNSPECIFIED), wait_ms
-        return await read_usage(self._connection, call, span_ms, await self._resolve_self(node))
+        return await read_usage(self._connection, call, span_ms, await self._resolve_self(node), among)
 
     async def update(self, node: Node, spec: specs.NodeSpec, *, force: bool = False) -> WriteResult[Node]:
         """Replaces a node's name, labels, role, availability and policy. `force` is as in `drain`.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -56,7 +56,9 @@ class Usage:
     errors: dict[str, str] = field(default_factory=dict)
 
 
-async def read_usage(connection: Connection, call: UsageCall, span_ms: int, node: str) -> Usage:
+async def read_usage(
+    connection: Connection, call: UsageCall, span_ms: int, node: str, among: Collection[str] | None = None
+) -> Usage:
     """Fits at most `call.steps` steps to a period that ends now and to the nodes' resolution, and asks the nodes."""
     span_ms = min(max(span_ms, 1), defaults.USAGE_COARSE_KEPT_MS)
     unit_ms = defaults.USAGE_FINE_STEP_MS if span_ms <= defaults.USAGE_FINE_KEPT_MS else defaults.USAGE_COARSE_STEP_MS
@@ -65,7 +67,7 @@ async def read_usage(connection: Connection, call: UsageCall, span_ms: int, node
     recorded_until = (now_unix_ms() - _SAMPLING_MS) // defaults.USAGE_FINE_STEP_MS * defaults.USAGE_FINE_STEP_MS
     call.since_unix_ms = math.ceil(recorded_until / unit_ms) * unit_ms - call.steps * call.step_ms
     usage = Usage(call.since_unix_ms, call.step_ms, call.steps)
-    for response in await ask_nodes(connection, NodeCall(usage=call), "read the history of usage", node):
+    for response in await ask_nodes(connection, NodeCall(usage=call), "read the history of usage", node, among=among):
         result = response.result.usage
         if response.result.HasField("error"):
             usage.errors[response.node_hostname] = response.result.error.message

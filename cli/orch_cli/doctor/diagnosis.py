@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
@@ -111,10 +112,10 @@ def _as_key(complaint: NodeFinding) -> tuple[str, str, str, str, bool]:
 
 def _forwarding(examination: Examination) -> tuple[list[Finding], set[str]]:
     """Returns findings for nodes that drop outbound task traffic, and the firewall notes quoted in those findings."""
-    found, used = [], set()
+    found, used, eligible = [], set(), examination.in_overlay()
     for node_id, result in examination.probed.items():
         reached = [probe for probe in result.probes if probe.answers_ping]
-        if node_id not in examination.in_overlay() or not reached or any(probe.forwarded for probe in reached):
+        if node_id not in eligible or not reached or any(probe.forwarded for probe in reached):
             continue
         notes = [each for each in examination.opened[node_id].complaints if each.subject == "firewall"]
         used |= {note.what for note in notes}
@@ -197,12 +198,10 @@ def _culprits(paths: Collection[NodePair], tried: Collection[NodePair]) -> tuple
     path are.
     """
     ends = sorted({name for path in paths for name in path})
-    isolated = [
-        name
-        for name in ends
-        if len(node_paths := [path for path in tried if name in path]) > 1 and all(path in paths for path in node_paths)
-    ]
-    return tuple(isolated if all(path & set(isolated) for path in paths) else ends)
+    counts = Counter(name for path in tried for name in path)
+    working = {name for path in tried if path not in paths for name in path}
+    isolated = {name for name in ends if counts[name] > 1 and name not in working}
+    return tuple(sorted(isolated) if all(path & isolated for path in paths) else ends)
 
 
 def _between(paths: Collection[NodePair], culprits: Sequence[str]) -> str:

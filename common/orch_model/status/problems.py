@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 from shlex import quote
 from typing import Final, get_args
 
@@ -18,7 +19,7 @@ from orch_proto.objects_pb2 import NODE_STOP_REASON_LEAVE, RELEASE_OUTCOME_FAILE
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 from orch_support.text import counted
 
-__all__ = ["NO_LEADER", "ClusterProblem", "Severity", "find_problems"]
+__all__ = ["NO_LEADER", "ClusterProblem", "Settled", "Severity", "find_problems"]
 
 #: The key of the problem that the cluster has no leader. Everything else may then be out of date.
 NO_LEADER: Final = "cluster/leader"
@@ -26,15 +27,32 @@ _KINDS: Final = get_args(ProblemKind)
 _WARNING, _CRITICAL = Severity.WARNING, Severity.CRITICAL
 
 
-def find_problems(snapshot: Snapshot) -> list[ClusterProblem]:
-    """Returns what needs attention, worst first. Keys are unique, and every ``caused_by`` is among them."""
+@dataclass
+class Settled:
+    """The IDs of what stays well until it changes. Remove those that do."""
+
+    nodes: set[str] = field(default_factory=set)
+    #: A service also changes with its tasks, their nodes and its `Snapshot.memory_kills`.
+    services: set[str] = field(default_factory=set)
+
+
+def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[ClusterProblem]:
+    """Returns what needs attention, worst first. Keys are unique, and every ``caused_by`` is among them.
+
+    Args:
+        snapshot: the cluster.
+        settled: what need not be checked again. It is brought up to date.
+    """
+    settled = settled or Settled()
     lost = {each.node_id for each in snapshot.info.members if not each.reachable and not each.learner}
     nodes = {
-        node.id: problem
-        for node in snapshot.nodes.values()
-        if (problem := _node_problem(snapshot, node, is_lost_manager=node.id in lost))
+        key: problem
+        for key, node in snapshot.nodes.items()
+        if (key not in settled.nodes or key in lost)
+        and (problem := _node_problem(snapshot, node, is_lost_manager=key in lost))
     }
-    services = service_problems(snapshot, nodes)
+    settled.nodes = snapshot.nodes.keys() - nodes.keys()
+    services = service_problems(snapshot, nodes, settled.services)
     found = [
         *_managers(snapshot, nodes),
         *nodes.values(),
@@ -193,7 +211,8 @@ def _faults(snapshot: Snapshot) -> Iterator[ClusterProblem]:
 
 
 def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
-    stacks = {each.spec.annotations.name: snapshot.stack_name(each) for each in snapshot.services.values()}
+    services = snapshot.services.values() if snapshot.info.left_behind_volumes else ()
+    stacks = {each.spec.annotations.name: snapshot.stack_name(each) for each in services}
     for copy in snapshot.info.left_behind_volumes:
         node = snapshot.node_name(copy.node_id)
         target = f"{quote(node)} {quote(copy.volume)}"

@@ -27,13 +27,18 @@ _FAILURES: Final = (TASK_STATE_FAILED, TASK_STATE_REJECTED)
 _EXITS: Final = (TASK_STATE_COMPLETE, *_FAILURES)
 
 
-def service_problems(snapshot: Snapshot, node_problems: Mapping[str, ClusterProblem]) -> list[ClusterProblem]:
-    """Returns the problems of services and standalone containers, given those of the nodes by their IDs."""
-    services = [
-        (each, snapshot.tasks_by_service[each.id]) for each in snapshot.services.values() if not is_standalone(each)
-    ]
+def service_problems(
+    snapshot: Snapshot, node_problems: Mapping[str, ClusterProblem], settled: set[str]
+) -> list[ClusterProblem]:
+    """Returns the problems of services and standalone containers, given those of the nodes by their IDs.
+
+    Skips the services in `settled`, and adds those that stay well until they change.
+    """
+    unsettled = (each for key, each in snapshot.services.items() if key not in settled and not is_standalone(each))
+    services = [(each, snapshot.tasks_by_service[each.id]) for each in unsettled]
     checks = [_Check(snapshot, node_problems, service, tasks) for service, tasks in (*services, *snapshot.containers)]
     found = {check.name: check.problems() for check in checks}
+    settled.update(check.service.id for check in checks if not found[check.name] and check.is_steady())
     waiting = [check for check in checks if check.service.waits_for and not check.service.pending_delete]
     dependants: dict[str, list[_Check]] = {}
     for check in waiting:
@@ -89,6 +94,11 @@ class _Check:
         if finding := self._check_update(caused_by=problems[0].key if problems else ""):
             problems.append(self._problem(finding))
         return problems
+
+    def is_steady(self) -> bool:
+        """Returns whether nothing is under way that time alone could turn into a problem."""
+        is_complete = is_job(self.service) or len(self._live) >= max(self._desired, is_global(self.service))
+        return is_complete and len(self._running) == len(self._live) and not (self._unsteady or self.service.waits_for)
 
     def _problem(self, finding: Finding) -> ClusterProblem:
         kind: ProblemKind = "container" if is_standalone(self.service) else "service"
@@ -165,7 +175,10 @@ class _Check:
     def _memory_kills(self) -> Finding | None:
         """Counts the recent kills since the last update, which may have raised the limit."""
         since_ms = max(self._now_ms - defaults.STATUS_RECENT_MS, self.service.update_status.started_at_unix_ms)
-        kills = self._snapshot.memory_kills.get(self.name, {})
+        kills = {key: (at_ms, 1) for key, at_ms in self._snapshot.memory_kills.get(self.name, {}).items()}
+        for task in self._tasks:
+            if count := 1 if task.status.reason == types.FAILURE_REASON_OOM else task.status.oom_kills:
+                kills[task.id] = task.status.timestamp_unix_ms, count
         count = sum(number for at_ms, number in kills.values() if at_ms >= since_ms)
         if count < defaults.STATUS_MEMORY_KILLS or not self._live:
             return None

@@ -29,14 +29,23 @@ class Snapshot:
     tasks: Mapping[str, Task] = field(default_factory=dict)
     #: Recent events above the level of details, oldest first. They reach further back than the finished tasks do.
     events: Sequence[ClusterEvent] = ()
+    #: The `tasks` by their services' IDs, if the caller keeps them so. Replace only the groups that change.
+    task_groups: Mapping[str, Mapping[str, Task]] | None = None
+
+    @cached_property
+    def groups(self) -> Mapping[str, Mapping[str, Task]]:
+        """The `task_groups`, which are made if they were not given. A group's service may be unknown."""
+        if self.task_groups is not None:
+            return self.task_groups
+        grouped: dict[str, dict[str, Task]] = {}
+        for key, task in self.tasks.items():
+            grouped.setdefault(task.service_id, {})[key] = task
+        return grouped
 
     @cached_property
     def tasks_by_service(self) -> Mapping[str, Sequence[Task]]:
         """The tasks of each service, including finished ones."""
-        grouped: dict[str, list[Task]] = {service_id: [] for service_id in self.services}
-        for task in self.tasks.values():
-            grouped.get(task.service_id, []).append(task)
-        return grouped
+        return {key: [*self.groups.get(key, {}).values()] for key in self.services}
 
     @cached_property
     def down(self) -> Mapping[str, Node]:
@@ -47,10 +56,9 @@ class Snapshot:
     def containers(self) -> Sequence[tuple[Service, Sequence[Task]]]:
         """The standalone containers that should run, with their tasks. Lists omit their services, so these stand in."""
         grouped = {key: [*self.tasks_by_service[key]] for key, each in self.services.items() if is_standalone(each)}
-        has_others = len(self.tasks) > sum(map(len, self.tasks_by_service.values()))
-        for task in self.tasks.values() if has_others else ():
-            if task.service_id not in self.services and is_standalone(task):
-                grouped.setdefault(task.service_id, []).append(task)
+        for key, group in self.groups.items():
+            if key not in self.services and (own := [task for task in group.values() if is_standalone(task)]):
+                grouped[key] = own
         found = []
         for service_id, tasks in grouped.items():
             # One that was created but not started waits in READY, as does one that is about to be restarted.
@@ -71,17 +79,12 @@ class Snapshot:
         return {**self.services, **{service.id: service for service, _ in self.containers}}
 
     @cached_property
-    def memory_kills(self) -> Mapping[str, Mapping[str, tuple[int, int]]]:
-        """By service name and task ID: when the task last ran out of memory, and how many processes were killed."""
-        found: dict[str, dict[str, tuple[int, int]]] = {}
+    def memory_kills(self) -> Mapping[str, Mapping[str, int]]:
+        """By service name and task ID: when the events say that the task last ran out of memory."""
+        found: dict[str, dict[str, int]] = {}
         for event in self.events:
             if event.failure == FAILURE_REASON_OOM or event.action == "out of memory":
-                found.setdefault(event.attributes.get("service", ""), {})[event.object_id] = event.timestamp_unix_ms, 1
-        for task in self.tasks.values():
-            status = task.status
-            if status.oom_kills or status.reason == FAILURE_REASON_OOM:
-                count = 1 if status.reason == FAILURE_REASON_OOM else status.oom_kills
-                found.setdefault(task.service_name, {})[task.id] = status.timestamp_unix_ms, count
+                found.setdefault(event.attributes.get("service", ""), {})[event.object_id] = event.timestamp_unix_ms
         return found
 
     @cached_property

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import time
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
@@ -22,6 +23,7 @@ from orch_proto.control_pb2 import (
     ClusterEvent,
     ClusterInfoResponse,
 )
+from orch_proto.objects_pb2 import Task
 from orch_support import loggers
 from orch_support.clock import now_unix_ms
 
@@ -32,8 +34,15 @@ _RETRY_S: Final = 0.5
 _CPU_SHARE: Final = 0.06
 _SHORTEST_PAUSE_S: Final = 0.05
 _LONGEST_PAUSE_S: Final = 0.3
+_NODES_PER_ROUND: Final = 200
+_MOST_SLOWDOWN: Final = 5  # `SharedReads` forgets a result after a minute
 _GATEWAY_FAILED: Final = "the gateway has failed; see the node's log"
 _KINDS: Final = ("node", "stack", "service", "task")
+
+
+def slowdown(snapshot: Snapshot) -> int:
+    """Returns how many times less often a page asks all nodes than it would in a small cluster."""
+    return min(max(math.ceil(len(snapshot.nodes) / _NODES_PER_ROUND), 1), _MOST_SLOWDOWN)
 
 
 def encode(value: object) -> str:
@@ -49,6 +58,8 @@ class Feed:
         self.client: Final = client
         self.reads: Final = SharedReads()
         self._objects: dict[str, dict[str, Any]] = {kind: {} for kind in _KINDS}
+        #: The tasks by service. Snapshots share the groups, so the first change after one copies its group.
+        self._groups: dict[str, dict[str, Task]] = {}
         self._events: deque[ClusterEvent] = deque(maxlen=defaults.PAGE_EVENTS)
         self._info = ClusterInfoResponse()
         #: Why the copy may be out of date, by the activity that has failed.
@@ -116,10 +127,11 @@ class Feed:
     async def _watch(self) -> None:
         """Follows the manager's own copy, which it has even without a leader. `_confirm` tells if that is current."""
         objects: dict[str, dict[str, Any]] = {kind: {} for kind in _KINDS}
+        groups: dict[str, dict[str, Task]] = {}
         async with aclosing(self.client.cluster.watch(*_KINDS, brief=True, stale=True)) as changes:
             async for change in changes:
                 if change.action == WATCH_ACTION_SNAPSHOT_END:
-                    self._objects = objects
+                    self._objects, self._groups = objects, groups
                     self._report("watch")
                     continue
                 kind = change.object.WhichOneof("object") or ""
@@ -128,10 +140,22 @@ class Feed:
                     objects[kind].pop(item.id, None)
                 else:
                     objects[kind][item.id] = item
+                if kind == "task":
+                    self._regroup(groups, item, is_removed=change.action == WATCH_ACTION_REMOVED)
                 if objects is self._objects:
                     self._changed.set()
                     if kind == "node" and item.HasField("manager"):
                         self._nodes_changed.set()
+
+    def _regroup(self, groups: dict[str, dict[str, Task]], task: Task, *, is_removed: bool) -> None:
+        group = groups.setdefault(task.service_id, {})
+        if group is self._snapshot.groups.get(task.service_id):
+            group = groups[task.service_id] = dict(group)
+        group[task.id] = task
+        if is_removed:
+            del group[task.id]
+        if not group:
+            del groups[task.service_id]
 
     async def _confirm(self) -> None:
         """Checks that the manager reaches a quorum. A watch is just as silent on a manager that is cut off."""
@@ -173,7 +197,9 @@ class Feed:
                 continue
             started_s = time.thread_time()
             nodes, stacks, services, tasks = (dict(self._objects[kind]) for kind in _KINDS)
-            self._snapshot = Snapshot(now_unix_ms(), self._info, nodes, stacks, services, tasks, tuple(self._events))
+            self._snapshot = Snapshot(
+                now_unix_ms(), self._info, nodes, stacks, services, tasks, tuple(self._events), dict(self._groups)
+            )
             failure = self._failures["confirm"] or self._failures["watch"] or self._failures.get("events", "")
             try:
                 self._latest_change = encode(self._rows.update(self._snapshot, failure))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import Any, Final
 
 from orch_docker.documents import Json
@@ -17,7 +17,7 @@ from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import desired_tasks, is_job, is_standalone
 from orch_model.services.releases import can_roll_back, version_has_run
 from orch_model.services.task_counts import count_tasks, is_up_to_date
-from orch_model.status.problems import find_problems
+from orch_model.status.problems import Settled, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse, EventLevel
@@ -33,6 +33,7 @@ class RowTables:
         self._previous = Snapshot(0)
         self._tables: dict[str, dict[str, Json]] = {"nodes": {}, "stacks": {}, "services": {}, "tasks": {}}
         self._values: Json = {}
+        self._settled = Settled()
         self._events: list[Json] = []
 
     def everything(self) -> Json:
@@ -50,14 +51,23 @@ class RowTables:
             new: the current state.
             failure: why it may be out of date, or an empty string.
         """
-        old, problems = self._previous, find_problems(new)
-        new = replace(new, services=new.services_and_containers)
+        old = self._previous
+        all_services, groups, down = new.services_and_containers, new.groups, new.down
         nodes, stacks = _changed(old.nodes, new.nodes), _changed(old.stacks, new.stacks)
-        services, tasks = _changed(old.services, new.services), _changed(old.tasks, new.tasks)
-        if flipped := old.down.keys() ^ new.down.keys():
+        services, regrouped = _changed(old.services_and_containers, all_services), _changed(old.groups, groups)
+        tasks = {key for each in regrouped for key in _changed(old.groups.get(each, {}), groups.get(each, {}))}
+        if flipped := old.down.keys() ^ down.keys():
             tasks.update(task.id for task in new.tasks.values() if task.node_id in flipped)
-        tasks.update(task.id for service_id in services for task in new.tasks_by_service.get(service_id, ()))
-        services.update((new.tasks.get(task_id) or old.tasks[task_id]).service_id for task_id in tasks)
+        tasks.update(key for service_id in services for key in groups.get(service_id, ()))
+        services.update(each.tasks[key].service_id for key in tasks for each in (old, new) if key in each.tasks)
+        self._settled.nodes -= nodes
+        self._settled.services -= services
+        if old.memory_kills != new.memory_kills:
+            killed = {name for name, kills in new.memory_kills.items() if kills != old.memory_kills.get(name)}
+            self._settled.services -= {
+                key for key, each in new.services.items() if each.spec.annotations.name in killed
+            }
+        problems = find_problems(new, self._settled)
         known = {id(event) for event in old.events}
         events = [event_row(event) for event in new.events if id(event) not in known]
         values = {
@@ -66,15 +76,17 @@ class RowTables:
             "cluster": _cluster_row(new.info),
             "problems": [asdict(problem) for problem in problems],
         }
-        by_service, down = new.tasks_by_service, new.down
         tables = {
             "nodes": self._convert("nodes", nodes, new.nodes, _node_row),
             "stacks": self._convert("stacks", stacks, new.stacks, _stack_row),
             "services": self._convert(
-                "services", services, new.services, lambda item: _service_row(item, by_service[item.id], down)
+                "services",
+                services,
+                all_services,
+                lambda item: _service_row(item, [*groups.get(item.id, {}).values()], down),
             ),
             "tasks": self._convert(
-                "tasks", tasks, new.tasks, lambda item: _task_row(item, new.services.get(item.service_id), down)
+                "tasks", tasks, new.tasks, lambda item: _task_row(item, all_services.get(item.service_id), down)
             ),
             "events": events,
         }

@@ -12,8 +12,9 @@ from typing import Final
 from orch import InvalidArgument, NotFound, OrchError, Usage, UsageCurve
 from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route
-from orch_gateway.web.feed import Feed, encode
+from orch_gateway.web.feed import Feed, encode, slowdown
 from orch_model.enums import enum_word
+from orch_model.services.task_counts import is_on_node
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Stack
 from orch_proto.types_pb2 import FAILURE_REASON_OOM, FailureReason
@@ -48,12 +49,14 @@ async def poll(feed: Feed, reader: _Reader, object_id: str = "", span_ms: int = 
 
     wait_ms = _FIRST_WAIT_MS
     while True:
-        number = (now_unix_ms() - _LAG_MS) // _PERIOD_MS
+        asks_all = reader in (_read_overview, _read_stack, _read_service)
+        period_ms = _PERIOD_MS * (slowdown(feed.snapshot()) if asks_all else 1)
+        number = (now_unix_ms() - _LAG_MS) // period_ms
         key = (reader, object_id, span_ms, wait_ms)
         answer, is_complete = await feed.reads.result(key, number, partial(read, wait_ms))
         yield answer
         if is_complete or wait_ms == _WAIT_MS:
-            await asyncio.sleep(min((number + 1) * _PERIOD_MS + _LAG_MS + 1 - now_unix_ms(), _PERIOD_MS) / 1000)
+            await asyncio.sleep(min((number + 1) * period_ms + _LAG_MS + 1 - now_unix_ms(), period_ms) / 1000)
         wait_ms = _WAIT_MS
 
 
@@ -96,7 +99,8 @@ async def _read_overview(feed: Feed, _id: str, span_ms: int, wait_ms: int) -> Js
 
 
 async def _read_tasks(feed: Feed, service_id: str, _span_ms: int, wait_ms: int) -> Json:
-    usage = await feed.client.nodes.usage(steps=0, by="task", service_id=service_id, wait_ms=wait_ms)
+    among = {task.node_id for task in feed.snapshot().groups.get(service_id, {}).values() if is_on_node(task)}
+    usage = await feed.client.nodes.usage(steps=0, by="task", among=among, service_id=service_id, wait_ms=wait_ms)
     tasks = {curve.about.task_id: _latest(curve) for curve in usage.curves if curve.about.HasField("latest")}
     return {"tasks": tasks, "silent": sorted(usage.errors)}
 

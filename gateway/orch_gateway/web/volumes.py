@@ -10,6 +10,7 @@ from typing import Final
 from orch import Client, Unavailable
 from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route, metered
+from orch_gateway.web.feed import slowdown
 from orch_model.status.snapshot import Snapshot
 from orch_model.volumes.copies import copy_state
 from orch_proto import defaults
@@ -45,7 +46,8 @@ def _occasion(snapshot: Snapshot) -> object:
         if any(mount.type == MOUNT_TYPE_VOLUME for mount in service.spec.task.container.mounts)
         for task in snapshot.tasks_by_service[service_id]
     }
-    return snapshot.nodes.keys() - snapshot.down.keys(), users, snapshot.now_unix_ms // defaults.PAGE_VOLUMES_MS
+    period_ms = defaults.PAGE_VOLUMES_MS * slowdown(snapshot)
+    return snapshot.nodes.keys() - snapshot.down.keys(), users, snapshot.now_unix_ms // period_ms
 
 
 async def _volumes(call: Call) -> AsyncGenerator[Json]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 from dataclasses import replace
 from typing import Any
@@ -13,8 +14,10 @@ from hypothesis import strategies as st
 from orch_gateway.web.rows import RowTables, image_tag
 from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
-from orch_proto.control_pb2 import ClusterEvent
-from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Node, NodeStatus, Service, Task
+from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Node, NodeStatus, Service, Stack, Task
+from simulation.costs import lines_run
+from simulation.filled_store import id_of, objects
 
 _IDS = st.sampled_from("abc")
 _STATES = st.sampled_from(types.TaskState.values())
@@ -78,6 +81,35 @@ def test_a_change_sends_only_its_own_rows() -> None:
     message = rows.update(replace(snapshot, tasks=tasks | {"7": started}), "")
     assert message.keys() - {"problems"} == {"services", "tasks"}
     assert list(message["tasks"]) == ["7"]
+
+
+def test_a_failed_task_costs_no_work_for_other_tasks() -> None:
+    """A few lines run for each other node and service, and none for their tasks."""
+
+    def measure(nodes: int, history: int) -> int:
+        items = list(objects(nodes, history))
+        tables = ({each.id: each for each in items if isinstance(each, kind)} for kind in (Node, Stack, Service, Task))
+        snapshot, rows = Snapshot(1, ClusterInfoResponse(), *tables), RowTables()
+        rows.update(snapshot, "")
+        task = copy.deepcopy(snapshot.tasks[id_of("team0_web0.1.0")])
+        task.status.state = types.TASK_STATE_FAILED
+        groups = {**snapshot.groups, task.service_id: {**snapshot.groups[task.service_id], task.id: task}}
+        with lines_run() as lines:
+            message = rows.update(replace(snapshot, tasks={**snapshot.tasks, task.id: task}, task_groups=groups), "")
+        assert list(message["tasks"]) == [task.id]
+        return lines.total()
+
+    per_node = [(measure(30, history) - measure(10, history)) / 20 for history in (0, 2)]
+    assert per_node[0] == per_node[1] < 50
+
+
+def test_time_alone_can_bring_a_problem() -> None:
+    """A service that is skipped until it changes must not be one whose task is slow to start."""
+    service = Service(id="web", spec={"mode": {"replicated": {"replicas": 1}}})
+    task = Task(id="1", service_id="web", slot=1, desired_state=types.TASK_STATE_RUNNING)
+    snapshot, rows = Snapshot(1, services={"web": service}, tasks={"1": task}), RowTables()
+    assert not rows.update(snapshot, "")["problems"]
+    assert rows.update(replace(snapshot, now_unix_ms=3_600_000), "")["problems"]
 
 
 @pytest.mark.parametrize(

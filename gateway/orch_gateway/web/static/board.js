@@ -83,7 +83,7 @@ function useLayout(room) {
   const isUnplaced = (task) => task.state === "pending" && !task.node;
   const hasUnplaced = [...services.value.values()].some((service) => service.tasks.some(isUnplaced));
   const zone = (node) => ({ name: node.labels.zone ?? "" });
-  const list = sorted(nodes).sort((a, b) => byName(zone(a), zone(b)));
+  const list = useMemo(() => sorted(nodes).sort((a, b) => byName(zone(a), zone(b))), [nodes.value]);
   const ids = [...(hasUnplaced ? [undefined] : []), ...list.map((node) => node.id)];
   return useMemo(() => {
     const fixedWidth = room < 600 ? 184 : room < 1000 ? 330 : 580;
@@ -134,7 +134,7 @@ function FirstStack() {
   </div>`;
 }
 
-function Headings({ layout, usage }) {
+const Headings = memo(({ layout, usage }) => {
   const { ids, width, isNarrow } = layout;
   const left = (index) => ({ left: `${index * width}px` });
   function heading(id, index) {
@@ -151,7 +151,7 @@ function Headings({ layout, usage }) {
     <span class="cells">${ids.map(heading)}${isNarrow && zones.map(zoneStart)}</span>
     <span class="cpu">CPU</span><span class="memory">memory</span><span class="ports">ports</span>
   </li>`;
-}
+});
 
 function NodeHeading({ node, used, isNarrow, style }) {
   const state = node.state === "ready" ? (node.availability === "active" ? "" : node.availability) : node.state;

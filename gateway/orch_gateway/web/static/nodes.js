@@ -3,17 +3,19 @@ import { ActionButtons } from "./actions.js";
 import { RecentEvents } from "./events.js";
 import { Explanation } from "./explain.js";
 import { bytes, link, moment, percent, plural, sentence } from "./format.js";
-import { Age, Dot, Empty, Facts, Heading, Meter, Missing, NodeLink, Table } from "./parts.js";
+import { Age, Dot, Empty, Facts, Heading, Meter, Missing, NodeLink, ShowAll, Table } from "./parts.js";
 import { ProblemCards } from "./problems.js";
 import { TaskState, taskNote } from "./service.js";
 import {
   cluster, currentTasks, hasEnded, named, nodes, problemLevel, problems, problemsOf, services, sorted, taskName,
 } from "./state.js";
 import { UsageChart, useUsage } from "./usage.js";
-import { html } from "./vendor/preact.js";
+import { html, useState } from "./vendor/preact.js";
 import { Volumes } from "./volumes.js";
 
 const AVAILABILITIES = { active: "ready", pause: "paused", drain: "drained" };
+
+const SHOWN_NODES = 100;
 
 const tasksByNode = () => Map.groupBy(sorted(services).flatMap(currentTasks), (task) => task.node);
 
@@ -29,13 +31,16 @@ function levelOf(node) {
 export function Nodes() {
   const usage = useUsage().nodes;
   const placed = tasksByNode();
+  const [showsAll, showAll] = useState(false);
   const list = sorted(nodes).sort((a, b) => (b.state === "down") - (a.state === "down"));
+  const shown = list.filter((node, index) => showsAll || index < SHOWN_NODES || stateOf(node) !== "ready");
   const columns = ["node", "role", "state", ["tasks", "num"], "CPU", "memory", "disk", "address", "version"];
   const row = (node) =>
     html`<${NodeRow} key=${node.id} node=${node} tasks=${placed.get(node.id) ?? []} used=${usage[node.id]} />`;
   return html`<${Heading} title="Nodes" />
     <${ProblemCards} problems=${problems.value.filter((problem) => problem.kind === "cluster")} />
-    <${Table} label="List of nodes" columns=${columns}>${list.map(row)}<//>`;
+    <${Table} label="List of nodes" columns=${columns}>${shown.map(row)}<//>
+    <${ShowAll} shown=${shown} all=${list} onClick=${() => showAll(true)} />`;
 }
 
 function NodeRow({ node, tasks, used }) {

@@ -4,6 +4,8 @@ import { signal, useEffect, useState } from "./vendor/preact.js";
 
 /** The gateway sends something every two seconds, so a longer silence means that the connection is dead. */
 const SILENCE_MS = 5000;
+/** Before that, it has to load the cluster. Reconnecting would make it start again. */
+const LOADING_MS = 30_000;
 const CHECK_MS = 500;
 const LONGEST_PAUSE_MS = 2000;
 
@@ -44,12 +46,15 @@ async function serve() {
   let watchdog;
   await new Promise((resolve) => {
     // Timers stand still while the computer sleeps, but this clock goes on.
-    let deadline = Date.now() + 2 * SILENCE_MS;
+    let limit = LOADING_MS;
+    let deadline = Date.now() + limit;
     watchdog = setInterval(() => Date.now() > deadline && resolve(), CHECK_MS);
     socket.onclose = resolve;
     socket.onmessage = (event) => {
-      deadline = Date.now() + SILENCE_MS;
-      receive(JSON.parse(event.data));
+      const message = JSON.parse(event.data);
+      if (message.data?.now) limit = SILENCE_MS;
+      deadline = Date.now() + limit;
+      receive(message);
     };
     connection.value = { state: "open" };
   });

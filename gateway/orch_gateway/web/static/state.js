@@ -75,7 +75,11 @@ function withTasks(table, touched) {
 }
 
 /** The rows of a table, ordered by name. */
-export const sorted = (table) => [...table.value.values()].sort(byName);
+export function sorted({ value }) {
+  if (!orders.has(value)) orders.set(value, [...value.values()].sort(byName));
+  return [...orders.get(value)];
+}
+const orders = new WeakMap();
 
 /** The row with a name or an ID, if any. */
 export const named = (table, name) =>

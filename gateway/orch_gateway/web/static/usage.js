@@ -6,8 +6,8 @@ import { hasEnded, nodeName, nodes, services, shortName, sorted, stacks } from "
 import { Timeline } from "./timeline.js";
 import { html, signal, useEffect, useMemo, useState } from "./vendor/preact.js";
 
-/** Figures arrive every 10 s. After this long without any, they are no longer shown. */
-const EXPIRY_MS = 25_000;
+/** Figures arrive every 10 s, times `slowdown` in feed.py. After this long without any, they are no longer shown. */
+const expiryMs = () => 25_000 * Math.min(Math.ceil(nodes.peek().size / 200) || 1, 5);
 const NOTHING = { nodes: {}, services: {}, tasks: {} };
 const PERIODS = [1, 6, 24].map((hours) => [hours, `${hours} h`]);
 const TITLES = { service: "Tasks and their usage", stack: "Usage of its services", node: "Usage" };
@@ -21,10 +21,10 @@ export function useFigures(name, args) {
   const [answer, setAnswer] = useState({});
   const failure = useStream(name, isVisible.value ? args : null, (data) => setAnswer({ key, data, at: Date.now() }));
   useEffect(() => {
-    const timer = answer.data && setTimeout(() => setAnswer({}), EXPIRY_MS);
+    const timer = answer.data && setTimeout(() => setAnswer({}), expiryMs());
     return () => clearTimeout(timer);
   }, [answer]);
-  const data = answer.key === key && Date.now() - answer.at < EXPIRY_MS ? answer.data : undefined;
+  const data = answer.key === key && Date.now() - answer.at < expiryMs() ? answer.data : undefined;
   return { data: data?.error ? undefined : data, error: failure ?? (data?.error && new CallError(data.error)) };
 }
 
