@@ -39,7 +39,10 @@ class FrozenState(PendingState):
     def find(self, kind: type[T], **keys: object) -> list[T]:
         """Returns the objects that match every key."""
         with self._lock:
-            return super().find(kind, **keys)
+            found, own = self._base.find(kind, **keys), self._overrides.get(kind)
+            hidden, earlier = (set(own.items), own.find(keys)) if own else (set(), [])
+        # A write waits for the lock on the event loop, so the slow part runs without it.
+        return [item for item in found if item.id not in hidden] + earlier if hidden else found
 
     def hide(self, events: Iterable[Event]) -> None:
         """Hides changes to the live state. The caller holds the lock."""
