@@ -9,6 +9,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from typing import BinaryIO
 
 from orch_consensus.applier import Applier
@@ -223,6 +224,9 @@ class RaftLoop:
 
     def deliver(self, messages: Sequence[Message]) -> None:
         """Queues incoming messages for the next iteration."""
+        for message in messages:
+            if message.kind is MessageKind.HEARTBEAT_RESPONSE:
+                self._watchdog.loads[message.sender] = message.load
         self._inbox.put(messages)
         self._wake()
 
@@ -385,6 +389,9 @@ class RaftLoop:
         """Passes messages to the transport."""
         if not messages or self._transport is None:
             return
+        if load := self._watchdog.load(time.monotonic()):
+            kind = MessageKind.HEARTBEAT_RESPONSE
+            messages = [replace(message, load=load) if message.kind is kind else message for message in messages]
         snapshots = [message for message in messages if message.kind is MessageKind.SNAPSHOT]
         if not snapshots:
             self._transport.send(messages)
@@ -431,9 +438,12 @@ class RaftLoop:
 
     def best_successor(self) -> int:
         """Returns the most up-to-date reachable voter, or this member if there is none."""
+        return next(iter(self._successors()), self._core.raft_id)
+
+    def _successors(self) -> list[int]:
         voters = {voter.raft_id for voter in self.membership.voters}
         candidates = [peer for peer in self._core.peers() if peer.reachable and peer.raft_id in voters]
-        return max(candidates, key=lambda peer: peer.match).raft_id if candidates else self._core.raft_id
+        return [peer.raft_id for peer in sorted(candidates, key=lambda peer: -peer.match)]
 
     def _apply_some(self, core: RaftNode) -> None:
         if self._applier.apply_some():
@@ -506,7 +516,7 @@ class RaftLoop:
         if not self.running:
             return
         now_s = time.monotonic()
-        stalled_s = self._watchdog.tick(now_s)
+        stalled_s = self._watchdog.tick(now_s, time.process_time())
         if self._needs_ticks():
             self._set_timer("tick", self._options.tick_s, self._tick)
         else:
@@ -519,7 +529,7 @@ class RaftLoop:
         self._ticks_due = 1
         self._proposals.expire(now_s)
         should_hand_over = self._watchdog.should_hand_over(now_s) and self._roles.is_leader
-        if should_hand_over and (successor := self.best_successor()) != self._core.raft_id:
+        if should_hand_over and (successor := self._watchdog.choose_successor(self._successors(), now_s)):
             _log.error("raft.handover_started", reason="the event loop stalls repeatedly")
             self._core.transfer(successor)
         self._wake()

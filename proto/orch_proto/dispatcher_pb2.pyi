@@ -865,10 +865,13 @@ class SessionEnd(_message.Message):
     RECONNECT_FIELD_NUMBER: _builtins.int
     LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
     MANAGERS_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
     reconnect: _builtins.bool
     leader_address: _builtins.str
     """Empty while no leader is known."""
+    nodes: _builtins.int
+    """From a follower: the number of nodes in the cluster."""
     @_builtins.property
     def managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The addresses of all managers. If empty, the agent keeps its current list."""
@@ -880,10 +883,11 @@ class SessionEnd(_message.Message):
         reconnect: _builtins.bool = ...,
         leader_address: _builtins.str = ...,
         managers: _abc.Iterable[_builtins.str] | None = ...,
+        nodes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["leader_address", b"leader_address", "managers", b"managers", "reason", b"reason", "reconnect", b"reconnect"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leader_address", b"leader_address", "managers", b"managers", "nodes", b"nodes", "reason", b"reason", "reconnect", b"reconnect"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

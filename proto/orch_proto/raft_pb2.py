@@ -25,17 +25,17 @@ _sym_db = _symbol_database.Default()
 from orch_proto import datastore_pb2 as orch__proto_dot_datastore__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15orch_proto/raft.proto\x12\x07orch.v1\x1a\x1aorch_proto/datastore.proto\"\xac\x01\n\rMigrationStep\x12)\n\x05\x63heck\x18\x01 \x01(\x0b\x32\x18.orch.v1.MigrationTargetH\x00\x12-\n\tconfigure\x18\x02 \x01(\x0b\x32\x18.orch.v1.MigrationTargetH\x00\x12\'\n\x05stage\x18\x03 \x01(\x0b\x32\x16.orch.v1.MigrationPlanH\x00\x12\x10\n\x06\x66inish\x18\x04 \x01(\x08H\x00\x42\x06\n\x04step\"P\n\x0fMigrationTarget\x12$\n\x04spec\x18\x01 \x01(\x0b\x32\x16.orch.v1.DatastoreSpec\x12\x17\n\x0fkeep_compaction\x18\x02 \x01(\x08\"\xad\x01\n\rMigrationPlan\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12+\n\nmembership\x18\x03 \x01(\x0b\x32\x17.orch.v1.RaftMembership\x12(\n\x06target\x18\x04 \x01(\x0b\x32\x18.orch.v1.MigrationTarget\x12(\n\x06\x61\x63\x63\x65ss\x18\x05 \x01(\x0b\x32\x18.orch.v1.DatastoreAccess\"\xc0\x01\n\x0fStagedMigration\x12\r\n\x05index\x18\x01 \x01(\x04\x12+\n\nmembership\x18\x02 \x01(\x0b\x32\x17.orch.v1.RaftMembership\x12\x15\n\rold_member_id\x18\x03 \x01(\x04\x12,\n\nold_access\x18\x04 \x01(\x0b\x32\x18.orch.v1.DatastoreAccess\x12,\n\nnew_access\x18\x05 \x01(\x0b\x32\x18.orch.v1.DatastoreAccess\"l\n\x0fMigrationStatus\x12\x12\n\nmember_ids\x18\x01 \x03(\x04\x12\x13\n\x0bremoved_ids\x18\x02 \x03(\x04\x12\x10\n\x08state_id\x18\x03 \x01(\t\x12\x0f\n\x07\x63hanged\x18\x04 \x01(\x08\x12\r\n\x05wrote\x18\x05 \x01(\x08\"P\n\nRaftMember\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0f\n\x07learner\x18\x04 \x01(\x08\"G\n\x0eRaftMembership\x12$\n\x07members\x18\x01 \x03(\x0b\x32\x13.orch.v1.RaftMember\x12\x0f\n\x07removed\x18\x02 \x03(\x04\"\x81\x02\n\x14RaftMembershipChange\x12\x34\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32$.orch.v1.RaftMembershipChange.Action\x12#\n\x06member\x18\x02 \x01(\x0b\x32\x13.orch.v1.RaftMember\"\x8d\x01\n\x06\x41\x63tion\x12\x16\n\x12\x41\x43TION_UNSPECIFIED\x10\x00\x12\x16\n\x12\x41\x43TION_ADD_LEARNER\x10\x01\x12\x12\n\x0e\x41\x43TION_PROMOTE\x10\x02\x12\x11\n\rACTION_DEMOTE\x10\x03\x12\x11\n\rACTION_REMOVE\x10\x04\x12\x19\n\x15\x41\x43TION_UPDATE_ADDRESS\x10\x05\"\\\n\x10RaftSnapshotMeta\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12+\n\nmembership\x18\x03 \x01(\x0b\x32\x17.orch.v1.RaftMembership\"\xb1\x02\n\x0bRaftMessage\x12&\n\x04type\x18\x01 \x01(\x0e\x32\x18.orch.v1.RaftMessageType\x12\x0c\n\x04\x66rom\x18\x02 \x01(\x04\x12\n\n\x02to\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x10\n\x08log_term\x18\x05 \x01(\x04\x12\r\n\x05index\x18\x06 \x01(\x04\x12\x0e\n\x06\x63ommit\x18\x07 \x01(\x04\x12\x0e\n\x06reject\x18\t \x01(\x08\x12\x12\n\nhint_index\x18\n \x01(\x04\x12\x11\n\thint_term\x18\x0b \x01(\x04\x12\x0f\n\x07\x63ontext\x18\x0c \x01(\x0c\x12+\n\x08snapshot\x18\r \x01(\x0b\x32\x19.orch.v1.RaftSnapshotMeta\x12\x1b\n\x13leadership_transfer\x18\x0e \x01(\x08\x12\x0f\n\x07\x65ntries\x18\x0f \x01(\x0c\"R\n\x10RaftMessageBatch\x12&\n\x08messages\x18\x01 \x03(\x0b\x32\x14.orch.v1.RaftMessage\x12\x16\n\x0esender_address\x18\x02 \x01(\t\"!\n\rRaftStreamAck\x12\x10\n\x08received\x18\x01 \x01(\x04\"\x84\x01\n\x11RaftSnapshotChunk\x12\x0c\n\x04\x66rom\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\'\n\x04meta\x18\x03 \x01(\x0b\x32\x19.orch.v1.RaftSnapshotMeta\x12\x0e\n\x06offset\x18\x04 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x05 \x01(\x0c\x12\x0c\n\x04last\x18\x06 \x01(\x08\" \n\x0fRaftSnapshotAck\x12\r\n\x05index\x18\x01 \x01(\x04\"D\n\x0fRaftJoinRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07raft_id\x18\x03 \x01(\x04\"`\n\x10RaftJoinResponse\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\x12+\n\nmembership\x18\x02 \x01(\x0b\x32\x17.orch.v1.RaftMembership\x12\x0e\n\x06\x61\x64vice\x18\x03 \x01(\t\"#\n\x10RaftLeaveRequest\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\"\x13\n\x11RaftLeaveResponse\",\n\x19RaftResolveAddressRequest\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\"-\n\x1aRaftResolveAddressResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\"\x15\n\x13GetDatastoreRequest\"T\n\x14GetDatastoreResponse\x12(\n\x06\x61\x63\x63\x65ss\x18\x01 \x01(\x0b\x32\x18.orch.v1.DatastoreAccess\x12\x12\n\nunlock_key\x18\x02 \x01(\x0c*\x87\x01\n\rRaftEntryType\x12\x1f\n\x1bRAFT_ENTRY_TYPE_UNSPECIFIED\x10\x00\x12\x1a\n\x16RAFT_ENTRY_TYPE_NORMAL\x10\x01\x12\x1e\n\x1aRAFT_ENTRY_TYPE_MEMBERSHIP\x10\x02\x12\x19\n\x15RAFT_ENTRY_TYPE_EMPTY\x10\x03*\xfd\x03\n\x0fRaftMessageType\x12!\n\x1dRAFT_MESSAGE_TYPE_UNSPECIFIED\x10\x00\x12\x1c\n\x18RAFT_MESSAGE_TYPE_APPEND\x10\x01\x12%\n!RAFT_MESSAGE_TYPE_APPEND_RESPONSE\x10\x02\x12\x1e\n\x1aRAFT_MESSAGE_TYPE_PRE_VOTE\x10\x03\x12\'\n#RAFT_MESSAGE_TYPE_PRE_VOTE_RESPONSE\x10\x04\x12\x1a\n\x16RAFT_MESSAGE_TYPE_VOTE\x10\x05\x12#\n\x1fRAFT_MESSAGE_TYPE_VOTE_RESPONSE\x10\x06\x12\x1f\n\x1bRAFT_MESSAGE_TYPE_HEARTBEAT\x10\x07\x12(\n$RAFT_MESSAGE_TYPE_HEARTBEAT_RESPONSE\x10\x08\x12\x1e\n\x1aRAFT_MESSAGE_TYPE_SNAPSHOT\x10\t\x12!\n\x1dRAFT_MESSAGE_TYPE_TIMEOUT_NOW\x10\n\x12 \n\x1cRAFT_MESSAGE_TYPE_READ_INDEX\x10\x0b\x12)\n%RAFT_MESSAGE_TYPE_READ_INDEX_RESPONSE\x10\x0c\x12\x1d\n\x19RAFT_MESSAGE_TYPE_REMOVED\x10\r2\xb0\x03\n\x04Raft\x12?\n\x06Stream\x12\x19.orch.v1.RaftMessageBatch\x1a\x16.orch.v1.RaftStreamAck(\x01\x30\x01\x12\x42\n\x08Snapshot\x12\x1a.orch.v1.RaftSnapshotChunk\x1a\x18.orch.v1.RaftSnapshotAck(\x01\x12;\n\x04Join\x12\x18.orch.v1.RaftJoinRequest\x1a\x19.orch.v1.RaftJoinResponse\x12>\n\x05Leave\x12\x19.orch.v1.RaftLeaveRequest\x1a\x1a.orch.v1.RaftLeaveResponse\x12Y\n\x0eResolveAddress\x12\".orch.v1.RaftResolveAddressRequest\x1a#.orch.v1.RaftResolveAddressResponse\x12K\n\x0cGetDatastore\x12\x1c.orch.v1.GetDatastoreRequest\x1a\x1d.orch.v1.GetDatastoreResponse2E\n\tMigration\x12\x38\n\x04Step\x12\x16.orch.v1.MigrationStep\x1a\x18.orch.v1.MigrationStatusb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15orch_proto/raft.proto\x12\x07orch.v1\x1a\x1aorch_proto/datastore.proto\"\xac\x01\n\rMigrationStep\x12)\n\x05\x63heck\x18\x01 \x01(\x0b\x32\x18.orch.v1.MigrationTargetH\x00\x12-\n\tconfigure\x18\x02 \x01(\x0b\x32\x18.orch.v1.MigrationTargetH\x00\x12\'\n\x05stage\x18\x03 \x01(\x0b\x32\x16.orch.v1.MigrationPlanH\x00\x12\x10\n\x06\x66inish\x18\x04 \x01(\x08H\x00\x42\x06\n\x04step\"P\n\x0fMigrationTarget\x12$\n\x04spec\x18\x01 \x01(\x0b\x32\x16.orch.v1.DatastoreSpec\x12\x17\n\x0fkeep_compaction\x18\x02 \x01(\x08\"\xad\x01\n\rMigrationPlan\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12+\n\nmembership\x18\x03 \x01(\x0b\x32\x17.orch.v1.RaftMembership\x12(\n\x06target\x18\x04 \x01(\x0b\x32\x18.orch.v1.MigrationTarget\x12(\n\x06\x61\x63\x63\x65ss\x18\x05 \x01(\x0b\x32\x18.orch.v1.DatastoreAccess\"\xc0\x01\n\x0fStagedMigration\x12\r\n\x05index\x18\x01 \x01(\x04\x12+\n\nmembership\x18\x02 \x01(\x0b\x32\x17.orch.v1.RaftMembership\x12\x15\n\rold_member_id\x18\x03 \x01(\x04\x12,\n\nold_access\x18\x04 \x01(\x0b\x32\x18.orch.v1.DatastoreAccess\x12,\n\nnew_access\x18\x05 \x01(\x0b\x32\x18.orch.v1.DatastoreAccess\"l\n\x0fMigrationStatus\x12\x12\n\nmember_ids\x18\x01 \x03(\x04\x12\x13\n\x0bremoved_ids\x18\x02 \x03(\x04\x12\x10\n\x08state_id\x18\x03 \x01(\t\x12\x0f\n\x07\x63hanged\x18\x04 \x01(\x08\x12\r\n\x05wrote\x18\x05 \x01(\x08\"P\n\nRaftMember\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0f\n\x07learner\x18\x04 \x01(\x08\"G\n\x0eRaftMembership\x12$\n\x07members\x18\x01 \x03(\x0b\x32\x13.orch.v1.RaftMember\x12\x0f\n\x07removed\x18\x02 \x03(\x04\"\x81\x02\n\x14RaftMembershipChange\x12\x34\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32$.orch.v1.RaftMembershipChange.Action\x12#\n\x06member\x18\x02 \x01(\x0b\x32\x13.orch.v1.RaftMember\"\x8d\x01\n\x06\x41\x63tion\x12\x16\n\x12\x41\x43TION_UNSPECIFIED\x10\x00\x12\x16\n\x12\x41\x43TION_ADD_LEARNER\x10\x01\x12\x12\n\x0e\x41\x43TION_PROMOTE\x10\x02\x12\x11\n\rACTION_DEMOTE\x10\x03\x12\x11\n\rACTION_REMOVE\x10\x04\x12\x19\n\x15\x41\x43TION_UPDATE_ADDRESS\x10\x05\"\\\n\x10RaftSnapshotMeta\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12+\n\nmembership\x18\x03 \x01(\x0b\x32\x17.orch.v1.RaftMembership\"\xc0\x02\n\x0bRaftMessage\x12&\n\x04type\x18\x01 \x01(\x0e\x32\x18.orch.v1.RaftMessageType\x12\x0c\n\x04\x66rom\x18\x02 \x01(\x04\x12\n\n\x02to\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x10\n\x08log_term\x18\x05 \x01(\x04\x12\r\n\x05index\x18\x06 \x01(\x04\x12\x0e\n\x06\x63ommit\x18\x07 \x01(\x04\x12\x0e\n\x06reject\x18\t \x01(\x08\x12\x12\n\nhint_index\x18\n \x01(\x04\x12\x11\n\thint_term\x18\x0b \x01(\x04\x12\x0f\n\x07\x63ontext\x18\x0c \x01(\x0c\x12+\n\x08snapshot\x18\r \x01(\x0b\x32\x19.orch.v1.RaftSnapshotMeta\x12\x1b\n\x13leadership_transfer\x18\x0e \x01(\x08\x12\x0f\n\x07\x65ntries\x18\x0f \x01(\x0c\x12\r\n\x04load\x18\x9c\x04 \x01(\r\"R\n\x10RaftMessageBatch\x12&\n\x08messages\x18\x01 \x03(\x0b\x32\x14.orch.v1.RaftMessage\x12\x16\n\x0esender_address\x18\x02 \x01(\t\"!\n\rRaftStreamAck\x12\x10\n\x08received\x18\x01 \x01(\x04\"\x84\x01\n\x11RaftSnapshotChunk\x12\x0c\n\x04\x66rom\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\'\n\x04meta\x18\x03 \x01(\x0b\x32\x19.orch.v1.RaftSnapshotMeta\x12\x0e\n\x06offset\x18\x04 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x05 \x01(\x0c\x12\x0c\n\x04last\x18\x06 \x01(\x08\" \n\x0fRaftSnapshotAck\x12\r\n\x05index\x18\x01 \x01(\x04\"D\n\x0fRaftJoinRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07raft_id\x18\x03 \x01(\x04\"`\n\x10RaftJoinResponse\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\x12+\n\nmembership\x18\x02 \x01(\x0b\x32\x17.orch.v1.RaftMembership\x12\x0e\n\x06\x61\x64vice\x18\x03 \x01(\t\"#\n\x10RaftLeaveRequest\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\"\x13\n\x11RaftLeaveResponse\",\n\x19RaftResolveAddressRequest\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\"-\n\x1aRaftResolveAddressResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\"\x15\n\x13GetDatastoreRequest\"T\n\x14GetDatastoreResponse\x12(\n\x06\x61\x63\x63\x65ss\x18\x01 \x01(\x0b\x32\x18.orch.v1.DatastoreAccess\x12\x12\n\nunlock_key\x18\x02 \x01(\x0c*\x87\x01\n\rRaftEntryType\x12\x1f\n\x1bRAFT_ENTRY_TYPE_UNSPECIFIED\x10\x00\x12\x1a\n\x16RAFT_ENTRY_TYPE_NORMAL\x10\x01\x12\x1e\n\x1aRAFT_ENTRY_TYPE_MEMBERSHIP\x10\x02\x12\x19\n\x15RAFT_ENTRY_TYPE_EMPTY\x10\x03*\xfd\x03\n\x0fRaftMessageType\x12!\n\x1dRAFT_MESSAGE_TYPE_UNSPECIFIED\x10\x00\x12\x1c\n\x18RAFT_MESSAGE_TYPE_APPEND\x10\x01\x12%\n!RAFT_MESSAGE_TYPE_APPEND_RESPONSE\x10\x02\x12\x1e\n\x1aRAFT_MESSAGE_TYPE_PRE_VOTE\x10\x03\x12\'\n#RAFT_MESSAGE_TYPE_PRE_VOTE_RESPONSE\x10\x04\x12\x1a\n\x16RAFT_MESSAGE_TYPE_VOTE\x10\x05\x12#\n\x1fRAFT_MESSAGE_TYPE_VOTE_RESPONSE\x10\x06\x12\x1f\n\x1bRAFT_MESSAGE_TYPE_HEARTBEAT\x10\x07\x12(\n$RAFT_MESSAGE_TYPE_HEARTBEAT_RESPONSE\x10\x08\x12\x1e\n\x1aRAFT_MESSAGE_TYPE_SNAPSHOT\x10\t\x12!\n\x1dRAFT_MESSAGE_TYPE_TIMEOUT_NOW\x10\n\x12 \n\x1cRAFT_MESSAGE_TYPE_READ_INDEX\x10\x0b\x12)\n%RAFT_MESSAGE_TYPE_READ_INDEX_RESPONSE\x10\x0c\x12\x1d\n\x19RAFT_MESSAGE_TYPE_REMOVED\x10\r2\xb0\x03\n\x04Raft\x12?\n\x06Stream\x12\x19.orch.v1.RaftMessageBatch\x1a\x16.orch.v1.RaftStreamAck(\x01\x30\x01\x12\x42\n\x08Snapshot\x12\x1a.orch.v1.RaftSnapshotChunk\x1a\x18.orch.v1.RaftSnapshotAck(\x01\x12;\n\x04Join\x12\x18.orch.v1.RaftJoinRequest\x1a\x19.orch.v1.RaftJoinResponse\x12>\n\x05Leave\x12\x19.orch.v1.RaftLeaveRequest\x1a\x1a.orch.v1.RaftLeaveResponse\x12Y\n\x0eResolveAddress\x12\".orch.v1.RaftResolveAddressRequest\x1a#.orch.v1.RaftResolveAddressResponse\x12K\n\x0cGetDatastore\x12\x1c.orch.v1.GetDatastoreRequest\x1a\x1d.orch.v1.GetDatastoreResponse2E\n\tMigration\x12\x38\n\x04Step\x12\x16.orch.v1.MigrationStep\x1a\x18.orch.v1.MigrationStatusb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'orch_proto.raft_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_RAFTENTRYTYPE']._serialized_start=2334
-  _globals['_RAFTENTRYTYPE']._serialized_end=2469
-  _globals['_RAFTMESSAGETYPE']._serialized_start=2472
-  _globals['_RAFTMESSAGETYPE']._serialized_end=2981
+  _globals['_RAFTENTRYTYPE']._serialized_start=2349
+  _globals['_RAFTENTRYTYPE']._serialized_end=2484
+  _globals['_RAFTMESSAGETYPE']._serialized_start=2487
+  _globals['_RAFTMESSAGETYPE']._serialized_end=2996
   _globals['_MIGRATIONSTEP']._serialized_start=63
   _globals['_MIGRATIONSTEP']._serialized_end=235
   _globals['_MIGRATIONTARGET']._serialized_start=237
@@ -57,33 +57,33 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RAFTSNAPSHOTMETA']._serialized_start=1215
   _globals['_RAFTSNAPSHOTMETA']._serialized_end=1307
   _globals['_RAFTMESSAGE']._serialized_start=1310
-  _globals['_RAFTMESSAGE']._serialized_end=1615
-  _globals['_RAFTMESSAGEBATCH']._serialized_start=1617
-  _globals['_RAFTMESSAGEBATCH']._serialized_end=1699
-  _globals['_RAFTSTREAMACK']._serialized_start=1701
-  _globals['_RAFTSTREAMACK']._serialized_end=1734
-  _globals['_RAFTSNAPSHOTCHUNK']._serialized_start=1737
-  _globals['_RAFTSNAPSHOTCHUNK']._serialized_end=1869
-  _globals['_RAFTSNAPSHOTACK']._serialized_start=1871
-  _globals['_RAFTSNAPSHOTACK']._serialized_end=1903
-  _globals['_RAFTJOINREQUEST']._serialized_start=1905
-  _globals['_RAFTJOINREQUEST']._serialized_end=1973
-  _globals['_RAFTJOINRESPONSE']._serialized_start=1975
-  _globals['_RAFTJOINRESPONSE']._serialized_end=2071
-  _globals['_RAFTLEAVEREQUEST']._serialized_start=2073
-  _globals['_RAFTLEAVEREQUEST']._serialized_end=2108
-  _globals['_RAFTLEAVERESPONSE']._serialized_start=2110
-  _globals['_RAFTLEAVERESPONSE']._serialized_end=2129
-  _globals['_RAFTRESOLVEADDRESSREQUEST']._serialized_start=2131
-  _globals['_RAFTRESOLVEADDRESSREQUEST']._serialized_end=2175
-  _globals['_RAFTRESOLVEADDRESSRESPONSE']._serialized_start=2177
-  _globals['_RAFTRESOLVEADDRESSRESPONSE']._serialized_end=2222
-  _globals['_GETDATASTOREREQUEST']._serialized_start=2224
-  _globals['_GETDATASTOREREQUEST']._serialized_end=2245
-  _globals['_GETDATASTORERESPONSE']._serialized_start=2247
-  _globals['_GETDATASTORERESPONSE']._serialized_end=2331
-  _globals['_RAFT']._serialized_start=2984
-  _globals['_RAFT']._serialized_end=3416
-  _globals['_MIGRATION']._serialized_start=3418
-  _globals['_MIGRATION']._serialized_end=3487
+  _globals['_RAFTMESSAGE']._serialized_end=1630
+  _globals['_RAFTMESSAGEBATCH']._serialized_start=1632
+  _globals['_RAFTMESSAGEBATCH']._serialized_end=1714
+  _globals['_RAFTSTREAMACK']._serialized_start=1716
+  _globals['_RAFTSTREAMACK']._serialized_end=1749
+  _globals['_RAFTSNAPSHOTCHUNK']._serialized_start=1752
+  _globals['_RAFTSNAPSHOTCHUNK']._serialized_end=1884
+  _globals['_RAFTSNAPSHOTACK']._serialized_start=1886
+  _globals['_RAFTSNAPSHOTACK']._serialized_end=1918
+  _globals['_RAFTJOINREQUEST']._serialized_start=1920
+  _globals['_RAFTJOINREQUEST']._serialized_end=1988
+  _globals['_RAFTJOINRESPONSE']._serialized_start=1990
+  _globals['_RAFTJOINRESPONSE']._serialized_end=2086
+  _globals['_RAFTLEAVEREQUEST']._serialized_start=2088
+  _globals['_RAFTLEAVEREQUEST']._serialized_end=2123
+  _globals['_RAFTLEAVERESPONSE']._serialized_start=2125
+  _globals['_RAFTLEAVERESPONSE']._serialized_end=2144
+  _globals['_RAFTRESOLVEADDRESSREQUEST']._serialized_start=2146
+  _globals['_RAFTRESOLVEADDRESSREQUEST']._serialized_end=2190
+  _globals['_RAFTRESOLVEADDRESSRESPONSE']._serialized_start=2192
+  _globals['_RAFTRESOLVEADDRESSRESPONSE']._serialized_end=2237
+  _globals['_GETDATASTOREREQUEST']._serialized_start=2239
+  _globals['_GETDATASTOREREQUEST']._serialized_end=2260
+  _globals['_GETDATASTORERESPONSE']._serialized_start=2262
+  _globals['_GETDATASTORERESPONSE']._serialized_end=2346
+  _globals['_RAFT']._serialized_start=2999
+  _globals['_RAFT']._serialized_end=3431
+  _globals['_MIGRATION']._serialized_start=3433
+  _globals['_MIGRATION']._serialized_end=3502
 # @@protoc_insertion_point(module_scope)

@@ -407,6 +407,7 @@ class RaftMessage(_message.Message):
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     LEADERSHIP_TRANSFER_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
+    LOAD_FIELD_NUMBER: _builtins.int
     type: Global___RaftMessageType.ValueType
     to: _builtins.int
     term: _builtins.int
@@ -422,6 +423,8 @@ class RaftMessage(_message.Message):
     leadership_transfer: _builtins.bool
     entries: _builtins.bytes
     """Entries in the log's record format (orch_raft/log/records.py), so that they are encoded once for all receivers."""
+    load: _builtins.int
+    """In a heartbeat response: how the sender copes (`Load` in orch_raft/watchdog.py)."""
     @_builtins.property
     def snapshot(self) -> Global___RaftSnapshotMeta: ...
     def __init__(
@@ -440,10 +443,11 @@ class RaftMessage(_message.Message):
         snapshot: Global___RaftSnapshotMeta | None = ...,
         leadership_transfer: _builtins.bool = ...,
         entries: _builtins.bytes = ...,
+        load: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "context", b"context", "entries", b"entries", "from", b"from", "hint_index", b"hint_index", "hint_term", b"hint_term", "index", b"index", "leadership_transfer", b"leadership_transfer", "log_term", b"log_term", "reject", b"reject", "snapshot", b"snapshot", "term", b"term", "to", b"to", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "context", b"context", "entries", b"entries", "from", b"from", "hint_index", b"hint_index", "hint_term", b"hint_term", "index", b"index", "leadership_transfer", b"leadership_transfer", "load", b"load", "log_term", b"log_term", "reject", b"reject", "snapshot", b"snapshot", "term", b"term", "to", b"to", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -89,6 +89,7 @@ class Node:
         try:
             why = await self.session(call, workers)
         except TimeoutError:
+            self.timing.attach_timed_out()
             why = "no answer to `open` in time"
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
             why = (await call.details())[-60:] if workers else ""
@@ -115,6 +116,7 @@ class Node:
             first = wire.ManagerMessage.FromString(await call.read() or b"")
         if not first.HasField("opened"):
             self.leader = first.end.leader_address
+            self.timing.set_size(first.end.nodes)
             return "" if self.leader else "refused"
         self.is_cut_off = False
         self.outgoing, self.give_up_s = asyncio.Queue(), math.inf

@@ -211,11 +211,10 @@ class SessionClient:
             channel = self._dial(address)
         except OrchError as error:
             raise _SessionBroken(str(error)) from error  # For example, an expired certificate.
-        is_new = channel.get_state() is not grpc.ChannelConnectivity.READY  # The manager may have frozen since.
         stream = dispatcher_pb2_grpc.DispatcherStub(channel).Attach(None)
         broken: _SessionBroken | None = None
         try:
-            await self._attach(stream, is_new=is_new)
+            await self._attach(stream)
             self._channel = channel
             await self._serve(stream, channel)
         except* (grpc.aio.AioRpcError, AssignmentSequenceError, _SessionBroken) as errors:
@@ -227,7 +226,7 @@ class SessionClient:
         if broken is not None:
             raise broken
 
-    async def _attach(self, stream: _Stream, *, is_new: bool) -> None:
+    async def _attach(self, stream: _Stream) -> None:
         loop = asyncio.get_running_loop()
         self._initial_description = self._description()
         opening = dispatcher.SessionOpen(
@@ -242,10 +241,11 @@ class SessionClient:
         try:
             async with asyncio.timeout(wait_s):
                 await stream.write(dispatcher.AgentMessage(open=opening))
-            wait_s = self._timing.attach_wait_s(is_connected=is_new)
+            wait_s = self._timing.attach_wait_s(is_connected=True)
             async with asyncio.timeout(wait_s):
                 first = await stream.read()
         except TimeoutError as error:
+            self._timing.attach_timed_out()
             raise _SessionBroken(f"the manager did not respond within {wait_s:.3g} s") from error
         if isinstance(first, dispatcher.ManagerMessage) and first.WhichOneof("message") == "end":
             self._handle_end(first.end)
@@ -259,6 +259,7 @@ class SessionClient:
         self._handler.session_opened(first.opened)
 
     def _handle_end(self, end: dispatcher.SessionEnd) -> None:
+        self._timing.set_size(end.nodes)
         self._handler.managers_changed(end.managers)
         raise _SessionBroken(end.reason or "the manager ended the session", end.leader_address)
 

@@ -18,15 +18,25 @@ class SessionTiming:
         self._random = random_source or random.Random()  # noqa: S311 -- only used for jitter
         self.heartbeat_due_s = 0.0
         self._period_s = defaults.HEARTBEAT_PERIOD_MS / 1000
-        self._spread_s = 0.0
+        self._nodes, self._spread_s = 0, 0.0
         self._backoff_ms = defaults.AGENT_BACKOFF_FIRST_MS
 
     def update(self, period_ms: int, nodes: int, now_s: float, *, is_answer: bool = True) -> None:
         """Records what the leader has said. Only an answer may put the next heartbeat off: it has a new deadline."""
         self._period_s = max(period_ms / 1000, 0.1) if period_ms else self._period_s
-        self._spread_s = reconnect_spread_s(nodes)
+        self.set_size(nodes)
         due_s = now_s + self._period_s
         self.heartbeat_due_s = due_s if is_answer else min(due_s, self.heartbeat_due_s)
+
+    def set_size(self, nodes: int) -> None:
+        """Records the number of nodes. 0 carries no information."""
+        if nodes:
+            self._nodes, self._spread_s = nodes, reconnect_spread_s(nodes)
+
+    def attach_timed_out(self) -> None:
+        """Assumes an ever larger cluster until a manager tells its size: after a power cut, all nodes come at once."""
+        if not self._nodes:
+            self._spread_s = min(2 * self._spread_s or 1.0, defaults.AGENT_BACKOFF_LAST_MS / 1000)
 
     def heartbeat_sent(self, now_s: float) -> float:
         """Schedules the next heartbeat, and returns when to look for another leader if this one stays silent."""

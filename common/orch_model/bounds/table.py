@@ -543,6 +543,7 @@ _MEMBERSHIP: Final[_Table] = {
     "RaftMessage": {
         **_fields(UINT64, "from to term log_term index commit hint_index hint_term"),
         "context": Data(4 * KIB),
+        "load": UINT32,
         "entries": Data(defaults.REQUEST_BYTES),
     },
     "RaftSnapshotChunk": {**_fields(UINT64, "from term offset"), "data": Data(defaults.RAFT_CHUNK_BYTES)},

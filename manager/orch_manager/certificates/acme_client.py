@@ -10,6 +10,7 @@ import sys
 import tempfile
 import threading
 import time
+from collections import deque
 from contextlib import suppress
 from dataclasses import asdict
 from email.utils import parsedate_to_datetime
@@ -29,6 +30,7 @@ from orch_rpc.certificates import new_key
 _NONCE_ATTEMPTS: Final = 5
 _ANSWER_TIMEOUT_S: Final = 15
 _POLL_S: Final = 0.2
+_TRIALS_AT_ONCE: Final = 32
 _TEXT_LENGTH: Final = 300
 _POINT: Final = f"point the name at a node and open port {defaults.HTTP_PORT}"
 #: By the type of the CA's error (RFC 8555, section 6.7). The CA's own text is the `detail`.
@@ -79,22 +81,29 @@ def _wait_for_nodes(order: Order, thumbprint: str) -> None:
     expected = f"{token}.{thumbprint}".encode()
     answered = threading.Event()
 
-    def ask(node: str) -> None:
+    waiting = deque(order.nodes)
+
+    def ask(session: requests.Session, node: str) -> bool:
         url, headers = f"http://{node}/.well-known/acme-challenge/{token}", {"Host": order.host}
-        with requests.Session() as session:
+        with (
+            suppress(OSError),
+            session.get(url, headers=headers, timeout=2, stream=True, allow_redirects=False) as response,
+        ):
+            return next(response.iter_content(len(expected)), b"") == expected
+        return False
+
+    def ask_in_turn() -> None:
+        with requests.Session() as session, suppress(IndexError):  # no node is left
             session.trust_env = False  # no proxy
             while time.monotonic() < deadline_s:
-                with (
-                    suppress(OSError),
-                    session.get(url, headers=headers, timeout=2, stream=True, allow_redirects=False) as response,
-                ):
-                    if next(response.iter_content(len(expected)), b"") == expected:
-                        answered.set()
-                        return
-                time.sleep(_POLL_S)
+                if ask(session, node := waiting.popleft()):
+                    answered.set()
+                else:
+                    waiting.append(node)
+                    time.sleep(_POLL_S)
 
     # No timeout of Requests ends an answer that keeps dripping, so such a thread is left behind.
-    threads = [threading.Thread(target=ask, args=(node,), daemon=True) for node in order.nodes]
+    threads = [threading.Thread(target=ask_in_turn, daemon=True) for _ in order.nodes[:_TRIALS_AT_ONCE]]
     for thread in threads:
         thread.start()
     for thread in threads:

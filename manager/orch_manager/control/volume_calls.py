@@ -188,11 +188,13 @@ class VolumeCalls:
 
     async def _may_exist(self, name: str, nodes: Sequence[Node]) -> bool:
         """Returns whether one of the nodes has a volume, or fails to respond."""
-        responses = await self._calls.call_all(nodes, NodeCall(volume_list=VolumeListCall(name=name)))
-        return any(
-            item.result.HasField("error") or any(volume.name == name for volume in item.result.volume_list.volumes)
-            for item in responses
-        )
+        async for responses in self._calls.call_in_waves(nodes, NodeCall(volume_list=VolumeListCall(name=name))):
+            if any(
+                item.result.HasField("error") or any(volume.name == name for volume in item.result.volume_list.volumes)
+                for item in responses
+            ):
+                return True
+        return False
 
 
 def _would_prune(call: VolumePruneCall, name: str) -> bool:

@@ -45,14 +45,13 @@ class VolumeInventory:
             due: set[str] = set()
 
             async def check(node_id: str) -> None:
-                await asyncio.sleep(0)  # the session first greets its agent
                 due.discard(node_id)
                 await self.check(node_id)
 
             def start(node_id: str) -> None:
                 if node_id not in due:
                     due.add(node_id)
-                    group.create_task(check(node_id), name="volume-inventory")
+                    group.create_task(self._calls.paced([partial(check, node_id)]), name="volume-inventory")
 
             self._registry.on_attach = start
             try:
@@ -66,7 +65,7 @@ class VolumeInventory:
 
     async def find(self, names: Collection[str]) -> None:
         """Records the copies of these volumes that any node has."""
-        await asyncio.gather(*(self.check(node.id, names=names) for node in self._calls.ready_nodes()))
+        await self._calls.paced([partial(self.check, node.id, names=names) for node in self._calls.ready_nodes()])
 
     async def check(
         self, node_id: str, *, names: Collection[str] = (), is_pruned: Callable[[str], bool] = lambda _name: False

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import AsyncIterator
 from typing import Final
@@ -11,6 +10,7 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.permits import NodePermits
 from orch_manager.state import task_states
+from orch_manager.state.image_sources import is_trusted, sources_first
 from orch_manager.store.store import Store
 from orch_model.images.image_mounts import all_images
 from orch_model.images.platforms import can_run, normal_architecture
@@ -55,9 +55,9 @@ class ImageDelivery:
         current_call().require_node(request.node_id)
         self._check(what, request)
         reasons: list[OrchError] = []
-        holders, tagged_at_unix_ms = await asyncio.gather(self._holders(request), self._tag_time(request))
+        tagged_at_unix_ms = await self._tag_time(request)
         current = set(request.chains_here)
-        for holder in holders:
+        async for holder in self._holders(request):
             node_id, hostname, image = holder.node_id, holder.node_hostname, holder.result.image_inspect
             layers = zip(image.chain_ids, image.layer_bytes, strict=False)  # a faulty node must not fail the call
             size_bytes = sum(size for chain_id, size in layers if chain_id not in current)
@@ -101,15 +101,16 @@ class ImageDelivery:
     async def _tag_time(self, request: FetchImageRequest) -> int:
         """Returns when the requested tag was last assigned to the requested image, in Unix milliseconds; 0 if never."""
         query = NodeCall(image_inspect=ImageInspectCall(reference=request.reference))
-        responses = await self._calls.call_all(self._calls.ready_nodes(), query)
+        trusted = [node for node in self._calls.ready_nodes() if is_trusted(node, request.reference)]
+        responses = await self._calls.call_all(trusted, query)
         images = [response.result.image_inspect.image for response in responses]
-        tagged = [image for image in images if image.id == request.image_id and not image.unconfirmed]
+        tagged = [image for image in images if image.id == request.image_id]
         return max((image.tagged_at_unix_ms or 1 for image in tagged), default=0)  # 0 would mean no tag
 
-    async def _holders(self, request: FetchImageRequest) -> list[NodeResponse]:
-        nodes = [node for node in self._calls.ready_nodes() if node.id != request.node_id]
+    async def _holders(self, request: FetchImageRequest) -> AsyncIterator[NodeResponse]:
+        """Yields the nodes that have the image, and asks further nodes only if those cannot supply it."""
+        nodes = sources_first(node for node in self._calls.ready_nodes() if node.id != request.node_id)
         query = NodeCall(image_inspect=ImageInspectCall(reference=request.image_id))
-        responses = await self._calls.call_all(nodes, query)
         requester = self._store.get(Node, request.node_id)
         desired = normal_architecture(requester.description.platform.architecture) if requester is not None else ""
 
@@ -119,9 +120,6 @@ class ImageDelivery:
             if task.spec.container.image_digest == request.image_id and task_states.should_run(task)
             for platform in task.spec.placement.platforms
         } or {desired}
-        responses = sorted(
-            responses, key=lambda item: item.result.image_inspect.image.platform.architecture not in preferred
-        )
 
         def is_usable(image: ImageSummary) -> bool:
             # A digest resolves to a different image on each platform, so the receiver verifies it.
@@ -129,8 +127,15 @@ class ImageDelivery:
                 return not desired or can_run(desired, image.platform.architecture)
             return image.id == request.image_id
 
-        return [
-            response
-            for response in responses
-            if response.result.HasField("image_inspect") and is_usable(response.result.image_inspect.image)
-        ]
+        others = []
+        async for responses in self._calls.call_in_waves(nodes, query):
+            for response in responses:
+                if response.result.HasField("image_inspect") and is_usable(
+                    image := response.result.image_inspect.image
+                ):
+                    if image.platform.architecture in preferred or "@" not in request.image_id:
+                        yield response
+                    else:
+                        others.append(response)
+        for response in others:
+            yield response

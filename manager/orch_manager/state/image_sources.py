@@ -6,6 +6,7 @@ managers, and workers on which a user chose to build, load, import or pull the i
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from orch_manager.errors import translate_errors
@@ -42,12 +43,27 @@ async def record_source(store: Store, node_id: str, call: RelayCall) -> None:
         await store.update(write, reason="record image source")
 
 
-def mark_unconfirmed(node: Node, reference: str, image: ImageSummary) -> None:
-    """Marks a node's response as unconfirmed and clears its tag time, unless the node is trusted for that name."""
-    image.node_hostname = node.description.hostname
-    image.unconfirmed = node.role != NodeRole.NODE_ROLE_MANAGER and not any(
+def is_trusted(node: Node, reference: str) -> bool:
+    """Returns whether a node may say which image has a name."""
+    return node.role == NodeRole.NODE_ROLE_MANAGER or any(
         ImageScope(entry[:-1]).refusal(reference) is None if entry.endswith(_ANY) else entry == repository_of(reference)
         for entry in node.image_sources
     )
+
+
+def may_be_source(node: Node) -> bool:
+    """Returns whether a node is trusted for any name."""
+    return node.role == NodeRole.NODE_ROLE_MANAGER or bool(node.image_sources)
+
+
+def sources_first(nodes: Iterable[Node]) -> list[Node]:
+    """Returns the nodes in the order in which to look for an image."""
+    return sorted(nodes, key=may_be_source, reverse=True)
+
+
+def mark_unconfirmed(node: Node, reference: str, image: ImageSummary) -> None:
+    """Marks a node's response as unconfirmed and clears its tag time, unless the node is trusted for that name."""
+    image.node_hostname = node.description.hostname
+    image.unconfirmed = not is_trusted(node, reference)
     if image.unconfirmed:
         image.tagged_at_unix_ms = 0

@@ -70,3 +70,5 @@ class Message:
     snapshot: SnapshotMeta | None = None
     #: In VOTE, marks a leadership transfer, which overrides the leader lease.
     transfer: bool = False
+    #: In HEARTBEAT_RESPONSE, the sender's `watchdog.Load`. The core neither sets nor reads it.
+    load: int = 0

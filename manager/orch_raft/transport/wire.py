@@ -33,6 +33,7 @@ class Encoder:
             hint_term=message.hint_term,
             context=message.context,
             leadership_transfer=message.transfer,
+            load=message.load,
         )
         setattr(wire, "from", message.sender)  # `from` is a Python keyword
         if message.entries:
@@ -70,6 +71,7 @@ def decode(wire: raft_pb2.RaftMessage) -> Message:
             wire.context,
             decode_meta(wire.snapshot) if wire.HasField("snapshot") else None,
             wire.leadership_transfer,
+            wire.load,
         )
     except (BatchFormatError, ValueError) as error:
         raise WireFormatError(str(error)) from error

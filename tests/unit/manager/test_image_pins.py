@@ -14,6 +14,7 @@ from orch_manager.state.image_sources import mark_unconfirmed
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import ImageInspectResult, ImageSummary, NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Node
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER
 from orch_rpc.errors import FailedPrecondition
 
 IMAGE_ID = f"sha256:{'a' * 64}"
@@ -28,7 +29,8 @@ class Nodes:
         self.inspected: list[str] = []
 
     def ready_nodes(self) -> list[Node]:
-        return [Node(id=str(number)) for number, _ in enumerate(self._images)]
+        roles = [NODE_ROLE_WORKER if each.unconfirmed else NODE_ROLE_MANAGER for each in self._images]
+        return [Node(id=str(number), role=role) for number, role in enumerate(roles)]
 
     def unattached_nodes(self) -> list[Node]:
         return []
@@ -37,6 +39,8 @@ class Nodes:
         result = NodeCallResult()
         result.image_resolve.pinned_reference = INDEX
         return result
+
+    call_in_waves = NodeCallClient.call_in_waves
 
     async def call_all(self, nodes: list[Node], call: NodeCall) -> list[NodeResponse]:
         self.inspected.append(call.image_inspect.reference)
@@ -108,6 +112,20 @@ def test_worker_cannot_claim_a_name() -> None:
     assert found(claim("r*", "other"), image("sha256:a")).pins == {"r.example/web:1": Pin("sha256:a")}
     assert found(claim()).pins == {"r.example/web:1": Pin(INDEX)}
     assert found(claim("r.example/web"), image("sha256:a")).pins == {"r.example/web:1": Pin("sha256:claimed")}
+
+
+def test_other_workers_are_asked_only_if_nobody_else_knows_the_image() -> None:
+    """A deploy costs no call to each node. An ID needs only one node that has it."""
+    workers = [ImageSummary(id=IMAGE_ID, unconfirmed=True)] * 100
+    for images, name, waves in (
+        ([image("sha256:a")], "web", 1),
+        ([], "r.example/web:1", 0),
+        ([], IMAGE_ID, 1),
+        ([], "web", 3),
+    ):
+        nodes: Any = Nodes(*workers, *images)
+        asyncio.run(resolve_images(nodes, {name: ""}, what="cannot deploy", existing={}))
+        assert len(nodes.inspected) == waves, name
 
 
 def test_a_digest_is_its_own_pin() -> None:

@@ -1,7 +1,7 @@
 """Pins image references at deploy time, so that every node runs the same image.
 
-The nodes are queried first. If none has the image, one of them resolves it in its registry. Images from a registry are
-pinned by digest. Images that were built or loaded are pinned by ID.
+The nodes that are trusted for its name are queried first. If none has the image, a node resolves it in its registry.
+Only if that fails are the other nodes queried. Images from a registry are pinned by digest, and others by ID.
 """
 
 from __future__ import annotations
@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.state.image_sources import is_trusted, may_be_source
 from orch_model.images.image_mounts import image_mounts
 from orch_model.images.references import can_pin, unambiguous
 from orch_model.images.registries import DEFAULT_REGISTRY, registry_of
@@ -23,6 +25,7 @@ from orch_proto.node_pb2 import (
     NodeCall,
     RegistryLogin,
 )
+from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NodeRole, TaskSpec
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
 
@@ -30,7 +33,7 @@ from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
 _ATTACH_WAIT_S: Final = 5.0
 #: How long to wait for nodes if every image was found. Missing nodes may have newer images, but may also be down.
 _NEWER_WAIT_S: Final = 1.0
-_POLL_S: Final = 0.02
+_POLL_S: Final = 0.05
 #: The timeout of a registry lookup, and how many nodes try it in turn.
 _REGISTRY_WAIT_S: Final = 15.0
 _REGISTRY_NODES: Final = 2
@@ -93,7 +96,7 @@ async def resolve_images(
     offline: bool = False,
     credentials_for: Callable[[str], RegistryLogin | None] = lambda _image: None,
 ) -> ResolvedImages:
-    """Resolves image references by querying all ready nodes concurrently.
+    """Resolves image references by querying nodes and registries.
 
     Args:
         calls: sends requests to nodes.
@@ -114,26 +117,20 @@ async def resolve_images(
         return facts
     started_s = asyncio.get_running_loop().time()
     await _wait_for_nodes(calls, what)
-    while True:
-        # Nodes that are still connecting to a new leader may have images that the others lack.
-        all_attached = not calls.unattached_nodes()
-        found = await _in_batches(lambda reference: _find(calls, reference, running or {}), desired)
-        missing = [reference for reference, images in zip(desired, found, strict=True) if not images]
-        waited_s = asyncio.get_running_loop().time() - started_s
-        if all_attached or waited_s >= (_ATTACH_WAIT_S if missing else _NEWER_WAIT_S):
-            break
-        await asyncio.sleep(_POLL_S)
-    if never := [reference for reference in missing if policies[reference] == "never"]:
+    search = partial(_search, calls, running=running or {}, started_s=started_s)
+    found, all_attached = await search(desired, trusted=True)
+
+    async def ask_other_nodes(references: list[str]) -> None:
+        found.update((await search(references, trusted=False))[0])
+
+    local = {key for key in desired if policies[key] == "never" or _known_id(key, running or {}).startswith("sha256:")}
+    await ask_other_nodes([reference for reference in sorted(local) if not found[reference]])
+    if never := [reference for reference in desired if not found[reference] and policies[reference] == "never"]:
         raise FailedPrecondition(
             what, f"image {never[0]} is on no node, and its pull_policy is never", _advice(never[0])
         )
-    # An image found only on untrusted workers must not shadow the one in the registry.
-    unconfirmed = {
-        reference
-        for reference, images in zip(desired, found, strict=True)
-        if images and images[0].unconfirmed and policies[reference] not in ("never", "always")
-    }
-    doubtful = {*missing, *unconfirmed}
+    # An image that is only on untrusted workers must not shadow the one in the registry.
+    doubtful = {key for key in desired if not found[key] or (found[key][0].unconfirmed and policies[key] != "never")}
     requested = [reference for reference in desired if reference in doubtful or policies[reference] == "always"]
     remote, unresolved = ([], requested) if offline else (requested, [])
     facts.pins.update({item: (running or {}).get(item, Pin("(not resolved)")) for item in unresolved})
@@ -142,6 +139,7 @@ async def resolve_images(
         remote,
         return_exceptions=True,
     )
+    failures: dict[str, BaseException] = {}
     for reference, response in zip(remote, responses, strict=True):
         if isinstance(response, ImageResolveResult):
             facts.pins[reference] = Pin(response.pinned_reference)
@@ -150,11 +148,16 @@ async def resolve_images(
             facts.warnings.append(
                 f"{response.why}; keeping the image that the stack runs, {current.digest.rpartition('@')[2][:19]}"
             )
-        elif reference not in unconfirmed:
+        elif policies[reference] == "always":
             raise response
-    for reference, images in zip(desired, found, strict=True):
+        else:
+            failures[reference] = response
+    await ask_other_nodes(sorted(failures.keys() - local))
+    for reference in desired:
         if reference not in facts.pins:
-            _pin_latest(facts, reference, images, may_pull=policies[reference] != "never")
+            if not found[reference]:
+                raise failures[reference]
+            _pin_latest(facts, reference, found[reference], may_pull=policies[reference] != "never")
     if not all_attached and len(requested) < len(desired):
         facts.warnings.append("some nodes are not connected, so newer images on them were not considered")
     return facts
@@ -267,16 +270,61 @@ async def _wait_for_nodes(calls: NodeCallClient, what: str) -> None:
         await asyncio.sleep(_POLL_S)
 
 
-async def _find(calls: NodeCallClient, reference: str, running: Mapping[str, Pin]) -> list[ImageSummary]:
-    """Returns the images that trusted nodes have under a name, or else those that the other nodes claim to have."""
+async def _search(
+    calls: NodeCallClient, references: Sequence[str], *, running: Mapping[str, Pin], started_s: float, trusted: bool
+) -> tuple[dict[str, list[ImageSummary]], bool]:
+    """Looks for images on the nodes that are trusted for their names, or on the others.
+
+    Returns the images under each name, and whether all those nodes were attached.
+    """
+
+    def to_ask(nodes: list[Node], reference: str) -> list[Node]:
+        return [node for node in nodes if is_trusted(node, unambiguous(reference)) == trusted]
+
+    def listed(nodes: list[Node]) -> list[Node]:
+        return [node for node in nodes if not trusted or may_be_source(node)]
+
+    found: dict[str, list[ImageSummary]] = {reference: [] for reference in references}
+    asked: set[str] = set()
+    while references:
+        # Nodes that are still connecting to a new leader may have images that the others lack.
+        absent, nodes = (
+            listed(calls.unattached_nodes()),
+            [node for node in listed(calls.ready_nodes()) if node.id not in asked],
+        )
+        asked.update(node.id for node in nodes)
+        images = await _in_batches(lambda each, nodes=nodes: _find(calls, to_ask(nodes, each), each), references)
+        for reference, more in zip(references, images, strict=True):
+            found[reference] += more
+        is_complete = not any(to_ask(absent, reference) for reference in references)
+        waited_s = asyncio.get_running_loop().time() - started_s
+        if is_complete or waited_s >= (_NEWER_WAIT_S if all(found.values()) else _ATTACH_WAIT_S):
+            return {
+                key: found[key] if trusted else _known_or_all(key, found[key], running) for key in found
+            }, is_complete
+        await asyncio.sleep(_POLL_S)
+    return found, True
+
+
+async def _find(calls: NodeCallClient, nodes: Sequence[Node], reference: str) -> list[ImageSummary]:
+    """Returns the images that nodes have under a name. An ID means the same image everywhere, so one is enough."""
+    call, images = NodeCall(image_inspect=ImageInspectCall(reference=(name := unambiguous(reference)))), []
+    async for responses in calls.call_in_waves(nodes, call):
+        claimed = (response.result.image_inspect.image for response in responses)
+        images += [
+            each for each in claimed if each.id.startswith("sha256:") and can_pin(reference, _pin(reference, each))
+        ]
+        if any(image.id == name for image in images):
+            break
+    return images
+
+
+def _known_id(reference: str, running: Mapping[str, Pin]) -> str:
     name = unambiguous(reference)
-    responses = await calls.call_all(calls.ready_nodes(), NodeCall(image_inspect=ImageInspectCall(reference=name)))
-    images = [
-        image
-        for image in (response.result.image_inspect.image for response in responses)
-        if image.id.startswith("sha256:") and can_pin(reference, _pin(reference, image))
-    ]
-    if confirmed := [image for image in images if not image.unconfirmed]:
-        return confirmed
-    known_id = name if name.startswith("sha256:") else running.get(reference, Pin("")).digest
+    return name if name.startswith("sha256:") else running.get(reference, Pin("")).digest
+
+
+def _known_or_all(reference: str, images: list[ImageSummary], running: Mapping[str, Pin]) -> list[ImageSummary]:
+    """Returns those of the untrusted nodes' images that the ID or the running stack vouches for, or else all."""
+    known_id = _known_id(reference, running)
     return [ImageSummary(id=image.id, platform=image.platform) for image in images if image.id == known_id] or images

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from orch_manager.control.stacks.images import Pin, ResolvedImages, resolve_in_registry
 from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.state.image_sources import sources_first
 from orch_model.ingress.parsing import tcp_ports, tcp_targets
 from orch_model.ingress.rules import unknown_port
 from orch_model.ingress.syntax import route_name
@@ -35,8 +36,10 @@ async def read_exposed_ports(
     for image in sorted({spec.task.container.image for spec in needy}):
         if "sha256:" not in (digest := (pin := facts.pins[image]).digest):
             continue  # a plan's placeholder
-        answers = await calls.call_all(calls.ready_nodes(), NodeCall(image_inspect=ImageInspectCall(reference=digest)))
-        found = [answer.result.image_inspect for answer in answers if answer.result.HasField("image_inspect")]
+        call, found = NodeCall(image_inspect=ImageInspectCall(reference=digest)), []
+        async for answers in calls.call_in_waves(sources_first(calls.ready_nodes()), call):
+            if found := [answer.result.image_inspect for answer in answers if answer.result.HasField("image_inspect")]:
+                break
         if found:
             exposed = _exposed(min(found, key=lambda item: item.image.unconfirmed).config_json)
         elif "@" not in digest:

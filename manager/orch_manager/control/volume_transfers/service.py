@@ -136,7 +136,7 @@ class _Transfer:
         name, node_calls = self._request.name, self._api.node_calls
         if copies_of(self._store, name):
             return [copy.node_id for copy in current_copies(self._store, name)]
-        listing = calls.NodeCall(volume_list=calls.VolumeListCall())
+        listing = calls.NodeCall(volume_list=calls.VolumeListCall(name=name))
         responses = await node_calls.call_all(node_calls.ready_nodes(), listing)
         return [each.node_id for each in responses if any(v.name == name for v in each.result.volume_list.volumes)]
 
