@@ -121,7 +121,7 @@ def test_other_workers_are_asked_only_if_nobody_else_knows_the_image() -> None:
         ([image("sha256:a")], "web", 1),
         ([], "r.example/web:1", 0),
         ([], IMAGE_ID, 1),
-        ([], "web", 3),
+        ([], MANIFEST, 3),
     ):
         nodes: Any = Nodes(*workers, *images)
         asyncio.run(resolve_images(nodes, {name: ""}, what="cannot deploy", existing={}))

@@ -278,22 +278,24 @@ async def _search(
     Returns the images under each name, and whether all those nodes were attached.
     """
 
-    def to_ask(nodes: list[Node], reference: str) -> list[Node]:
-        return [node for node in nodes if is_trusted(node, unambiguous(reference)) == trusted]
-
-    def listed(nodes: list[Node]) -> list[Node]:
+    def concerned(nodes: list[Node]) -> list[Node]:
         return [node for node in nodes if not trusted or may_be_source(node)]
+
+    def to_ask(nodes: list[Node], reference: str) -> list[Node]:
+        name = unambiguous(reference)
+        return [node for node in nodes if is_trusted(node, name) == trusted]
+
+    async def find(nodes: list[Node], reference: str) -> list[ImageSummary]:
+        return await _find(calls, to_ask(nodes, reference), reference)
 
     found: dict[str, list[ImageSummary]] = {reference: [] for reference in references}
     asked: set[str] = set()
     while references:
         # Nodes that are still connecting to a new leader may have images that the others lack.
-        absent, nodes = (
-            listed(calls.unattached_nodes()),
-            [node for node in listed(calls.ready_nodes()) if node.id not in asked],
-        )
+        absent = concerned(calls.unattached_nodes())
+        nodes = [node for node in concerned(calls.ready_nodes()) if node.id not in asked]
         asked.update(node.id for node in nodes)
-        images = await _in_batches(lambda each, nodes=nodes: _find(calls, to_ask(nodes, each), each), references)
+        images = await _in_batches(partial(find, nodes), references)
         for reference, more in zip(references, images, strict=True):
             found[reference] += more
         is_complete = not any(to_ask(absent, reference) for reference in references)
