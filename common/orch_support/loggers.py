@@ -69,6 +69,11 @@ class Log:
         """Returns a logger with additional fields, as in `log.bind(node=node_id)`."""
         return Log(self._logger, {**self._bound, **values})
 
+    @property
+    def is_debugging(self) -> bool:
+        """Whether `debug` writes anything."""
+        return self._logger.isEnabledFor(logging.DEBUG)
+
     def _write(self, level: int, event: str, values: dict[str, object], error: BaseException | None = None) -> None:
         if not self._logger.isEnabledFor(level):
             return

@@ -14,6 +14,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from hashlib import sha256
+from io import BytesIO
 from itertools import chain, islice
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -130,16 +131,18 @@ class EventDatabase:
 
     def add(self, events: Iterable[ClusterEvent]) -> None:
         """Adds events, unless they are already there."""
-        remaining = map(self._row, events)
+        remaining = iter(events)
         with self._sql:
-            while rows := list(islice(remaining, _ROWS_PER_INSERT)):
+            while part := list(islice(remaining, _ROWS_PER_INSERT)):
+                nonces = BytesIO(os.urandom(len(part) * _NONCE_BYTES))  # one system call for all
+                rows = [self._row(event, nonces.read(_NONCE_BYTES)) for event in part]
                 row_marks = f"({','.join('?' for _ in rows[0])})"
                 marks = ",".join(row_marks for _ in rows)
                 self._sql.execute(f"INSERT OR IGNORE INTO recent VALUES {marks}", list(chain.from_iterable(rows)))
 
-    def _row(self, event: ClusterEvent) -> tuple[object, ...]:
+    def _row(self, event: ClusterEvent, nonce: bytes) -> tuple[object, ...]:
         assert self._cipher is not None
-        nonce = os.urandom(_NONCE_BYTES)
+        attributes = event.attributes
         return (
             event.position,
             event.timestamp_unix_ms,
@@ -148,9 +151,9 @@ class EventDatabase:
             _owner_of(event),
             event.object_id,
             event.object_name,
-            event.attributes.get("stack"),
-            event.attributes.get("service"),
-            event.attributes.get("node_name"),
+            attributes.get("stack"),
+            attributes.get("service"),
+            attributes.get("node_name"),
             event.kind if event.swarm_events else 0,
             nonce + self._cipher.encrypt(nonce, event.SerializeToString(), None),
         )

@@ -9,7 +9,7 @@ from orch_manager.events.swarm import swarm_events
 from orch_manager.state import task_states
 from orch_manager.state.queries import labels_of, name_of
 from orch_manager.store.changes import Committed, Event
-from orch_manager.store.schema import SCHEMA, InternalObject, StoreObject
+from orch_manager.store.schema import API_KINDS, SCHEMA, StoreObject
 from orch_model.bounds.kinds import as_duration
 from orch_model.events import event_labels, failure_text
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
@@ -81,14 +81,15 @@ class EventDeriver:
         events: list[ClusterEvent] = []
         repeated: set[tuple[str, str, str]] = set()
         for transaction, changes in transactions:
+            others = [change for change in changes if change.kind is not Task]
             # Objects that the transaction deletes still have a name in its events.
-            self.advance([(transaction, [change for change in changes if change.new is not None])])
-            for change in sorted(changes, key=lambda change: change.kind is not Stack):
+            self.advance([(transaction, [change for change in others if change.new is not None])])
+            for change in sorted(changes, key=lambda change: change.kind is not Stack) if others else changes:
                 try:
                     events += self._events_of(transaction, change)
                 except Exception as error:  # every manager would fail on the same object
                     _log.exception("event.dropped", error)
-            self.advance([(transaction, [change for change in changes if change.new is None])])
+            self.advance([(transaction, [change for change in others if change.new is None])])
         for position, event in enumerate(events, last_position(index - 1) + 1):
             event.index, event.position = index, position
             if event.level and event.kind == types.OBJECT_KIND_TASK:  # one replica speaks for those that fare alike
@@ -99,7 +100,7 @@ class EventDeriver:
 
     def _events_of(self, transaction: StoreChanges, change: Event) -> list[ClusterEvent]:
         item = change.new or change.old
-        if item is None or isinstance(item, InternalObject):
+        if item is None or change.kind not in API_KINDS:
             return []
         facts = list(self._facts(change.old, change.new, by_user=bool(transaction.author)))
         swarm = swarm_events(change, transaction.proposed_at_unix_ms)

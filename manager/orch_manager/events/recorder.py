@@ -1,6 +1,7 @@
 """Records the events of the log entries that this manager applies, and copies missed ones from the other managers.
 
-Applying an entry only queues it. Its events are derived in a thread, once the log is quiet or when somebody reads them.
+Applying an entry only queues it. Its events are derived in a thread, once the log is quiet, when many are
+waiting, or when somebody reads them.
 """
 
 from __future__ import annotations
@@ -40,6 +41,8 @@ _FIRST_COPY_PAUSE_S: Final = 5.0
 _LONGEST_COPY_PAUSE_S: Final = 120.0
 #: The changes that may wait for the thread. Beyond this, their events become a gap.
 _QUEUED_CHANGES: Final = 100_000
+#: More changes than this are saved without waiting for a pause. Each keeps an old version of an object in memory.
+_BATCH_CHANGES: Final = 1000
 PAGE_EVENTS: Final = 500
 
 
@@ -72,6 +75,7 @@ class EventRecorder:
         self._deriver = EventDeriver()
         self._queue: list[_Entry] = []
         self._queued_changes = 0
+        self._saving: asyncio.Task[None] | None = None
         self._has_new_gap = asyncio.Event()
         self._copied = asyncio.Event()
         self._copied.set()
@@ -90,6 +94,8 @@ class EventRecorder:
         else:
             time_ms = transactions[-1][0].proposed_at_unix_ms if transactions else 0
             self._queue.append(_Entry(index, time_ms, transactions))
+        if self._queued_changes > _BATCH_CHANGES and (self._saving is None or self._saving.done()):
+            self._saving = asyncio.create_task(self._save(), name="events-batch")  # also while the log is replayed
 
     async def use(self, function: Callable[[EventDatabase], _T]) -> _T:
         """Runs a function in the database's thread. Raises `Unavailable` if the database fails."""
@@ -171,6 +177,8 @@ class EventRecorder:
 
     async def close(self) -> None:
         """Saves the remaining events and closes the file."""
+        if self._saving is not None:
+            await self._saving
         await self._save()
         await self.use(EventDatabase.close)
         self._thread.shutdown(wait=False)

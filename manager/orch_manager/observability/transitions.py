@@ -1,4 +1,4 @@
-"""Logs every state transition of a task or node, with its reason."""
+"""Logs every state transition of a task or node, with its reason. The states before RUNNING are at debug level."""
 
 from __future__ import annotations
 
@@ -45,15 +45,16 @@ def _task_line(old: Task | None, new: Task | None) -> None:
     if new is None:
         bound.debug("task.deleted")
         return
-    if old is None or old.status.state != new.status.state:
-        bound.info(
+    status = new.status
+    if old is None or old.status.state != status.state:
+        (bound.info if status.state >= task_states.RUNNING or status.unschedulable else bound.debug)(
             "task.state",
-            state=task_states.state_name(new.status.state),
+            state=task_states.state_name(status.state),
             node=new.node_id,
-            reason=error_without_output(new.status) or new.status.message,
+            reason=error_without_output(status) or status.message,
         )
-    elif old.status.message != new.status.message and new.status.state <= task_states.PENDING:
-        bound.info("task.waiting", reason=new.status.message)
+    elif old.status.message != status.message and status.state <= task_states.PENDING:
+        bound.info("task.waiting", reason=status.message)
     if old is not None and old.desired_state != new.desired_state:
         bound.info(
             "task.desired_state",
@@ -71,9 +72,18 @@ def _node_line(old: Node | None, new: Node | None) -> None:
         _log.info("node.removed", node=old.id, hostname=old.description.hostname)
 
 
+def _is_notable(event: Event) -> bool:
+    """Rules out most of the events that are logged only at debug level, before they cost anything."""
+    old, new = event.old, event.new
+    if not isinstance(new, Task):
+        return event.kind is Node
+    is_starting = task_states.PENDING < new.status.state < task_states.RUNNING
+    return not is_starting or (isinstance(old, Task) and old.desired_state != new.desired_state)
+
+
 async def run(store: Store, faults: Faults) -> None:
     """Logs transitions until cancelled."""
-    with store.watch(Task, Node) as watch:
+    with store.watch(Task, Node, predicate=None if _log.is_debugging else _is_notable) as watch:
         async for event in watch:
             if isinstance(event, Resync):
                 _log.warning("transitions.missed", index=event.index)

@@ -57,10 +57,10 @@ def write_status(change: StoreChange, old: Task, new: Task) -> None:
 
 def rebuild(change: StoreChange, part: Any, old: StoreObject | None) -> StoreObject:
     """Returns the object that a record describes, apart from what it inherits."""
-    item: Any = copy_of(old or part)
+    item: Any = copy_of(part if old is None else old)
     if old is not None:
         fields = item.DESCRIPTOR.fields_by_number
-        for number in change.cleared_fields:
+        for number in change.cleared_fields[:]:  # a slice is faster to iterate
             item.ClearField(fields[number].name)
         item.MergeFrom(part)
         if not isinstance(item, Task):

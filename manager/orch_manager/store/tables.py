@@ -31,7 +31,8 @@ class Table:
         self.kind = kind
         self.objects: dict[str, Any] = {}
         self._schema = SCHEMA[kind]
-        self._indexes: dict[str, dict[object, dict[str, Any]]] = {name: {} for name in self._schema.indexes}
+        #: The IDs under each key, in order. An update that keeps its keys does not touch them.
+        self._indexes: dict[str, dict[object, dict[str, None]]] = {name: {} for name in self._schema.indexes}
         self._key_functions = tuple(self._schema.indexes.values())
         #: The keys of each object in each index.
         self._keys: dict[str, tuple[Keys, ...]] = {}
@@ -40,21 +41,19 @@ class Table:
     def put(self, item: StoreObject) -> StoreObject | None:
         """Adds or replaces an object, and returns the previous version."""
         item_id = item.id
-        old = self.objects.get(item_id)
+        old: StoreObject | None = self.objects.get(item_id)
         self.objects[item_id] = item
         old_keys = self._keys.get(item_id, self._no_keys)
-        new_keys = self._keys[item_id] = tuple(keys_of(item) for keys_of in self._key_functions)
-        for index, before, now in zip(self._indexes.values(), old_keys, new_keys, strict=True):
-            for key in () if before == now else before:
-                if key not in now:
-                    _drop(index, key, item_id)
-            for key in now:
-                bucket = index.get(key)
-                if bucket is None:
-                    index[key] = {item_id: item}
-                else:
-                    bucket[item_id] = item
-        return cast("StoreObject | None", old)
+        new_keys = tuple([keys_of(item) for keys_of in self._key_functions])
+        if old is None or new_keys != old_keys:
+            self._keys[item_id] = new_keys
+            for index, before, now in zip(self._indexes.values(), old_keys, new_keys, strict=True):
+                for key in before:
+                    if key not in now:
+                        _drop(index, key, item_id)
+                for key in now:
+                    index.setdefault(key, {})[item_id] = None
+        return old
 
     def remove(self, object_id: str) -> StoreObject | None:
         """Removes and returns an object, if it exists."""
@@ -65,8 +64,8 @@ class Table:
                     _drop(index, key, object_id)
         return cast("StoreObject | None", old)
 
-    def under(self, index: str, key: object) -> dict[str, Any]:
-        """Returns the objects with an index key, by ID. The result must not be modified.
+    def under(self, index: str, key: object) -> dict[str, None]:
+        """Returns the IDs of the objects with an index key. The result must not be modified.
 
         Raises:
             UnknownIndex: the kind has no such index.
@@ -78,19 +77,16 @@ class Table:
 
     def find(self, keys: dict[str, object]) -> list[Any]:
         """Returns the objects that match every key."""
-        (first_index, first_key), *others = keys.items()
-        found = self.under(first_index, first_key)
-        if not others:
-            return list(found.values())
-        rest = [self.under(index, key) for index, key in others]
-        smallest = min([found, *rest], key=len)
-        return [item for item_id, item in smallest.items() if item_id in found and all(item_id in ids for ids in rest)]
+        ids, *others = sorted([self.under(index, key) for index, key in keys.items()], key=len)
+        if others:
+            ids = {item_id: None for item_id in ids if all(item_id in other for other in others)}
+        return list(map(self.objects.__getitem__, ids))
 
 
-_NOTHING: dict[str, Any] = {}
+_NOTHING: dict[str, None] = {}
 
 
-def _drop(index: dict[object, dict[str, Any]], key: object, object_id: str) -> None:
+def _drop(index: dict[object, dict[str, None]], key: object, object_id: str) -> None:
     bucket = index[key]
     del bucket[object_id]
     if not bucket:
@@ -110,7 +106,7 @@ class State:
 
     def get(self, kind: type[T], object_id: str) -> T | None:
         """Returns an object by ID, or None."""
-        return cast("T | None", self.tables[kind].objects.get(object_id))
+        return self.tables[kind].objects.get(object_id)
 
     def find(self, kind: type[T], **keys: object) -> list[T]:
         """Returns the objects that match every key."""

@@ -6,7 +6,7 @@ read the state again.
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from types import TracebackType
@@ -88,18 +88,18 @@ class Watch(AsyncIterator[Event | Resync]):
                 events.append(self._queue.popleft())
         return events
 
-    def offer(self, event: Event) -> None:
-        """Queues an event if it matches this watch. Called by the feed."""
-        if event.kind not in self._kinds or (self._predicate is not None and not self._predicate(event)):
+    def offer(self, events: Sequence[Event]) -> None:
+        """Queues the events of one log entry that match this watch. Called by the feed."""
+        matching = [event for event in events if event.kind in self._kinds]
+        if not (matching := list(filter(self._predicate, matching))):
             return
-        if len(self._queue) >= self._queue_events:
-            self.resync(event.index)
-        elif self._queue and isinstance(first := self._queue[0], Resync) and len(self._queue) == 1:
-            # The watcher has not resynchronised yet, so its next read will include this event.
-            self._queue[0] = Resync(max(first.index, event.index))
+        # A watcher that has not resynchronised yet will see these events in its next read.
+        is_behind = len(self._queue) == 1 and isinstance(self._queue[0], Resync)
+        if is_behind or len(self._queue) + len(matching) > self._queue_events:
+            self.resync(matching[-1].index)
         else:
-            self._queue.append(event)
-        self._wake.set()
+            self._queue.extend(matching)
+            self._wake.set()
 
     def resync(self, index: int) -> None:
         """Replaces the queued events with a `Resync`. Called by the feed."""
@@ -173,12 +173,10 @@ class ChangeFeed:
         self.signals.add(signal)
         return signal
 
-    def publish(self, events: Iterable[Event]) -> None:
+    def publish(self, events: Sequence[Event]) -> None:
         """Publishes the events of one log entry."""
-        events = tuple(events)
         for watch in self.watches:
-            for event in events:
-                watch.offer(event)
+            watch.offer(events)
         if self.signals:
             kinds = {event.kind for event in events}
             for signal in self.signals:
