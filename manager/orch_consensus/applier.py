@@ -12,8 +12,6 @@ from orch_consensus.proposals import ProposalTracker
 
 #: How long to apply entries before yielding to the event loop.
 _APPLY_SLICE_S = 0.01
-#: Number of entries applied between clock checks.
-_APPLY_STEP = 64
 
 
 class Applier:
@@ -63,8 +61,7 @@ class Applier:
             return False
         until_s = time.monotonic() + _APPLY_SLICE_S
         while waiting:
-            for _ in range(min(_APPLY_STEP, len(waiting))):
-                self._apply(waiting.popleft())
+            self._apply(waiting.popleft())
             if time.monotonic() > until_s:
                 break
         return True

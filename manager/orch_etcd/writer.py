@@ -38,7 +38,7 @@ class EtcdOptions:
     #: Entries applied between snapshots. The log keeps up to twice as many.
     snapshot_every_entries: int = defaults.SNAPSHOT_INTERVAL_ENTRIES
     #: Entry data applied between snapshots. A small quota lowers it.
-    snapshot_every_bytes: int = 64 * defaults.MIB
+    snapshot_every_bytes: int = defaults.SNAPSHOT_INTERVAL_BYTES
 
 
 class MembershipProposal(Proposal):

@@ -8,6 +8,7 @@ from orch_proto.defaults import (
     MIB,
     RAFT_ELECTION_MS,
     RAFT_HEARTBEAT_MS,
+    SNAPSHOT_INTERVAL_BYTES,
     SNAPSHOT_INTERVAL_ENTRIES,
 )
 
@@ -32,7 +33,7 @@ class EngineOptions:
     #: Entries applied between snapshots. Limits the replay at startup.
     snapshot_every_entries: int = SNAPSHOT_INTERVAL_ENTRIES
     #: Entry data applied between snapshots. Limits the replay when entries are large.
-    snapshot_every_bytes: int = 64 * MIB
+    snapshot_every_bytes: int = SNAPSHOT_INTERVAL_BYTES
     #: Entries kept before a snapshot, so that a slow follower can catch up from the log.
     keep_entries: int = KEEP_ENTRIES
     #: Size of an encrypted snapshot chunk. Limits memory use during reading and writing.

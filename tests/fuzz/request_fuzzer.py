@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import gc
 import io
 import re
 import sys
@@ -26,7 +25,7 @@ from fuzz.extreme_values import Change, changes
 from fuzz.large_stacks import LARGE_STACKS
 from fuzz.request_world import ROLES, World
 from fuzz.stall_meter import MeteredLoop, not_counted
-from orch_manager.__main__ import GC_THRESHOLD
+from orch_manager.server.memory import limit_collections
 from orch_manager.store.schema import API_KINDS, SCHEMA
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import NodeCall
@@ -228,8 +227,7 @@ def main() -> None:
     parser.add_argument("--stall-ms", type=int, default=100, help="the CPU time that counts as a stall")
     parser.add_argument("--every-role", action="store_true", help="instead of two roles for each value")
     loggers.configure(stream=_LOG)
-    gc.freeze()  # as in a manager
-    gc.set_threshold(GC_THRESHOLD)
+    limit_collections()  # as in a manager
     with asyncio.Runner(loop_factory=MeteredLoop) as runner:
         sys.exit(bool(runner.run(fuzz(parser.parse_args()))))
 

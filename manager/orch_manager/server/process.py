@@ -69,6 +69,7 @@ from orch_manager.relay.service import RelayService
 from orch_manager.server.bootstrap import write_initial_objects
 from orch_manager.server.leader_services import LeaderServices
 from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions
+from orch_manager.server.memory import collect_old
 from orch_manager.server.readiness import ProblemFile, StateRequired, wait_for_state
 from orch_manager.state.census import Census
 from orch_manager.store.store import Store
@@ -332,6 +333,7 @@ class Manager:
             asyncio.create_task(self._audit.run(), name="audit"),
             asyncio.create_task(listening.close_revoked(self._certificates.is_revoked_user), name="revoked"),
             asyncio.create_task(self.events.run(), name="events"),
+            asyncio.create_task(collect_old(), name="garbage"),
             asyncio.create_task(self._migration.run(), name="migration"),
             asyncio.create_task(self._migration.keep_erasing(), name="old-states"),
         ]

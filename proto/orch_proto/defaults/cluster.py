@@ -177,6 +177,9 @@ MANAGER_METRICS_PORT: Final = _group.add("metrics of a manager", 9324, "port", "
 BACKUP_BYTES: Final = _group.add("largest backup", 2 * 1024 * MIB, "bytes", "limit", "the state is held in memory")
 
 _group = SettingGroup("Consensus")
+SNAPSHOT_INTERVAL_BYTES: Final = _group.add(
+    "log between snapshots", 16 * MIB, "bytes", "default", "a restart replays the starts of at most 25,000 tasks"
+)
 SNAPSHOT_INTERVAL_ENTRIES: Final = _group.add("entries between snapshots", 10_000, "count", "default", "as in Swarm")
 KEEP_ENTRIES: Final = _group.add(
     "entries kept behind a snapshot", 500, "count", "default", "as in Swarm, for slow followers"

@@ -1,0 +1,39 @@
+"""Keeps the pauses of Python's garbage collector short.
+
+Reference counting frees nearly everything, and collections of the young generations free the cycles that a request
+leaves. A full collection visits every session and task, so it runs only if the process has grown.
+"""
+
+import asyncio
+import gc
+from pathlib import Path
+from typing import Final
+
+#: The net allocations between collections of the youngest generation, and how many of those precede one of the next.
+_YOUNG_THRESHOLDS: Final = (2000, 1)
+_NEVER: Final = 2**31 - 1
+_CHECK_PERIOD_S: Final = 600.0
+#: Old cycles can add this much to the resident memory.
+_GROWTH: Final = 1.25
+
+
+def limit_collections() -> None:
+    """Exempts what exists now, such as modules, from collection, and leaves full collections to `collect_old`."""
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(*_YOUNG_THRESHOLDS, _NEVER)
+
+
+def _resident_pages() -> int:
+    return int(Path("/proc/self/statm").read_text().split()[1])
+
+
+async def collect_old(period_s: float = _CHECK_PERIOD_S) -> None:
+    """Runs a full collection whenever the process has grown by a quarter, until cancelled."""
+    least_pages = _resident_pages()
+    while True:
+        await asyncio.sleep(period_s)
+        if (pages := _resident_pages()) > _GROWTH * least_pages:
+            gc.collect()
+            least_pages = pages = _resident_pages()
+        least_pages = min(least_pages, pages)
