@@ -59,9 +59,7 @@ def find_target(reader: StoreReader, target: str) -> tuple[str, list[Task]]:
     assert isinstance(found, Task)
     if found.id.startswith(target) or target.startswith(f"{found.service_name}."):
         return "", [found]
-    return "", [
-        task for task in reader.find(Task, slot=(found.service_id, found.slot)) if slot_of(task) == slot_of(found)
-    ]
+    return "", reader.find(Task, slot=(found.service_id, slot_of(found)))
 
 
 def find_for_audit(reader: StoreReader, kind: ObjectKind.ValueType, reference: str) -> StoreObject | None:

@@ -34,8 +34,8 @@ def keep_tasks(transaction: Transaction, node_id: str, task_ids: Sequence[str]) 
             continue
         successors = [
             other
-            for other in transaction.find(Task, slot=(task.service_id, task.slot))
-            if slot_of(other) == slot_of(task) and other.id != task.id and _follows(other, task)
+            for other in transaction.find(Task, slot=(task.service_id, slot_of(task)))
+            if other.id != task.id and _follows(other, task)
         ]
         if any(other.node_id not in ("", node_id) or other.status.state > task_states.ASSIGNED for other in successors):
             if any(other.running_since_unix_ms for other in successors):

@@ -137,7 +137,7 @@ class _Rollout:
     def result(self) -> PlacementPlan:
         """Returns the service's plan. Slots behind a stalled batch count as unplaced."""
         self._plan.unplaced = len(self._pending) + len(self._queue)
-        if self._slots.nodes == []:
+        if self._slots.nodes == {}:
             requirements = Requirements.from_task(self._new_task(1))
             self._plan.explanation = explain(
                 Counter(first_rejection(requirements, info)[1] for info in self._nodes.infos.values())

@@ -10,9 +10,16 @@ import ipaddress
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import takewhile
 from typing import Final
 
-from orch_manager.control_loops.allocator.addresses import Address, AllocationError, check_subnet, choose_subnet
+from orch_manager.control_loops.allocator.addresses import (
+    Address,
+    AllocationError,
+    check_subnet,
+    choose_subnet,
+    host_subnet,
+)
 from orch_manager.state import task_states
 from orch_manager.state.faults import tolerate
 from orch_manager.store.tables import StoreReader
@@ -36,14 +43,8 @@ _NOT_PROXIED: Final = (PortProtocol.PORT_PROTOCOL_UDP, PortProtocol.PORT_PROTOCO
 
 def host_addresses(reader: StoreReader) -> list[str]:
     """Returns the node addresses. A subnet that covered one would make that node unreachable."""
-    found = set()
-    for node in reader.all(Node):
-        for text in (node.status.address, node.description.data_path_address):
-            try:
-                found.add(str(ipaddress.ip_address(text)))
-            except ValueError:
-                continue
-    return sorted(found)
+    texts = {text for node in reader.all(Node) for text in (node.status.address, node.description.data_path_address)}
+    return sorted({str(subnet.network_address) for subnet in map(host_subnet, texts) if subnet})
 
 
 def pools_of(cluster: Cluster, version: int) -> tuple[list[str], int]:
@@ -197,8 +198,8 @@ def check_node_support(reader: StoreReader, networks: Sequence[NetworkSpec], wha
     nodes = reader.all(Node)
     if not needs or not nodes:
         return
-    missing = [features.missing_feature_reason(needs, node.description.features) for node in nodes]
-    if all(missing):
+    missing = list(takewhile(bool, (features.missing_feature_reason(needs, n.description.features) for n in nodes)))
+    if len(missing) == len(nodes):
         reasons = "; ".join(f"{reason} on {counted(count, 'node')}" for reason, count in Counter(missing).items())
         advice = "orch node inspect NODE lists a node's features; nothing was changed"
         raise AllocationError(f"no node supports {what} ({reasons})", advice)

@@ -24,9 +24,7 @@ class OrphanMarker:
         self._due_ms.clear()
         self._lost.clear()
         replay(self.observe, reader.all(Node))
-        self._lost = {
-            task.node_id for task in reader.all(Task) if task.node_id and reader.get(Node, task.node_id) is None
-        }
+        self._lost = {task.node_id for task in reader.all(Task)} - {"", *(node.id for node in reader.all(Node))}
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Tracks nodes that go down or are removed."""

@@ -5,6 +5,9 @@ See SwarmKit: manager/orchestrator/taskreaper/task_reaper.go.
 
 from __future__ import annotations
 
+from itertools import islice
+from typing import Final
+
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, replay
 from orch_manager.store.schema import Kind, StoreObject
@@ -14,14 +17,17 @@ from orch_model.services.modes import Slot, slot_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Node, Service, Task
 
+#: The most tasks, and the most slots, that a step looks at.
+_VISITS_PER_STEP: Final = 200
+
 
 class TaskReaper:
     """The control loop that deletes old tasks."""
 
     def __init__(self) -> None:
         self._candidates: dict[str, None] = {}
-        self._slots: dict[tuple[str, int], None] = {}
-        self._removing: set[str] = set()
+        self._slots: dict[tuple[str, Slot], None] = {}
+        self._nodes: dict[str, None] = {}
         #: When to delete each removed task whose node is down.
         self._due_ms: dict[str, int] = {}
 
@@ -35,48 +41,47 @@ class TaskReaper:
         if isinstance(new, Task):
             if task_states.should_run(new):
                 if old is None:
-                    self._slots[(new.service_id, new.slot)] = None
-                return
-            if new.desired_state == task_states.REMOVE:
-                self._removing.add(new.id)
-            if task_states.is_stopped(new) or new.desired_state == task_states.REMOVE:
+                    self._slots[new.service_id, slot_of(new)] = None
+            elif task_states.is_stopped(new) or new.desired_state == task_states.REMOVE:
                 self._candidates[new.id] = None
         elif isinstance(old, Task):
             self._candidates.pop(object_id, None)
-            self._removing.discard(object_id)
             self._due_ms.pop(object_id, None)
         elif kind is Node:
-            # A node that is down or removed no longer delays the removal of its tasks.
-            self._candidates.update(dict.fromkeys(self._removing))
+            self._nodes[object_id] = None  # if it is down or removed, it no longer delays the removal of its tasks
 
     def has_work(self) -> bool:
-        """Returns whether any task or slot is queued."""
-        return bool(self._candidates or self._slots)
+        """Returns whether any task, slot or node is queued."""
+        return bool(self._candidates or self._slots or self._nodes)
 
     def step(self, transaction: Transaction) -> int | None:
         """Deletes queued tasks and trims queued slots."""
         now_ms = transaction.now_unix_ms
         self._candidates.update({task_id: None for task_id, at_ms in self._due_ms.items() if at_ms <= now_ms})
-        for task_id in list(self._candidates):
+        on_nodes = (task for node_id in self._nodes for task in transaction.find(Task, node_id=node_id))
+        self._candidates.update({task.id: None for task in on_nodes if task.desired_state == task_states.REMOVE})
+        self._nodes.clear()
+        for task_id in list(islice(self._candidates, _VISITS_PER_STEP)):
             if not transaction.can_stage(Task, task_id):
                 return None
             del self._candidates[task_id]
             task = transaction.get(Task, task_id)
             if task is not None and not task_states.should_run(task):
                 attempt(task, self._reap, transaction, task)
-        for slot in list(self._slots):
-            if not transaction.has_room(16):
-                return None
+        for slot in list(islice(self._slots, _VISITS_PER_STEP)):
+            tasks = transaction.find(Task, slot=slot)
+            if len(tasks) > 1 and (service := transaction.get(Service, slot[0])) is not None:
+                if not transaction.has_room(16):
+                    return None
+                attempt(service, _trim, transaction, service, tasks)
             del self._slots[slot]
-            if (service := transaction.get(Service, slot[0])) is not None:
-                attempt(service, _trim, transaction, slot)
         return min((at_ms for at_ms in self._due_ms.values() if at_ms > now_ms), default=None)
 
     def _reap(self, transaction: Transaction, task: Task) -> None:
         if self._is_deletable(transaction, task):
             transaction.stage_delete(Task, task.id)
         elif task_states.is_terminal(task):
-            self._slots[(task.service_id, task.slot)] = None
+            self._slots[task.service_id, slot_of(task)] = None
 
     def _is_deletable(self, transaction: Transaction, task: Task) -> bool:
         """Returns whether a task can be deleted: there is nothing to stop, and it is not needed as history."""
@@ -95,32 +100,20 @@ class TaskReaper:
         return self._due_ms.setdefault(task.id, now_ms + defaults.UNREACHABLE_TASK_REMOVAL_MS) <= now_ms
 
 
-def _trim(transaction: Transaction, slot: tuple[str, int]) -> None:
-    """Deletes a slot's oldest finished tasks beyond the history limit. Slot 0 is trimmed per node."""
+def _trim(transaction: Transaction, service: Service, tasks: list[Task]) -> None:
+    """Deletes the oldest finished tasks of a slot beyond the history limit."""
     cluster = next(iter(transaction.all(Cluster)), None)
     limit = task_states.history_limit(cluster, defaults.TASK_HISTORY)
-    if limit < 0:
+    ended = [task for task in tasks if not task_states.should_run(task) and task_states.is_stopped(task)]
+    if limit < 0 or not ended:
         return
-    service = transaction.get(Service, slot[0])
-    if service is not None:
-        # The restart policy counts attempts in the history.
-        limit = max(
-            limit,
-            min(int(service.spec.task.restart.max_attempts) + 1, 100) if service.spec.task.restart.max_attempts else 0,
-        )
-    by_slot: dict[Slot, list[Task]] = {}
-    live = set()
-    for task in transaction.find(Task, slot=slot):
-        if task_states.should_run(task):
-            live.add(slot_of(task))
-        elif task_states.is_stopped(task):
-            by_slot.setdefault(slot_of(task), []).append(task)
-    for place, ended in by_slot.items():
-        ended.sort(key=lambda task: (task.meta.created_at_unix_ms or transaction.now_unix_ms, task.id))
-        # A job's completion may be reported after the task was replaced. It must outlive the replacement.
-        ended.sort(key=lambda task: (task.job_iteration, task_states.is_completed_job(task)))
-        # The last task records that the slot is done. Without it, the slot would run again.
-        retained = limit if place in live and not task_states.is_completed_job(ended[-1]) else max(limit, 1)
-        for task in ended[: max(0, len(ended) - retained)]:
-            if transaction.can_stage(Task, task.id):
-                transaction.stage_delete(Task, task.id)
+    if attempts := service.spec.task.restart.max_attempts:
+        limit = max(limit, min(attempts + 1, 100))  # the restart policy counts attempts in the history
+    ended.sort(key=lambda task: (task.meta.created_at_unix_ms or transaction.now_unix_ms, task.id))
+    # A job's completion may be reported after the task was replaced. It must outlive the replacement.
+    ended.sort(key=lambda task: (task.job_iteration, task_states.is_completed_job(task)))
+    # The last task records that the slot is done. Without it, the slot would run again.
+    goes_on = any(map(task_states.should_run, tasks)) and not task_states.is_completed_job(ended[-1])
+    for task in ended[: max(0, len(ended) - (limit if goes_on else max(limit, 1)))]:
+        if transaction.can_stage(Task, task.id):
+            transaction.stage_delete(Task, task.id)

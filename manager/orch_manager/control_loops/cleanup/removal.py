@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import cache, partial
-from typing import Any
+from itertools import filterfalse
 
 from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
 from orch_manager.state import task_states
@@ -24,60 +25,59 @@ class RemovalLoop:
 
     def __init__(self) -> None:
         self._dirty = False
-        #: Whether a replaced or pruned secret or config is still in use.
-        self._superseded = False
-        #: Whether a network marked for removal still has tasks.
-        self._emptying = False
+        #: The IDs of the services that may be ready for deletion.
+        self._services: dict[str, None] = {}
+        #: For each marked object that the last scan has kept, the ID of one service or task that still needs it.
+        self._holders: set[str] = set()
         #: The IDs of removed nodes whose copies of volumes may still be on record.
         self._removed_nodes: set[str] = set()
 
     def reset(self, reader: StoreReader) -> None:
         """Schedules a full scan, in case a removal was interrupted."""
         self._dirty = True
-        self._superseded = True
+        self._services = {service.id: None for service in reader.all(Service) if service.pending_delete}
         self._removed_nodes = {copy.node_id for copy in reader.all(VolumeCopy)} - {node.id for node in reader.all(Node)}
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Schedules a scan when an object is deleted or marked for removal."""
-        if isinstance(new, Stack) and isinstance(old, Stack) and new.current.number != old.current.number:
-            self._superseded = self._dirty = True  # a version may have left the history
-        elif isinstance(new, (Service, Stack, Network)):
-            self._dirty = self._dirty or new.pending_delete
-        elif new is None and kind in (Task, Service):
-            self._dirty = True
+        """Schedules a scan when an object is marked for removal, or when what has kept one changes."""
+        self._dirty |= object_id in self._holders
+        if isinstance(old, Task) and new is None:
+            self._services[old.service_id] = None
+        elif isinstance(new, Service) and new.pending_delete:
+            self._services[object_id] = None
+        elif isinstance(new, Stack):  # a version may have left the history
+            self._dirty |= new.pending_delete or (isinstance(old, Stack) and new.current.number != old.current.number)
+        elif isinstance(new, Network):
+            self._dirty |= new.pending_delete or new.spec.ingress
+        elif isinstance(new, (Secret, Config)):
+            self._dirty |= is_obsolete(new)
         elif new is None and kind is Node:
             self._removed_nodes.add(object_id)
-            self._dirty = True
-        elif isinstance(new, (Secret, Config)) and is_obsolete(new):
-            self._superseded = self._dirty = True
-        waits = self._superseded or self._emptying
-        if waits and (isinstance(new, Service) or (isinstance(new, Task) and task_states.is_terminal(new))):
-            self._dirty = True
 
     def has_work(self) -> bool:
-        """Returns whether a scan is due."""
-        return self._dirty
+        """Returns whether anything may be ready for deletion."""
+        return bool(self._dirty or self._services or self._removed_nodes)
 
     def step(self, transaction: Transaction) -> int | None:
         """Deletes the marked objects that are no longer in use."""
-        if not self._dirty:
-            return None
-        self._dirty = False
-        for service in transaction.all(Service):
-            if service.pending_delete and not transaction.find(Task, service_id=service.id):
-                if not _leave_copies(transaction, service) or not transaction.can_stage(Service, service.id):
-                    self._dirty = True
+        for service_id in list(self._services):
+            service = transaction.get(Service, service_id)
+            if service is not None and service.pending_delete and not transaction.find(Task, service_id=service_id):
+                if not _leave_copies(transaction, service) or not transaction.can_stage(Service, service_id):
                     return None
-                attempt(service, transaction.stage_delete, Service, service.id)
+                attempt(service, transaction.stage_delete, Service, service_id)
+            del self._services[service_id]
         self._drop_copies(transaction)
-        if self._superseded:
-            self._drop_superseded(transaction)
-        self._drop_networks(transaction)
+        if not self._dirty or not transaction.has_room():
+            return None
+        self._dirty, self._holders = False, set()
+        self._drop_unused(transaction)
         self._drop_ingress(transaction)
         for stack in transaction.all(Stack):
             if not stack.pending_delete:
                 continue
             if services := transaction.find(Service, stack_id=stack.id):
+                self._holders.add(services[-1].id)
                 attempt(stack, self._mark_services, transaction, services)
             else:
                 attempt(stack, self._remove_rest, transaction, stack)
@@ -100,75 +100,49 @@ class RemovalLoop:
         for node_id in self._removed_nodes:
             for copy in transaction.find(VolumeCopy, node_id=node_id):
                 if not transaction.has_room():
-                    self._dirty = True
                     return
                 transaction.stage_delete(VolumeCopy, copy.id)
         self._removed_nodes.clear()
 
-    def _drop_networks(self, transaction: Transaction) -> None:
-        """Deletes marked networks that no service or task uses."""
-        marked = [network for network in transaction.all(Network) if network.pending_delete]
-        self._emptying = False
-        if not marked:
-            return
-        users = _ids_in_use(transaction)
-        for network in marked:
-            if network.id in users:
-                self._emptying = True
-            elif transaction.can_stage(Network, network.id):
-                attempt(network, transaction.stage_delete, Network, network.id)
-            else:
-                self._dirty = True
-
-    def _drop_ingress(self, transaction: Transaction) -> None:
-        """Releases the subnet of the ingress network once no service or task uses it."""
-        network = find_ingress(transaction)
-        if (
-            network is None
-            or any(uses_ingress(service.spec.task) for service in transaction.all(Service))
-            or any(uses_ingress(task.spec) and not task_states.is_terminal(task) for task in transaction.all(Task))
-        ):
-            return
-        if transaction.can_stage(Network, network.id):
-            transaction.stage_delete(Network, network.id)
+    def _delete_unless_held(self, transaction: Transaction, item: StoreObject, holder_id: str | None) -> None:
+        if holder_id:
+            self._holders.add(holder_id)
+        elif transaction.can_stage(type(item), item.id):
+            attempt(item, transaction.stage_delete, type(item), item.id)
         else:
             self._dirty = True
 
-    def _drop_superseded(self, transaction: Transaction) -> None:
-        """Deletes replaced or pruned secrets and configs once unused, except those kept for a rollback."""
+    def _drop_unused(self, transaction: Transaction) -> None:
+        """Deletes marked networks, and replaced or pruned secrets and configs, unless they are used or kept."""
         in_history = cache(partial(_ids_in_history, transaction))
-        left = False
-        for kind in (Secret, Config):
-            items: list[Any] = transaction.all(kind)
-            obsolete = filter(is_obsolete, items)
-            old = [item for item in obsolete if _was_removed(item) or item.id not in in_history(item.stack_id)]
-            if not old:
-                continue
-            users = _ids_in_use(transaction)
-            previous = set().union(*(used_ids(service.previous_spec) for service in transaction.all(Service)))
-            for item in old:
-                for_rollback = item.id in previous and not _was_removed(item)
-                if item.id in users or for_rollback:
-                    left = True
-                elif not transaction.can_stage(kind, item.id):
-                    left = self._dirty = True
-                else:
-                    transaction.stage_delete(kind, item.id)
-        self._superseded = left
+        contents: list[Secret | Config] = [*transaction.all(Secret), *transaction.all(Config)]
+        obsolete = filter(is_obsolete, contents)
+        old = [item for item in obsolete if _was_removed(item) or item.id not in in_history(item.stack_id)]
+        marked: list[StoreObject] = [*old, *(item for item in transaction.all(Network) if item.pending_delete)]
+        for_rollback = {item.id for item in old if not _was_removed(item)}
+        users = _users(transaction, {item.id for item in marked}, for_rollback) if marked else {}
+        for item in marked:
+            self._delete_unless_held(transaction, item, users.get(item.id))
+
+    def _drop_ingress(self, transaction: Transaction) -> None:
+        """Releases the subnet of the ingress network once no service or task uses it."""
+        if (network := find_ingress(transaction)) is not None:
+            user_id = next((item.id for item in transaction.all(Service) if uses_ingress(item.spec.task)), None)
+            tasks = () if user_id else _unfinished(transaction)
+            user_id = next((task.id for task in tasks if uses_ingress(task.spec)), user_id)
+            self._delete_unless_held(transaction, network, user_id)
 
     def _remove_rest(self, transaction: Transaction, stack: Stack) -> None:
         """Deletes a stack with its networks, secrets and configs. Volumes are kept because they hold user data."""
-        users = _networks_in_use(transaction)
+        users = {item.target: service.id for service in transaction.all(Service) for item in service.spec.task.networks}
         retained = False
         for kind in (Network, Secret, Config):
             for item in transaction.find(kind, stack_id=stack.id):
                 if not transaction.has_room():
                     self._dirty = True
                     return
-                if item.id in users:
-                    retained = True
-                    continue
-                transaction.stage_delete(kind, item.id)
+                retained |= item.id in users
+                self._delete_unless_held(transaction, item, users.get(item.id))
         for volume in transaction.find(Volume, stack_id=stack.id):
             if not transaction.has_room():
                 self._dirty = True
@@ -201,16 +175,21 @@ def _ids_in_history(transaction: Transaction, stack_id: str) -> set[str]:
     return set().union(*map(needed_ids, (stack.current, *stack.history))) if stack else set()
 
 
-def _ids_in_use(transaction: Transaction) -> set[str]:
-    """Returns the IDs of the networks, secrets and configs that tasks, services or possible rollbacks need."""
-    services = transaction.all(Service)
-    tasks = [task for task in transaction.all(Task) if not task_states.is_terminal(task)]
-    specs = [(service, service.spec) for service in services]
-    specs += [(each, each.previous_spec) for each in services if each.update_status.state in UNFINISHED]
-    used = [tolerate(service, used_ids, spec) or () for service, spec in specs]
-    used += [tolerate(task, referenced_ids, task.spec) or () for task in tasks]
-    return set().union(*used, *map(task_states.networks_of, tasks))
+def _unfinished(transaction: Transaction) -> Iterator[Task]:
+    """Yields the tasks that have not ended. The newest come first, because an update reaches them last."""
+    return filterfalse(task_states.is_terminal, reversed(transaction.all(Task)))
 
 
-def _networks_in_use(transaction: Transaction) -> set[str]:
-    return {attachment.target for service in transaction.all(Service) for attachment in service.spec.task.networks}
+def _users(transaction: Transaction, wanted: set[str], for_rollback: set[str]) -> dict[str, str]:
+    """Returns the ID of a service or task that needs each of these networks, secrets and configs, if there is one."""
+    users: dict[str, str] = {}
+    for service in transaction.all(Service):
+        previous = tolerate(service, used_ids, service.previous_spec) or set()
+        needed = previous if service.update_status.state in UNFINISHED else previous & for_rollback
+        users |= dict.fromkeys(wanted & needed.union(tolerate(service, used_ids, service.spec) or ()), service.id)
+    for task in _unfinished(transaction):
+        if len(users) == len(wanted):
+            break
+        needed = task_states.networks_of(task).union(tolerate(task, referenced_ids, task.spec) or ())
+        users |= {key: task.id for key in wanted & needed if key not in users}
+    return users

@@ -63,10 +63,12 @@ class TimestampCorrector:
         self._done = 0
         self._correct: Callable[[int], int] = int
 
-    def reset(self, reader: StoreReader) -> None:  # noqa: ARG002 - every loop has the same methods
+    def reset(self, reader: StoreReader) -> None:
         """Restarts any correction in progress, as its last writes may be lost, and checks for future timestamps."""
         self._done = 0
-        self._check_future = True
+        latest_ms = self._clock.unix_ms() + defaults.CLOCK_TOLERANCE_MS
+        getters = {kind: attrgetter("meta.updated_at_unix_ms", *paths) for kind, paths in _FIELDS.items()}
+        self._check_future = any(max(getters[type(item)](item)) > latest_ms for item in _objects(reader))
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Notes writes that overlap a clock step."""
@@ -130,8 +132,8 @@ class TimestampCorrector:
             transaction.stage(edited)
 
 
-def _objects(transaction: Transaction) -> Iterable[StoreObject]:
-    return (*transaction.all(Node), *transaction.all(Service), *transaction.all(Task))
+def _objects(reader: StoreReader) -> Iterable[StoreObject]:
+    return (*reader.all(Node), *reader.all(Service), *reader.all(Task))
 
 
 def _timestamps(item: StoreObject) -> dict[str, int]:

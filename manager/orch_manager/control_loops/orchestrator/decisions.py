@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -84,3 +85,9 @@ class ServiceContext:
     leader_since_ms: int = 0
     #: If set, changing the memory limit requires new tasks, because the scheduler enforces the quota.
     has_memory_quota: bool = False
+    #: The slots that need no decision, and that `tasks` and a global service's `nodes` leave out (see `focus`).
+    resting: set[Slot] = field(default_factory=set)
+    #: How many of them have a task of the current version that is known to work.
+    resting_done: int = 0
+    #: How many empty slots to fill at most. The next round fills more.
+    most_created: int = sys.maxsize

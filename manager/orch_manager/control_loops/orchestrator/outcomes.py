@@ -10,8 +10,8 @@ from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_job, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.slots import has_finished_its_work
 from orch_proto import objects_pb2 as objects
-from orch_proto.objects_pb2 import ReleaseOutcome
-from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY
+from orch_proto.objects_pb2 import ReleaseOutcome, Task
+from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, UpdateConfig
 
 
 def decide(context: ServiceContext, decisions: Decisions) -> ReleaseOutcome.ValueType:
@@ -34,6 +34,16 @@ def decide(context: ServiceContext, decisions: Decisions) -> ReleaseOutcome.Valu
     return service.outcome if was_good else objects.RELEASE_OUTCOME_IN_PROGRESS
 
 
+def has_lasted(task: Task, config: UpdateConfig, now_ms: int) -> bool:
+    """Returns whether a task runs, and is healthy or has outlived the monitoring period."""
+    is_proven = task.status.health.state == HEALTH_STATE_HEALTHY
+    return _is_up(task) and (is_proven or now_ms >= task.running_since_unix_ms + monitor_ms(config))
+
+
+def _is_up(task: Task) -> bool:
+    return task.status.state == task_states.RUNNING and not task_states.awaits_limits(task)
+
+
 def _job_results(context: ServiceContext) -> tuple[int, bool]:
     """Returns the number of completions, and whether an attempt has failed for good or repeatedly."""
     run = current_run(context.service, context.tasks).values()
@@ -47,7 +57,7 @@ def _task_results(context: ServiceContext, decisions: Decisions) -> tuple[int, b
     deadline_ms = progress_deadline_ms(config)
     placement, period_ms = service.spec.task.placement, monitor_ms(config)
     good: set[Slot] = set()
-    has_failed = False
+    has_failed, monitored_ms = False, []
     for task in context.tasks:
         if task.spec_version != service.spec_version or task.spec.placement != placement:
             continue
@@ -56,13 +66,17 @@ def _task_results(context: ServiceContext, decisions: Decisions) -> tuple[int, b
         elif task_states.has_failed(task):
             has_failed = True
         elif task_states.should_run(task) and not task_states.is_terminal(task):
-            is_up = task.status.state == task_states.RUNNING and not task_states.awaits_limits(task)
-            created_ms = task.meta.created_at_unix_ms or context.now_ms
-            due_ms = task.running_since_unix_ms + period_ms if is_up else created_ms + deadline_ms
-            if is_up and (context.now_ms >= due_ms or task.status.health.state == HEALTH_STATE_HEALTHY):
+            if has_lasted(task, config, context.now_ms):
                 good.add(slot_of(task))
-            elif context.now_ms >= due_ms or task.restart_count > 1:
-                has_failed = True
-            if context.now_ms < due_ms:
+                continue
+            has_failed |= task.restart_count > 1
+            if _is_up(task):
+                monitored_ms.append(task.running_since_unix_ms + period_ms)
+            elif context.now_ms < (due_ms := (task.meta.created_at_unix_ms or context.now_ms) + deadline_ms):
                 decisions.wake_at(due_ms)
-    return len(good), has_failed
+            else:
+                has_failed = True
+    if monitored_ms:
+        # After an update, the first task that lasts can decide the outcome. Otherwise it takes all of them.
+        decisions.wake_at((min if service.update_status.state else max)(monitored_ms))
+    return len(good) + context.resting_done, has_failed

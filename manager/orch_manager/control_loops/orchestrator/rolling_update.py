@@ -84,7 +84,8 @@ def _failed_in_update(task: Task, config: UpdateConfig, service: Service) -> boo
     return not up_ms or task.status.timestamp_unix_ms - up_ms <= max(monitor_ms(config), config.delay_ms)
 
 
-def _up_since_ms(task: Task) -> int:
+def up_since_ms(task: Task) -> int:
+    """Returns the time from which the delay after a running task counts."""
     return max(task.status.timestamp_unix_ms, task.status.container.started_at_unix_ms)
 
 
@@ -95,7 +96,7 @@ def _delay_end_ms(slots: Slots, config: UpdateConfig, failures: list[Task]) -> i
     if not first.restart_count:
         return end_ms
     # A crash loop has pushed the first failure out of the history, so every restart would postpone `end_ms`.
-    started = sum(not all(map(slots.is_outdated, tasks)) for tasks in slots.all.values())
+    started = slots.context.resting_done + sum(not all(map(slots.is_outdated, tasks)) for tasks in slots.all.values())
     return min(end_ms, slots.context.service.update_status.started_at_unix_ms + started * config.delay_ms)
 
 
@@ -150,7 +151,7 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
                 progress.failed.append(slot)
                 progress.settled.append(slot)
         elif running:
-            up_ms = max(_up_since_ms(task) for task in running)
+            up_ms = max(up_since_ms(task) for task in running)
             last_up = max(last_up, up_ms)
             created_by_update = any(task.meta.created_at_unix_ms >= started_ms for task in running)
             if created_by_update and context.now_ms < up_ms + config.delay_ms:

@@ -16,9 +16,10 @@ The rules follow SwarmKit (manager/orchestrator/replicated, /global, /restart, /
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import cached_property
+from itertools import count, filterfalse, islice
 
 from orch_manager.control_loops.orchestrator import handover, stable_version
 from orch_manager.control_loops.orchestrator.decisions import (
@@ -49,8 +50,11 @@ class Slots:
         #: The version that tasks should run: the latest, or the previous one while dependencies are not ready.
         self.spec, self.version = effective_version(context.service)
         #: The eligible nodes of a global service, or None for other modes.
-        self.nodes = eligible_nodes(context.service, context.nodes) if is_global(context.service) else None
-        self.desired_count = desired_replicas(context.service) if self.nodes is None else len(self.nodes)
+        self.nodes: dict[str, None] | None = None
+        self.desired_count = desired_replicas(context.service)
+        if is_global(context.service):
+            self.nodes = dict.fromkeys(eligible_nodes(context.service, context.nodes))
+            self.desired_count = len(self.nodes) + len(context.resting)
         self.all: dict[Slot, list[Task]] = {}
         self.live: dict[Slot, list[Task]] = {}
         for task in context.tasks:
@@ -169,14 +173,13 @@ def desired_replicas(service: Service) -> int:
 
 def eligible_nodes(service: Service, nodes: Mapping[str, Node]) -> list[str]:
     """Returns the IDs of the nodes that accept tasks and satisfy a global service's constraints."""
-    if service.pending_delete:
-        return []
+    return [] if service.pending_delete else sorted(node.id for node in nodes.values() if is_eligible(service, node))
+
+
+def is_eligible(service: Service, node: Node) -> bool:
+    """Returns whether a node accepts tasks and satisfies a service's constraints."""
     constraints = tuple(service.spec.task.placement.constraints)
-    return sorted(
-        node.id
-        for node in nodes.values()
-        if not task_states.unschedulable_reason(node) and not first_violated(constraints, node)
-    )
+    return not task_states.unschedulable_reason(node) and not first_violated(constraints, node)
 
 
 def target_nodes(context: ServiceContext) -> set[str]:
@@ -281,7 +284,8 @@ def _replace_exited(slots: Slots, decisions: Decisions) -> set[str]:
         remaining = [task for task in live if task.id not in shut_down and not slots.is_replaceable(task)]
         last = max(leaving, key=lambda pair: (not slots.is_outdated(pair[0]), pair[0].meta.created_at_unix_ms))
         # Global tasks do not move. `_match_nodes` creates a new one when the node is eligible again.
-        surplus = len(slots.live) > slots.desired_count if slots.nodes is None else slot not in slots.nodes
+        is_crowded = len(slots.live) + len(context.resting) > slots.desired_count
+        surplus = is_crowded if slots.nodes is None else slot not in slots.nodes
         create, reason = (None, "") if remaining or surplus else _replacement(slots, slot, *last)
         for task, problem in leaving:
             decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, problem or reason or "ended"))
@@ -401,7 +405,7 @@ def start_ready_tasks(slots: Slots, decisions: Decisions, shut_down: set[str]) -
 # ---- the number of slots -----------------------------------------------------------------------------
 
 
-def _match_nodes(slots: Slots, nodes: Sequence[str], decisions: Decisions) -> None:
+def _match_nodes(slots: Slots, nodes: Iterable[str], decisions: Decisions) -> None:
     """Creates missing tasks on eligible nodes, and stops tasks on nodes that no longer qualify."""
     replaced = {action.slot for action in decisions.actions if isinstance(action, Create)}
     for node_id in () if slots.context.service.waits_for else nodes:
@@ -418,18 +422,16 @@ def _match_count(slots: Slots, decisions: Decisions) -> None:
     desired = slots.desired_count
     replaced = {action.slot for action in decisions.actions if isinstance(action, Create)}
     # A slot whose task has exited and will not be restarted still counts as occupied.
-    occupied: set[Slot] = set(slots.live) | replaced | {slot for slot in slots.all if slots.is_exhausted(slot)}
+    occupied = {*slots.live, *replaced, *filter(slots.is_exhausted, slots.all), *slots.context.resting}
     if len(occupied) > desired:
         _remove_slots(slots, decisions, occupied, len(occupied) - desired)
         return
     if slots.context.service.waits_for:
         return
-    slot = 1
-    for _ in range(desired - len(occupied)):
-        while slot in occupied:
-            slot += 1
-        occupied.add(slot)
-        decisions.actions.append(Create(slot, "created"))
+    free = islice(
+        filterfalse(occupied.__contains__, count(1)), min(desired - len(occupied), slots.context.most_created)
+    )
+    decisions.actions += [Create(slot, "created") for slot in free]
 
 
 def _remove_slots(slots: Slots, decisions: Decisions, occupied: set[Slot], surplus: int) -> None:
@@ -455,13 +457,12 @@ def _remove_slots(slots: Slots, decisions: Decisions, occupied: set[Slot], surpl
     first_to_go = sorted(occupied, reverse=True) if stays_with_volumes(slots.spec.task) else stopped
     removed.update(first_to_go[:surplus])
     outdated = {slot for slot, live in slots.live.items() if all(map(slots.is_outdated, live))}
-    while len(removed) < surplus:
-        crowded = max(
-            (slot for slot in occupied if slot not in removed and slot not in canaries),
-            key=lambda slot: (slot in outdated, per_node[best[slot].node_id], slot),
-        )
-        per_node[best[crowded].node_id] -= 1
-        removed.add(crowded)
+    ranks = []
+    others = occupied - removed - canaries if len(removed) < surplus else ()
+    for is_outdated, slot in sorted(((slot in outdated, slot) for slot in others), reverse=True):
+        ranks.append((is_outdated, per_node[best[slot].node_id], slot))
+        per_node[best[slot].node_id] -= 1  # as crowded as the node is once this slot has gone
+    removed.update(slot for *_, slot in sorted(ranks, reverse=True)[: surplus - len(removed)])
     decisions.actions = [
         action
         for action in decisions.actions

@@ -122,7 +122,8 @@ class Affinities:
 
     @cached_property
     def _copies(self) -> list[VolumeCopy]:
-        return [copy for volume in self._volumes for copy in self._nodes.volumes.copies(volume).values()]
+        """The copies that are held or not current. A global service can have a current one on every node."""
+        return [copy for volume in self._volumes for copy in self._nodes.volumes.unusual.get(volume, {}).values()]
 
     @cached_property
     def held(self) -> dict[str, str]:
@@ -234,7 +235,7 @@ class Affinities:
         """Returns a node's name for a command. If two nodes have one name, only the ID works."""
         infos = self._nodes.infos
         name = infos[node_id].node.description.hostname if node_id in infos else ""
-        return name if name and sum(item.node.description.hostname == name for item in infos.values()) == 1 else node_id
+        return name if name and self._nodes.hostnames[name] == 1 else node_id
 
     def _conflict(self, affinity: Affinity) -> str:
         places = ", ".join(f"{volume} on {self._name(min(nodes))}" for volume, nodes in affinity.needs)

@@ -212,6 +212,12 @@ def refusal(name: str, reason: str, node_ids: Sequence[str], volume: str = "") -
     return Refusal(filter=name, reason=reason, node_ids=first, node_count=len(node_ids), volume=volume)
 
 
+def depends_only_on_nodes(refusals: Sequence[Refusal]) -> bool:
+    """Returns whether these are all the reasons against an unplaced task, and other tasks have no part in them."""
+    lasting = {name for name, _ in FILTERS} - {name for name, _ in _CHANGED_BY_PLACING}
+    return 0 < len(refusals) < defaults.TASK_REFUSALS and all(each.filter in lasting for each in refusals)
+
+
 def explain(reasons: Counter[str]) -> str:
     """Formats the status of an unplaced task, such as "no suitable node (insufficient memory on 1 node)"."""
     if not reasons:

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import islice
 
+from orch_manager.control_loops.scheduler.filters import depends_only_on_nodes
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, place
-from orch_manager.control_loops.scheduler.quotas import within_quotas
+from orch_manager.control_loops.scheduler.quotas import QuotaLedger
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, replay
 from orch_manager.state.objects import cluster_rules
 from orch_manager.state.volume_copies import expected_volumes
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
-from orch_manager.store.transaction import Transaction
+from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
 from orch_model.services.constraints import first_violated
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Node, Service, Task, VolumeCopy
@@ -35,20 +37,23 @@ class Scheduler:
     def __init__(self, on_round: Callable[[float, Counter[str]], None] = _ignore) -> None:
         self._on_round = on_round
         self._nodes = NodeSet()
+        self._quotas = QuotaLedger()
         self._pending: dict[str, None] = {}
         self._unplaced: dict[str, None] = {}
+        #: The unplaced tasks that may get a node when another task ends.
+        self._crowded_out: dict[str, None] = {}
         self._now_ms = 0
 
     def reset(self, reader: StoreReader) -> None:
         """Rebuilds the resource usage of every node."""
-        self._nodes = NodeSet(cluster_rules(reader))
-        self._pending.clear()
-        self._unplaced.clear()
+        self._nodes, self._quotas = NodeSet(cluster_rules(reader)), QuotaLedger()
+        self._pending, self._unplaced, self._crowded_out = {}, {}, {}
         replay(self.observe, [*reader.all(Node), *reader.all(VolumeCopy), *reader.all(Service), *reader.all(Task)])
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Updates resource usage, and retries unplaced tasks when capacity may have become available."""
-        if isinstance(new, Task) or isinstance(old, Task):
+        self._quotas.observe(kind, object_id)
+        if kind is Task:
             self._observe_task(object_id, old, new if isinstance(new, Task) else None)
         elif isinstance(new, Cluster):
             self._nodes.set_cluster_rules(new.spec.policy)
@@ -61,8 +66,8 @@ class Scheduler:
             self._retry()  # tasks may have waited for its volumes
         elif kind is Service:
             self._nodes.volumes.put_service(object_id, new if isinstance(new, Service) else None)
-            for info in self._nodes.infos.values() if new is None else ():
-                info.forget_failures(object_id)
+            if new is None:
+                self._nodes.forget_failures(object_id)
         elif isinstance(new, VolumeCopy):
             self._nodes.volumes.put_copy(new)
             self._retry()
@@ -81,18 +86,19 @@ class Scheduler:
             return
         self._pending.pop(task_id, None)
         self._unplaced.pop(task_id, None)
+        self._crowded_out.pop(task_id, None)
         freed = (
             isinstance(old, Task)
             and old.node_id
             and (task is None or task_states.is_terminal(task) or not task_states.should_run(task))
         )
         if freed:
-            self._retry()
+            self._retry(self._crowded_out)
 
-    def _retry(self) -> None:
-        if self._unplaced:
-            self._pending.update(self._unplaced)
-            self._unplaced.clear()
+    def _retry(self, task_ids: Iterable[str] | None = None) -> None:
+        for task_id in list(self._unplaced if task_ids is None else task_ids):
+            self._pending[task_id] = self._unplaced.pop(task_id)
+            self._crowded_out.pop(task_id, None)
 
     def _needs_and_has_one_node(self, task: Task) -> bool:
         """Returns whether a task may create bind sources. Nodes that are down or drained count: they may have them."""
@@ -112,22 +118,23 @@ class Scheduler:
         """Places as many queued tasks as fit into the transaction."""
         self._now_ms = transaction.now_unix_ms
         chosen: list[Task] = []
-        added_bytes = 0
-        for task_id in list(self._pending):
+        added = added_bytes = 0
+        for task_id in list(islice(self._pending, STAGED_OBJECTS)):
             is_touched = (Task, task_id) in transaction.staged
             if added_bytes > defaults.BATCH_BYTES and not is_touched:
                 break
-            if not transaction.has_room(len(chosen) + 1) and not transaction.can_stage(Task, task_id):
-                break
+            if not is_touched and not transaction.has_room(added + 1):
+                continue
             del self._pending[task_id]
             task = transaction.get(Task, task_id)
             if task is not None:
                 chosen.append(task)
+                added += not is_touched
                 added_bytes += 0 if is_touched else task.ByteSize()
         if not chosen:
             return None
         started = time.perf_counter()
-        admitted, over_quota = within_quotas(transaction, chosen)
+        admitted, over_quota = self._quotas.admit(transaction, chosen, self._nodes.volumes)
         outcome = place(admitted, self._nodes, transaction.now_unix_ms)
         for placement in [*outcome.placements, *over_quota]:
             attempt(placement.task, self._apply, transaction, placement)
@@ -152,6 +159,8 @@ class Scheduler:
             transaction.stage(edited)
             return
         self._unplaced[placement.task.id] = None
+        if placement.task.spec.container.mounts or not depends_only_on_nodes(placement.refusals):
+            self._crowded_out[placement.task.id] = None
         status, unschedulable = placement.task.status, not placement.awaits_stop
         # Only a new reason resets the flag, or every stop in a full cluster would rewrite all pending tasks.
         is_new = status.message != placement.reason or list(placement.task.refusals) != list(placement.refusals)

@@ -7,9 +7,10 @@ keep running while an update is paused or while they stop.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import cached_property
+from functools import cache, partial
 
 from orch_manager.control_loops.scheduler.placement import Placement
+from orch_manager.control_loops.scheduler.volumes import VolumeIndex
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, tolerate
 from orch_manager.state.quotas import (
@@ -20,7 +21,8 @@ from orch_manager.state.quotas import (
     lacks_memory_limit,
     owner_name,
 )
-from orch_manager.state.volume_copies import copies_of, is_at_limit, local_volumes
+from orch_manager.state.volume_copies import is_at_limit, local_volumes
+from orch_manager.store.schema import Kind
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.services.modes import Slot, slot_of
@@ -32,37 +34,41 @@ from orch_proto.specs_pb2 import Quota
 class _Account:
     """The tasks on nodes that count against one quota."""
 
-    def __init__(self, reader: StoreReader, quota: Quota) -> None:
-        self._reader = reader
+    def __init__(self, quota: Quota) -> None:
         self.quota = quota
-        self.has_stopping_tasks = False
+        self.stopping: set[str] = set()
         self._used = Usage()
         self._memory_by_slot: dict[tuple[str, Slot], list[int]] = {}
+        self._charges: dict[str, tuple[tuple[str, Slot], int]] = {}
 
-    def refusal_reason(self, task: Task) -> str:
+    def refusal_reason(self, task: Task, *, lacks_volumes: bool) -> str:
         if lacks_memory_limit(self.quota, task.spec):
             return f"the quota for {self.quota.prefix}* requires a memory limit"
-        if any(not copies_of(self._reader, volume) for volume in local_volumes(task)) and self._has_all_volumes:
+        if lacks_volumes:
             return f"the quota for {self.quota.prefix}* allows no further volumes; ask an admin to remove unused ones"
         # The message omits usage figures, because each new message rewrites all waiting tasks.
-        is_over = exceeded_reason(self.quota, self._used, self._with(task))
+        slot = self._memory_by_slot.get((task.service_id, slot_of(task)), [])
+        after = self._used - _slot_usage(slot) + _slot_usage([*slot, charged_memory_bytes(task.spec)])
+        is_over = exceeded_reason(self.quota, self._used, after)
         return f"the quota for {self.quota.prefix}* is used up (see orch quota ls)" if is_over else ""
 
-    @cached_property
-    def _has_all_volumes(self) -> bool:
-        return is_at_limit(self._reader, self.quota.prefix)
-
     def add(self, task: Task) -> None:
-        self._used = self._with(task)
-        self._slot(task).append(charged_memory_bytes(task.spec))
-        self.has_stopping_tasks |= not task_states.should_run(task)
+        key, memory_bytes = self._charges[task.id] = (task.service_id, slot_of(task)), charged_memory_bytes(task.spec)
+        self._set_slot(key, [*self._memory_by_slot.get(key, ()), memory_bytes])
+        if not task_states.should_run(task):
+            self.stopping.add(task.id)
 
-    def _slot(self, task: Task) -> list[int]:
-        return self._memory_by_slot.setdefault((task.service_id, slot_of(task)), [])
+    def remove(self, task_id: str) -> None:
+        if charge := self._charges.pop(task_id, None):
+            left = list(self._memory_by_slot[charge[0]])
+            left.remove(charge[1])
+            self._set_slot(charge[0], left)
+            self.stopping.discard(task_id)
 
-    def _with(self, task: Task) -> Usage:
-        slot = self._slot(task)
-        return self._used - _slot_usage(slot) + _slot_usage([*slot, charged_memory_bytes(task.spec)])
+    def _set_slot(self, key: tuple[str, Slot], memory_bytes: list[int]) -> None:
+        self._used += _slot_usage(memory_bytes) - _slot_usage(self._memory_by_slot.pop(key, []))
+        if memory_bytes:
+            self._memory_by_slot[key] = memory_bytes
 
 
 def _slot_usage(memory_bytes: list[int]) -> Usage:
@@ -74,36 +80,60 @@ def _slot_usage(memory_bytes: list[int]) -> Usage:
     return Usage(len(charged), sum(charged))
 
 
-def within_quotas(reader: StoreReader, pending: Sequence[Task]) -> tuple[Sequence[Task], list[Placement]]:
-    """Returns the pending tasks that may be placed, and why each of the others must wait."""
-    if not (quotas := all_quotas(reader)):
-        return pending, []
-    owners = {owner_name(reader, task) for task in pending}
-    accounts = [
-        _Account(reader, quota) for quota in quotas if any(prefix_covers(quota.prefix, name) for name in owners)
-    ]
+class QuotaLedger:
+    """The usage of every quota. It is brought up to date with what has changed whenever tasks need a node."""
 
-    def accounts_of(task: Task) -> list[_Account]:
-        name = owner_name(reader, task)
-        return [account for account in accounts if prefix_covers(account.quota.prefix, name)]
+    def __init__(self) -> None:
+        self._accounts: list[_Account] = []
+        self._changed: dict[Kind, set[str]] = {Task: set(), Node: set()}
 
-    def charge(task: Task) -> None:
-        for account in accounts_of(task):
-            account.add(task)
+    def observe(self, kind: Kind, object_id: str) -> None:
+        """Notes a change."""
+        if self._accounts and kind in self._changed:
+            self._changed[kind].add(object_id)
 
-    def admit(task: Task) -> None:
-        if full := next((account for account in accounts_of(task) if account.refusal_reason(task)), None):
-            refusal = Refusal(filter="quota", reason=full.refusal_reason(task))
-            waiting.append(Placement(task, "", refusal.reason, awaits_stop=full.has_stopping_tasks, refusals=[refusal]))
-        else:
-            charge(task)
+    def admit(
+        self, reader: StoreReader, pending: Sequence[Task], volumes: VolumeIndex
+    ) -> tuple[Sequence[Task], list[Placement]]:
+        """Returns the pending tasks that may be placed, and why each of the others must wait."""
+        self._update(reader)
+        if not self._accounts:
+            return pending, []
+        has_all_volumes = cache(partial(is_at_limit, reader))
+
+        def admit(task: Task) -> None:
+            accounts, is_new = self._accounts_of(reader, task), not all(map(volumes.copies, local_volumes(task)))
+            for account in accounts:
+                lacks_volumes = is_new and has_all_volumes(account.quota.prefix)
+                if reason := account.refusal_reason(task, lacks_volumes=lacks_volumes):
+                    refusals = [Refusal(filter="quota", reason=reason)]
+                    waiting.append(Placement(task, "", reason, awaits_stop=bool(account.stopping), refusals=refusals))
+                    return
+            self.observe(Task, task.id)  # it may not get a node
+            for account in accounts:
+                account.add(task)
             admitted.append(task)
 
-    for task in reader.all(Task) if accounts else ():
-        if is_on_node(task) and task_states.node_is_up(reader.get(Node, task.node_id)):
-            tolerate(task, charge, task)
-    admitted: list[Task] = []
-    waiting: list[Placement] = []
-    for task in pending:
-        attempt(task, admit, task)
-    return admitted, waiting
+        admitted: list[Task] = []
+        waiting: list[Placement] = []
+        for task in pending:
+            attempt(task, admit, task)
+        return admitted, waiting
+
+    def _accounts_of(self, reader: StoreReader, task: Task) -> list[_Account]:
+        name = owner_name(reader, task)
+        return [account for account in self._accounts if prefix_covers(account.quota.prefix, name)]
+
+    def _update(self, reader: StoreReader) -> None:
+        task_ids = self._changed[Task]
+        task_ids.update(task.id for node_id in self._changed[Node] for task in reader.find(Task, node_id=node_id))
+        if (quotas := all_quotas(reader)) != [account.quota for account in self._accounts]:
+            self._accounts, task_ids = list(map(_Account, quotas)), {task.id for task in reader.all(Task)}
+        self._changed = {Task: set(), Node: set()}
+        for task_id in task_ids:
+            for account in self._accounts:
+                account.remove(task_id)
+            task = reader.get(Task, task_id)
+            if task and is_on_node(task) and task_states.node_is_up(reader.get(Node, task.node_id)):
+                for account in tolerate(task, self._accounts_of, reader, task) or ():
+                    account.add(task)

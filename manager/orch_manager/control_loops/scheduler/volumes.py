@@ -55,6 +55,8 @@ class VolumeIndex:
 
     def __init__(self) -> None:
         self._copies: dict[str, dict[str, VolumeCopy]] = {}
+        #: Those that are held or not current, by volume and node ID.
+        self.unusual: dict[str, dict[str, VolumeCopy]] = {}
         #: By volume, service name and slot: the node of the current copy, and of each arrival, by copy or task ID.
         self._owned: dict[tuple[str, str, int], dict[str, str]] = {}
         self._arrivals: dict[str, dict[str, _Arrival]] = {}
@@ -87,6 +89,8 @@ class VolumeIndex:
         """Adds or updates the record of a copy."""
         self.drop_copy(copy)
         self._copies.setdefault(copy.volume, {})[copy.node_id] = copy
+        if copy.state != CURRENT or copy.HasField("hold"):
+            self.unusual.setdefault(copy.volume, {})[copy.node_id] = copy
         for key in _owners(copy):
             self._owned.setdefault(key, {})[copy.id] = copy.node_id
 
@@ -94,6 +98,8 @@ class VolumeIndex:
         """Forgets the record of a copy."""
         if (known := self.copies(copy.volume).get(copy.node_id)) is not None:
             _discard(self._copies, copy.volume, copy.node_id)
+            if copy.node_id in self.unusual.get(copy.volume, ()):
+                _discard(self.unusual, copy.volume, copy.node_id)
             for key in _owners(known):
                 _discard(self._owned, key, known.id)
 
