@@ -10,7 +10,7 @@ from typing import Any
 
 from orch_manager.ca.rotation import CertificateRotation
 from orch_manager.clock import IdSource
-from orch_manager.control.stacks.deploy import DeploymentPlanner
+from orch_manager.control.stacks.deploy import Deployment, DeploymentPlanner
 from orch_manager.control_loops.allocator.loop import Allocator
 from orch_manager.control_loops.cleanup.orphans import OrphanMarker
 from orch_manager.control_loops.cleanup.reaper import TaskReaper
@@ -26,6 +26,7 @@ from orch_manager.state.volume_copies import record_starts
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Cluster, Node, Service, Task
@@ -103,12 +104,16 @@ class BareLoops:
 
         await self.store.update(write, reason="test")
 
+    def plan(self, reader: StoreReader, spec: StackSpec) -> Deployment:
+        """Admits a stack, and returns what its deploy would write."""
+        request = ApplyStackRequest(spec=spec)
+        return DeploymentPlanner(reader, request, {}, ids=self.ids, now_ms=self.clock.unix_ms()).compute()
+
     async def deploy(self, spec: StackSpec) -> None:
         """Admits and writes a stack."""
 
         def write(transaction: Transaction) -> None:
-            request = ApplyStackRequest(spec=spec)
-            plan = DeploymentPlanner(transaction, request, {}, ids=self.ids, now_ms=transaction.now_unix_ms).compute()
+            plan = self.plan(transaction, spec)
             for item in plan.updates:
                 transaction.update(item)
             for item in plan.creates:

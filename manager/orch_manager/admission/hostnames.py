@@ -55,7 +55,10 @@ def sample_task(spec: ServiceSpec) -> Task:
 def _first_problem(reader: StoreReader, spec: ServiceSpec) -> str:
     task = sample_task(spec)
     constraints = tuple(spec.task.placement.constraints)
-    nodes = [NodeFacts.of(node) for node in reader.all(Node) if not first_violated(constraints, node)]
-    names = (expand(spec.task.container.hostname, task, node) for node in nodes or [SAMPLE_NODE])
-    problems = [hostname_problem(name) for name in names]
-    return problems[0] if all(problems) else ""
+    template, first = spec.task.container.hostname, ""
+    for node in reader.all(Node) if ".Node" in template else ():
+        if not first_violated(constraints, node):
+            if not (problem := hostname_problem(expand(template, task, NodeFacts.of(node)))):
+                return ""
+            first = first or problem
+    return first or hostname_problem(expand(template, task, SAMPLE_NODE))

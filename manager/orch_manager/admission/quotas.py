@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import cache
 from typing import Final
 
 from orch_manager.state.quotas import (
@@ -113,10 +114,10 @@ def _missing_limits(quota: Quota, services: Iterable[Service]) -> str:
 
 def _requested(reader: StoreReader, services: Iterable[Service]) -> Usage:
     total = Usage()
+    count_nodes = cache(lambda constraints: sum(not first_violated(constraints, node) for node in reader.all(Node)))
     for service in (service for service in services if not service.pending_delete):
         tasks = concurrent_tasks(service.spec)
         if is_global(service):
-            constraints = tuple(service.spec.task.placement.constraints)
-            tasks = sum(not first_violated(constraints, node) for node in reader.all(Node))
+            tasks = count_nodes(tuple(service.spec.task.placement.constraints))
         total += Usage(tasks, tasks * charged_memory_bytes(service.spec.task))
     return total

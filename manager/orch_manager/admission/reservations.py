@@ -2,40 +2,46 @@
 
 from __future__ import annotations
 
+from functools import cached_property
+
 from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import Resources
 from orch_rpc.errors import FailedPrecondition
 
 
-def check_reservations(reader: StoreReader, spec: ServiceSpec, what: str, previous: ServiceSpec | None = None) -> None:
-    """Rejects reservations that exceed every node's capacity. Resources that are merely in use are accepted.
+class ReservationCheck:
+    """Checks any number of services against the largest nodes, which it finds once."""
 
-    A reservation that the `previous` spec already had does not block other changes.
+    def __init__(self, reader: StoreReader) -> None:
+        self._reader = reader
 
-    Raises:
-        FailedPrecondition: the service reserves more than the largest node has.
-    """
-    reserved = spec.task.resources.reservations
-    if previous is not None and previous.task.resources.reservations == reserved:
-        return
-    nodes = reader.all(Node)
-    for label, needed, maximum in (
-        (
-            "memory",
-            reserved.memory_bytes,
-            max((node.description.resources.memory_bytes for node in nodes), default=0),
-        ),
-        ("CPU", reserved.nano_cpus, max((node.description.resources.nano_cpus for node in nodes), default=0)),
-    ):
-        if 0 < maximum < needed:  # a new cluster's node has not reported its resources yet
-            raise FailedPrecondition(
-                what,
-                f"service {spec.annotations.name} reserves {_format_amount(label, needed)} of {label}, and the largest "
-                f"node has {_format_amount(label, maximum)}",
-                "lower deploy.resources.reservations, or add a node that is large enough; nothing was changed",
-            )
+    @cached_property
+    def _largest(self) -> dict[str, int]:
+        offers = [node.description.resources for node in self._reader.all(Node)] or [Resources()]
+        return {"memory": max(each.memory_bytes for each in offers), "CPU": max(each.nano_cpus for each in offers)}
+
+    def check(self, spec: ServiceSpec, what: str, previous: ServiceSpec | None = None) -> None:
+        """Rejects reservations that exceed every node's capacity. Resources that are merely in use are accepted.
+
+        A reservation that the `previous` spec already had does not block other changes.
+
+        Raises:
+            FailedPrecondition: the service reserves more than the largest node has.
+        """
+        reserved = spec.task.resources.reservations
+        if previous is not None and previous.task.resources.reservations == reserved:
+            return
+        for label, needed in (("memory", reserved.memory_bytes), ("CPU", reserved.nano_cpus)):
+            if needed and 0 < self._largest[label] < needed:  # a new cluster's node has not reported its resources yet
+                raise FailedPrecondition(
+                    what,
+                    f"service {spec.annotations.name} reserves {_format_amount(label, needed)} of {label}, and the "
+                    f"largest node has {_format_amount(label, self._largest[label])}",
+                    "lower deploy.resources.reservations, or add a node that is large enough; nothing was changed",
+                )
 
 
 def _format_amount(label: str, value: int) -> str:

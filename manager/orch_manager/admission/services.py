@@ -20,11 +20,11 @@ from orch_manager.admission.equivalence import with_current_spelling
 from orch_manager.admission.hostnames import check_hostname
 from orch_manager.admission.policies import PolicyCheck
 from orch_manager.admission.ports import PortCheck
-from orch_manager.admission.reservations import check_reservations
+from orch_manager.admission.reservations import ReservationCheck
 from orch_manager.admission.routes import RequestContext, admit_routes
 from orch_manager.admission.standalone import check_standalone
 from orch_manager.control_loops.allocator.addresses import AllocationError
-from orch_manager.control_loops.allocator.planning import check_attachments
+from orch_manager.control_loops.allocator.planning import TakenAddresses, check_attachments
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.volume_options import inherit_drivers, restore_passwords
 from orch_manager.store.tables import StoreReader
@@ -132,14 +132,14 @@ def admit_services(
     Raises:
         OrchError: a service is refused.
     """
-    networks, ports = dict(new_networks or {}), PortCheck(reader)
+    networks, ports, reservations = dict(new_networks or {}), PortCheck(reader), ReservationCheck(reader)
     for write in writes:
         previous = write.current.spec if write.current else None
         if write.current:
             _check_change(write.current, write.spec, what)
         check_standalone(reader, write.spec, what)
         ports.check(write.spec, write.current, what)
-        check_reservations(reader, write.spec, what, previous)
+        reservations.check(write.spec, what, previous)
         check_hostname(reader, write.spec, what, previous)
     _check_networks(reader, writes, networks, what)
     _check_dependencies(reader, writes, what)
@@ -189,9 +189,10 @@ def _check_networks(
 ) -> None:
     """Refuses attachments that cannot work, and static addresses that are taken or requested twice."""
     owners: dict[tuple[str, str], str] = {}
+    taken = TakenAddresses(reader)
     for write in writes:
         try:
-            check_attachments(reader, write.spec, new_networks, write.current.id if write.current else "")
+            check_attachments(reader, write.spec, new_networks, write.current.id if write.current else "", taken)
         except AllocationError as error:
             raise FailedPrecondition(what, f"service {write.name}: {error}", error.advice) from error
         for attachment in write.spec.task.networks:

@@ -82,23 +82,28 @@ def _dependents(reader: StoreReader, node: Node) -> dict[str, set[str]]:
     held = {copy.volume for copy in reader.find(VolumeCopy, node_id=node.id) if copy.state == CURRENT}
     if not held:
         return {}
-    nodes = NodeSet(cluster_rules(reader))
-    for item in reader.all(Node):
-        nodes.put_node(item)
-    for copy in reader.all(VolumeCopy):
-        nodes.volumes.put_copy(copy)
+    nodes = NodeSet(cluster_rules(reader))  # only tasks without a node need it filled
     found: dict[str, set[str]] = {}
     for service in reader.all(Service):
         if service.pending_delete or not stays_with_volumes(service.spec.task):
             continue
         for task in filter(task_states.should_run, reader.find(Task, service_id=service.id)):
-            volumes = held.intersection(local_volumes(task))
+            volumes = held.intersection(local_volumes(task)) if task.node_id in ("", node.id) else None
             if not volumes or not task.slot or task_states.is_completed_job(task):
                 continue
+            if not task.node_id and not nodes.infos:
+                _load(reader, nodes)
             needs = [{task.node_id}] if task.node_id else dict(Affinities(task, nodes).for_task(task).needs).values()
             if any(node.id in node_ids for node_ids in needs):
                 found.setdefault(task.service_name, set()).update(volumes)
     return found
+
+
+def _load(reader: StoreReader, nodes: NodeSet) -> None:
+    for item in reader.all(Node):
+        nodes.put_node(item)
+    for copy in reader.all(VolumeCopy):
+        nodes.volumes.put_copy(copy)
 
 
 def _name(node: Node) -> str:

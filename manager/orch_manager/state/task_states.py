@@ -6,8 +6,21 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_model.services.modes import Slot, is_job
-from orch_proto.objects_pb2 import Cluster, Node, NodeState, NodeStopReason, Service, Task
-from orch_proto.specs_pb2 import NodeAvailability, ServiceSpec, TaskSpec
+from orch_proto.objects_pb2 import (
+    NODE_STATE_DOWN,
+    NODE_STATE_READY,
+    Cluster,
+    Node,
+    NodeStopReason,
+    Service,
+    Task,
+)
+from orch_proto.specs_pb2 import (
+    NODE_AVAILABILITY_DRAIN,
+    NODE_AVAILABILITY_PAUSE,
+    ServiceSpec,
+    TaskSpec,
+)
 from orch_proto.types_pb2 import TaskState
 
 State = TaskState
@@ -89,7 +102,7 @@ def set_status(task: Task, state: State.ValueType, message: str, *, now_ms: int,
 
 def node_is_up(node: Node | None) -> bool:
     """Returns whether the node exists and is not marked down."""
-    return node is not None and node.status.state != NodeState.NODE_STATE_DOWN
+    return node is not None and node.status.state != NODE_STATE_DOWN
 
 
 def stop_phrase(reason: NodeStopReason.ValueType, *, is_down: bool) -> str:
@@ -101,11 +114,11 @@ def stop_phrase(reason: NodeStopReason.ValueType, *, is_down: bool) -> str:
 
 def unschedulable_reason(node: Node) -> str:
     """Returns why the node accepts no new tasks, or an empty string."""
-    if node.status.state != NodeState.NODE_STATE_READY:
+    if node.status.state != NODE_STATE_READY:
         return "not ready"
-    if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_PAUSE:
+    if node.spec.availability == NODE_AVAILABILITY_PAUSE:
         return "paused"
-    if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
+    if node.spec.availability == NODE_AVAILABILITY_DRAIN:
         return "drained"
     if node.description.stop_reason:
         return "shutting down"

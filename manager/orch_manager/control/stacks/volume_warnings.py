@@ -53,7 +53,10 @@ def _renamed_stack(reader: StoreReader, spec: StackSpec, stack_prefix: str) -> I
     """Warns about each new volume whose data a removed stack has left under the same keys of volume and service."""
     defined = (volume.annotations.name for volume in spec.volumes)
     new = [name for name in defined if not reader.find(Volume, name=name) and not copies_of(reader, name)]
-    copies = [copy for copy in reader.all(VolumeCopy) if copy.state == CURRENT] if new else []
+    keys = tuple(name.removeprefix(spec.name) for name in new)
+    copies = [
+        each for each in (reader.all(VolumeCopy) if new else ()) if each.state == CURRENT and each.volume.endswith(keys)
+    ]
     services = {service.annotations.name.removeprefix(spec.name) for service in spec.services}
     for name in (name for name in new if name.startswith(f"{spec.name}_")):
         key = name.removeprefix(spec.name)

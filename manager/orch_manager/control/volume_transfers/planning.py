@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from orch_manager.authorization.ownership import out_of_scope, owns, owns_name
@@ -176,7 +176,7 @@ def check_target(reader: StoreReader, plan: Plan) -> None:
         FailedPrecondition: they cannot.
     """
     tasks = dependents(reader, plan.volumes, plan.source) if plan.source != plan.target else []
-    if tasks and (obstacle := _obstacle(tasks, _node_infos(reader, [plan.target])[0])):
+    if tasks and (obstacle := _obstacle(_with_requirements(tasks), _node_infos(reader, [plan.target])[0])):
         raise FailedPrecondition(plan.what, *obstacle)
 
 
@@ -191,7 +191,7 @@ def suitable_targets(
     Raises:
         FailedPrecondition: there is none.
     """
-    tasks = dependents(reader, volumes, source) if source else list(_future_users(reader, volumes))
+    tasks = _with_requirements(dependents(reader, volumes, source) if source else _future_users(reader, volumes))
     found, obstacles = [], []
     for info in _node_infos(reader, [node.id for node in reader.all(Node) if node.id != source]):
         name, copies = info.node.description.hostname, [copy_on(reader, each, info.node.id) for each in volumes]
@@ -238,11 +238,14 @@ def _node_infos(reader: StoreReader, node_ids: Sequence[str]) -> list[NodeInfo]:
     return list(nodes.infos.values())
 
 
-def _obstacle(tasks: Sequence[Task], info: NodeInfo) -> tuple[str, str] | None:
+def _with_requirements(tasks: Iterable[Task]) -> list[tuple[Task, Requirements]]:
+    return [(task, Requirements.from_task(task)) for task in tasks if task.slot]
+
+
+def _obstacle(tasks: Sequence[tuple[Task, Requirements]], info: NodeInfo) -> tuple[str, str] | None:
     """Adds tasks to a node. Returns why one cannot run there, and what to do."""
     node = info.node.description.hostname
-    for task in (task for task in tasks if task.slot):
-        requirements = Requirements.from_task(task)
+    for task, requirements in tasks:
         for kind, check in FILTERS:
             if not (reason := check(requirements, info)) or (kind == "resource" and not task.id):
                 continue

@@ -10,6 +10,7 @@ import ipaddress
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import cache, cached_property
 from itertools import takewhile
 from typing import Final
 
@@ -206,14 +207,18 @@ def check_node_support(reader: StoreReader, networks: Sequence[NetworkSpec], wha
 
 
 def check_attachments(
-    reader: StoreReader, spec: ServiceSpec, networks: dict[str, NetworkSpec], service_id: str = ""
+    reader: StoreReader,
+    spec: ServiceSpec,
+    networks: dict[str, NetworkSpec],
+    service_id: str = "",
+    taken: TakenAddresses | None = None,
 ) -> None:
     """Validates a service's network attachments. Takes the same arguments as `check_fixed_addresses`.
 
     Raises:
         AllocationError: an address is unavailable, no node supports the networks, or ports or routes cannot work.
     """
-    check_fixed_addresses(reader, spec, networks, service_id)
+    check_fixed_addresses(reader, spec, networks, service_id, taken or TakenAddresses(reader))
     specs = [_network(reader, network.target, networks) for network in spec.task.networks]
     if any(network.ingress for network in specs):
         raise AllocationError("the network ingress is only for services without networks", "leave it out")
@@ -244,7 +249,7 @@ def _network(reader: StoreReader, network_id: str, planned: Mapping[str, Network
 
 
 def check_fixed_addresses(
-    reader: StoreReader, spec: ServiceSpec, networks: dict[str, NetworkSpec], service_id: str = ""
+    reader: StoreReader, spec: ServiceSpec, networks: dict[str, NetworkSpec], service_id: str, taken: TakenAddresses
 ) -> None:
     """Checks that each static address is free, lies in its subnet and is used by a single task.
 
@@ -253,6 +258,7 @@ def check_fixed_addresses(
         spec: the service, with network IDs as targets.
         networks: the networks that the same request creates, by ID.
         service_id: the service's ID, if it already exists.
+        taken: shared by the checks of one request.
 
     Raises:
         AllocationError: an address is unavailable.
@@ -262,7 +268,7 @@ def check_fixed_addresses(
         for text in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
             address = ipaddress.ip_address(text)
             _check_in_network(address, network)
-            if network.driver in features.DIRECT_DRIVERS and text in host_addresses(reader):
+            if network.driver in features.DIRECT_DRIVERS and text in taken.hosts:
                 raise AllocationError(f"address {address} belongs to a node on network {network.annotations.name}")
             if spec.mode.WhichOneof("mode") in ("global", "global_job"):
                 raise AllocationError(f"address {address} is for one task, but a global service has one on every node")
@@ -270,7 +276,7 @@ def check_fixed_addresses(
                 raise AllocationError(
                     f"address {address} is for one task, but the service has {concurrent_tasks(spec)} replicas"
                 )
-            _check_free(reader, text, attachment.target, service_id)
+            taken.check_free(text, attachment.target, service_id)
 
 
 def _check_published(ports: Iterable[PortConfig], network: NetworkSpec) -> None:
@@ -304,24 +310,41 @@ def _check_in_network(address: Address, network: NetworkSpec) -> None:
         )
 
 
-def _check_free(reader: StoreReader, address: str, network_id: str, service_id: str) -> None:
-    for other in reader.all(Service):
-        name = other.spec.annotations.name
-        if any(
-            vip.network_id == network_id and vip.address.partition("/")[0] == address
-            for vip in other.endpoint.virtual_ips
-        ):
-            raise AllocationError(f"address {address} is the virtual address of service {name}")
-        attached = [network for network in other.spec.task.networks if network.target == network_id]
-        if other.id == service_id or not attached:
-            continue
-        if any(address in (network.ipv4_address, network.ipv6_address) for network in attached):
-            raise AllocationError(f"address {address} is the fixed address of service {name}")
-        if any(
-            network.network_id == network_id and held.partition("/")[0] == address
-            for task in reader.find(Task, service_id=other.id)
-            if task_states.should_run(task) and not task_states.is_terminal(task)
-            for network in task.networks
-            for held in network.addresses
-        ):
-            raise AllocationError(f"address {address} is in use by a task of {name}")
+class TakenAddresses:
+    """The addresses that are in use, for any number of checks. Each network is indexed once."""
+
+    def __init__(self, reader: StoreReader) -> None:
+        self._reader = reader
+        self._by_network = cache(self._index)
+
+    @cached_property
+    def hosts(self) -> set[str]:
+        """The addresses of the nodes."""
+        return set(host_addresses(self._reader))
+
+    def check_free(self, address: str, network_id: str, service_id: str) -> None:
+        """Raises AllocationError unless a service can have a static address."""
+        for owner_id, use in self._by_network(network_id).get(address, ()):
+            if not owner_id or owner_id != service_id:
+                raise AllocationError(f"address {address} is {use}")
+
+    def _index(self, network_id: str) -> dict[str, list[tuple[str, str]]]:
+        """Returns the uses of each address, with the ID of the service that may keep it."""
+        uses: list[tuple[str, str, str]] = []
+        for service in self._reader.all(Service):
+            name = service.spec.annotations.name
+            vips = (vip.address for vip in service.endpoint.virtual_ips if vip.network_id == network_id)
+            uses += [(address, "", f"the virtual address of service {name}") for address in vips]
+            attached = [network for network in service.spec.task.networks if network.target == network_id]
+            fixed = (address for network in attached for address in (network.ipv4_address, network.ipv6_address))
+            uses += [(address, service.id, f"the fixed address of service {name}") for address in fixed]
+            for task in self._reader.find(Task, service_id=service.id) if attached else ():
+                if task_states.should_run(task) and not task_states.is_terminal(task):
+                    held = (
+                        address for item in task.networks if item.network_id == network_id for address in item.addresses
+                    )
+                    uses += [(address, service.id, f"in use by a task of {name}") for address in held]
+        found: dict[str, list[tuple[str, str]]] = {}
+        for address, owner_id, use in uses:
+            found.setdefault(address.partition("/")[0], []).append((owner_id, use))
+        return found

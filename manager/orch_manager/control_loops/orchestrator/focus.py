@@ -19,7 +19,7 @@ from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
 from orch_manager.control_loops.orchestrator.slots import desired_replicas, is_eligible
 from orch_manager.state import task_states
 from orch_model.services.canary import has_canary
-from orch_model.services.modes import Slot, is_global, is_job, is_standalone
+from orch_model.services.modes import Slot, is_global, is_job, is_standalone, slot_of
 from orch_proto.objects_pb2 import Service, Task
 
 #: The queued slots that the context has in addition to an update's next batch.
@@ -43,73 +43,97 @@ class Focus:
     """The slots of one service, sorted by whether they are at rest. They all begin as changed."""
 
     def __init__(self, slots: Iterable[Slot]) -> None:
-        #: The slots that are not known to be at rest. The owner adds those whose tasks or node change.
-        self.changed = set(slots)
+        self._changed = set(slots)
         self._queued: set[Slot] = set()
         self._done: set[Slot] = set()
+        #: Those that are done and have a failure in their history, which the service's outcome depends on.
+        self._recovered: set[Slot] = set()
+
+    @property
+    def changed_count(self) -> int:
+        """How many slots are not known to be at rest."""
+        return len(self._changed)
+
+    def touch(self, slot: Slot) -> None:
+        """Notes that a task of a slot, or its node, has changed."""
+        for group in (self._queued, self._done, self._recovered):
+            group.discard(slot)
+        self._changed.add(slot)
 
     def narrow(self, context: ServiceContext, tasks_of: Callable[[Slot], Sequence[Task]]) -> ServiceContext | None:
         """Adds the tasks that matter to a context without any. Returns None if the decisions need all tasks."""
         service, config = context.service, rolling_update.effective_config(context)
         is_rolling = service.update_status.state in rolling_update.ROLLING
-        shown = {slot: tasks_of(slot) for slot in self.changed}
-        shown = {slot: tasks for slot, tasks in shown.items() if self._sort(slot, tasks, context) is self.changed}
-        batch = rolling_update.batch_size(config, outdated=len(self._queued), in_flight=0) if is_rolling else 0
-        queued = ((slot, tasks_of(slot)) for slot in sorted(self._queued))
-        undone = (entry for entry in queued if self._sort(*entry, context) is not self._done)
-        shown.update(islice(undone, batch + _QUEUED_SHOWN))
-        shown.update({slot: tasks_of(slot) for slot in islice(self._done, 1)})
+        changed, self._changed = self._changed, set()
+        shown = {slot: tasks for slot in changed if self._sort(slot, tasks := tasks_of(slot), context)}
+        limit = len(shown) + _QUEUED_SHOWN
+        limit += rolling_update.batch_size(config, outdated=len(self._queued), in_flight=0) if is_rolling else 0
+        for slot in sorted(self._queued):
+            tasks = tasks_of(slot)
+            if not is_rolling and outcomes.has_lasted(_live(tasks)[0], config, context.now_ms):
+                self._queued.remove(slot)
+                self._done.add(slot)
+                continue
+            shown[slot] = tasks
+            if len(shown) == limit:
+                break
+        shown.update({slot: tasks_of(slot) for slot in islice(self._recovered or self._done, 1)})
         tasks = [task for slot in sorted(shown) for task in shown[slot]]
-        live = [task for task in tasks if task_states.should_run(task)]
         resting = (self._queued | self._done).difference(shown)
-        occupied = len(resting) + len({task.slot for task in tasks if task.desired_state < task_states.REMOVE})
-        if is_rolling:
-            needs_all = not self._queued  # the update may be complete
-        else:
-            is_unproven = not self._done and bool(self.changed or service.update_status.state)
-            is_outdated = (task.spec_version != service.spec_version or task_states.limits_error(task) for task in live)
-            needs_all = (is_unproven and bool(resting)) or any(is_outdated)
-        if (
-            needs_all
-            or (not is_global(service) and occupied > desired_replicas(service))
-            or any(task.spec.placement != service.spec.task.placement for task in live)
-        ):
+        if not self._is_enough(service, tasks, len(resting)):
             return None
         nodes = context.nodes
         if is_global(service):
             nodes = {key: node for key in map(str, shown) if (node := context.nodes.get(key))}
         return replace(context, tasks=tasks, nodes=nodes, resting=resting, resting_done=max(0, len(self._done) - 1))
 
-    def _sort(self, slot: Slot, tasks: Sequence[Task], context: ServiceContext) -> set[Slot] | None:
-        """Moves a slot to the set where it belongs, and returns that. A slot that does not count is in none."""
-        for group in (self.changed, self._queued, self._done):
-            group.discard(slot)
-        live = [task for task in tasks if task_states.should_run(task)]
-        if isinstance(slot, str) and not ((node := context.nodes.get(slot)) and is_eligible(context.service, node)):
-            found = self.changed if live else None
+    def _is_enough(self, service: Service, tasks: Sequence[Task], resting: int) -> bool:
+        """Returns whether these tasks, and the number of other slots, lead to the same decisions as all tasks."""
+        live, state = _live(tasks), service.update_status.state
+        occupied = resting + len({task.slot for task in tasks if task.desired_state < task_states.REMOVE})
+        if not is_global(service) and occupied > desired_replicas(service):
+            return False  # scaling down compares all slots
+        if any(task.spec.placement != service.spec.task.placement for task in live):
+            return False  # so does a limit on the replicas per node
+        if state in rolling_update.ROLLING:
+            return bool(self._queued)  # otherwise the update may be complete
+        if any(task.spec_version != service.spec_version or task_states.limits_error(task) for task in live):
+            return False
+        return bool(self._done) or not (self._changed or state)  # it may matter whether any queued slot serves
+
+    def _sort(self, slot: Slot, tasks: Sequence[Task], context: ServiceContext) -> bool:
+        """Files a slot that has changed. Returns whether it is not at rest. One that does not count is forgotten."""
+        live, is_node = _live(tasks), isinstance(slot, str)
+        if is_node and not ((node := context.nodes.get(str(slot))) and is_eligible(context.service, node)):
+            group = self._changed if live else set()
         elif len(live) == 1 and _can_rest(live[0], context):
-            found = self._group_of(live[0], tasks, context)
+            group = self._group_of(live[0], tasks, context)
         else:
-            found = self.changed if tasks or isinstance(slot, str) else None
-        if found is not None:
-            found.add(slot)
-        return found
+            group = self._changed if tasks or is_node else set()
+        group.add(slot)
+        return group is self._changed
 
     def _group_of(self, task: Task, history: Sequence[Task], context: ServiceContext) -> set[Slot]:
         version, config = context.service.spec_version, rolling_update.effective_config(context)
         has_failed = any(task_states.has_failed(other) and other.spec_version == version for other in history)
         if context.service.update_status.state in rolling_update.ROLLING:
             if has_failed or not task_states.is_serving(task):
-                return self.changed
+                return self._changed
             if task.spec_version != version:
                 return self._queued
             is_over = context.now_ms >= rolling_update.up_since_ms(task) + config.delay_ms
-            return self._done if is_over else self.changed
+            return self._done if is_over else self._changed
         if task.spec_version != version:
-            return self.changed
+            return self._changed
         if outcomes.has_lasted(task, config, context.now_ms):
+            if has_failed:
+                self._recovered.add(slot_of(task))
             return self._done
-        return self.changed if has_failed else self._queued
+        return self._changed if has_failed else self._queued
+
+
+def _live(tasks: Iterable[Task]) -> list[Task]:
+    return list(filter(task_states.should_run, tasks))
 
 
 def _can_rest(task: Task, context: ServiceContext) -> bool:

@@ -11,8 +11,8 @@ from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.state import task_states
 from orch_model.services.constraints import first_violated
 from orch_model.services.slots import given_up_at_ms
-from orch_proto.objects_pb2 import NodeState, Task
-from orch_proto.specs_pb2 import NodeAvailability
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, Task
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 
 
 def eviction_reason(task: Task, context: ServiceContext) -> tuple[str, int]:
@@ -21,7 +21,7 @@ def eviction_reason(task: Task, context: ServiceContext) -> tuple[str, int]:
     if node is None:
         return "its node was removed" if task.node_id else "", 0
     name = node.description.hostname or node.id
-    if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
+    if node.spec.availability == NODE_AVAILABILITY_DRAIN:
         return f"node {name} is drained", 0
     if reason := node.description.stop_reason:
         # The disconnect grace period is for tasks that may still be running. These are known to be stopping.
@@ -29,7 +29,7 @@ def eviction_reason(task: Task, context: ServiceContext) -> tuple[str, int]:
     broken = first_violated(tuple(task.spec.placement.constraints), node)
     if broken:
         return f"node {name} no longer meets {broken}", 0
-    if node.status.state == NodeState.NODE_STATE_DOWN:
+    if node.status.state == NODE_STATE_DOWN:
         # Read the grace period from the service, because users may change it while a node is down.
         until = given_up_at_ms(node, context.service.spec.task)
         return (f"node {name} is down", 0) if context.now_ms >= until else ("", until)

@@ -34,6 +34,7 @@ from orch_proto.types_pb2 import CanaryStage, FailureAction, HealthState, Update
 ROLLING = (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED)
 PAUSED = (UpdateState.UPDATE_STATE_PAUSED, UpdateState.UPDATE_STATE_ROLLBACK_PAUSED)
 UNFINISHED = (*ROLLING, *PAUSED)
+_ROLLING_BACK = (UpdateState.UPDATE_STATE_ROLLBACK_STARTED, UpdateState.UPDATE_STATE_ROLLBACK_PAUSED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +65,7 @@ class _Progress:
 def effective_config(context: ServiceContext) -> UpdateConfig:
     """Returns the rollback configuration during a rollback, and the update configuration otherwise."""
     service = context.service
-    rolling_back = service.update_status.state in (
-        UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
-        UpdateState.UPDATE_STATE_ROLLBACK_PAUSED,
-    )
-    return service.spec.rollback if rolling_back else service.spec.update
+    return service.spec.rollback if service.update_status.state in _ROLLING_BACK else service.spec.update
 
 
 def _failed_in_update(task: Task, config: UpdateConfig, service: Service) -> bool:

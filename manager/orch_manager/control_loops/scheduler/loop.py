@@ -147,7 +147,8 @@ class Scheduler:
             edited.node_id = placement.node_id
             edited.is_on_only_node = self._needs_and_has_one_node(edited)
             edited.ClearField("expected_volumes")
-            edited.expected_volumes.update(expected_volumes(transaction, edited))
+            if volumes := expected_volumes(transaction, edited):
+                edited.expected_volumes.update(volumes)
             edited.assigned_resources.extend(placement.resources)
             task_states.set_status(
                 edited,
