@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import re
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -165,7 +164,7 @@ def compare_with_all_tasks(monkeypatch: pytest.MonkeyPatch) -> list[tuple[object
         first, (second, change) = slots.decide(context), rolling_update.decide(context)
         for decisions in (first, second):
             handover.delay_for_proxy(context, decisions)
-        actions = sorted(re.sub(r"task=(id: \S+).*?(?=, \w+=|\)$)", r"\1", repr(a), flags=re.S) for a in (*first.actions, *second.actions))
+        actions = sorted(map(repr, (*first.actions, *second.actions)))
         return actions, first.wake_ms, change, outcomes.decide(context, Decisions())
 
     def checked(self: Orchestrator, transaction: Transaction, service_id: str) -> ServiceContext:
