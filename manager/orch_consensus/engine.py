@@ -301,6 +301,11 @@ class ConsensusEngine(Protocol):
         """The current term, as in `status`, which costs much more."""
         ...
 
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """The current members, as in `status`."""
+        ...
+
     def status(self) -> EngineStatus:
         """Returns the current status."""
         ...

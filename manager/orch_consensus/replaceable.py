@@ -6,7 +6,15 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 
-from orch_consensus.engine import Applied, ConsensusEngine, EngineStatus, LeadershipChange, MembershipChange, Role
+from orch_consensus.engine import (
+    Applied,
+    ConsensusEngine,
+    EngineStatus,
+    LeadershipChange,
+    Member,
+    MembershipChange,
+    Role,
+)
 from orch_consensus.errors import NotLeader, ProposalError
 from orch_consensus.quorum import Quorum
 
@@ -91,6 +99,11 @@ class ReplaceableEngine:
     def term(self) -> int:
         """The current term."""
         return (self._interim or self.current).term
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """The current members."""
+        return (self._interim or self.current).members
 
     def status(self) -> EngineStatus:
         """Returns the current status."""

@@ -171,6 +171,11 @@ class ReplicatedEngine:
         """The current term."""
         return 0 if self._loop is None else self._loop.term
 
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """The current members."""
+        return () if self._loop is None else self._loop.membership.members
+
     def status(self) -> EngineStatus:
         """Returns the current status."""
         loop = self._loop

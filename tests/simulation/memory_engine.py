@@ -89,6 +89,11 @@ class MemoryEngine:
         """The current term."""
         return self._log.term
 
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """The current members."""
+        return self.status().members
+
     def status(self) -> EngineStatus:
         """Returns the status of a single-member leader."""
         index = len(self._log.entries) + 1

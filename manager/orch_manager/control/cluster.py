@@ -27,13 +27,11 @@ from orch_manager.state.census import Census
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
 from orch_manager.state.volume_copies import LEFT_BEHIND
-from orch_manager.store.schema import T
 from orch_manager.store.store import Store
 from orch_model.nodes import node_problems, node_status
 from orch_model.services.modes import is_standalone
-from orch_model.status.snapshot import Snapshot
 from orch_proto import control_pb2 as control
-from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task, Volume, VolumeCopy
+from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Volume, VolumeCopy
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import OrchError, Unavailable
 from orch_support import loggers
@@ -103,20 +101,13 @@ class ClusterApi:
             )
         return response
 
-    async def snapshot(self) -> Snapshot:
-        """Returns the whole cluster as this manager, the leader, sees it."""
+    async def leader_view(self) -> control.ClusterInfoResponse:
+        """Returns the cluster's information as this manager, the leader, sees it."""
         status, now_ms = self._store.engine.status(), self._clock.unix_ms()
         info = self._managers_view()
         if status.datastore is not None:
             info.datastore.CopyFrom(datastore_health.describe(status.datastore, status.problem, now_ms))
-
-        def by_id(kind: type[T]) -> dict[str, T]:
-            return {item.id: item for item in self._store.all(kind)}
-
-        def read() -> Snapshot:
-            return Snapshot(now_ms, self._with_objects(info), by_id(Node), by_id(Stack), by_id(Service), by_id(Task))
-
-        return await self._store.read_in_thread("", read)
+        return await self._store.read_in_thread("", lambda: self._with_objects(info))
 
     async def _gather_findings(self, response: control.ClusterInfoResponse, peers: Peers | None) -> None:
         """Adds the other managers' findings about etcd, and notes on each finding who has it."""

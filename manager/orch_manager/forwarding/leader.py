@@ -73,7 +73,7 @@ class LeaderTracker:
 
     def addresses(self) -> list[str]:
         """Returns the addresses of all managers."""
-        return [member.address for member in self._status().members if member.address]
+        return [member.address for member in self._engine.members if member.address]
 
     async def wait(self, until_s: float) -> LeaderLocation | None:
         """Waits for the leader's location. Returns None if it is still unknown at event loop time `until_s`."""

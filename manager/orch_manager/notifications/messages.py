@@ -6,15 +6,13 @@ import re
 import textwrap
 import time
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Final
 
 from orch_manager.notifications.decisions import Decision
 from orch_manager.store.schema import copy_of
 from orch_model.services.restart import error_without_output
 from orch_model.status.problems import Severity
-from orch_model.status.snapshot import Snapshot
-from orch_proto.objects_pb2 import Cluster, Notification
+from orch_proto.objects_pb2 import Cluster, Notification, Task
 
 #: How many problems one message describes.
 _MOST: Final = 8
@@ -24,14 +22,13 @@ _MARKUP: Final = {"<": "\u2039", ">": "\u203a", "@": "(at)", "](": "] ("}
 _MARKUP_PATTERN: Final = re.compile(r"[<>]|@(?!sha256:)|\]\(")
 
 
-def without_output(snapshot: Snapshot) -> Snapshot:
-    """Returns a snapshot without the output of health checks and hooks, which problems would quote as their cause."""
-    tasks = dict(snapshot.tasks)
-    for task in snapshot.tasks.values():
-        if task.status.error or task.status.health.failing_streak:
-            tasks[task.id] = copy = copy_of(task)
-            copy.status.error, copy.status.health.last_output = error_without_output(task.status), "(output withheld)"
-    return replace(snapshot, tasks=tasks)
+def without_output(task: Task) -> Task:
+    """Returns a task without the output of health checks and hooks, which problems would quote as their cause."""
+    if not task.status.error and not task.status.health.failing_streak:
+        return task
+    copy = copy_of(task)
+    copy.status.error, copy.status.health.last_output = error_without_output(task.status), "(output withheld)"
+    return copy
 
 
 def messages_for(decision: Decision, cluster: Cluster, now_ms: int) -> list[Notification]:

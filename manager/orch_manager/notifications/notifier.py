@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
-from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from orch_consensus.errors import ProposalError
@@ -13,15 +13,14 @@ from orch_manager.clock import Clock
 from orch_manager.events.reader import EventReader
 from orch_manager.notifications.decisions import Timers, decide
 from orch_manager.notifications.delivery import run_sender
-from orch_manager.notifications.messages import messages_for, trial_message, without_output
+from orch_manager.notifications.finder import ProblemFinder
+from orch_manager.notifications.messages import messages_for, trial_message
 from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.store.errors import StoreError
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_model.status.problems import find_problems
-from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
-from orch_proto.control_pb2 import EVENT_LEVEL_WARNING, ClusterEvent, EventsRequest
+from orch_proto.control_pb2 import EVENT_LEVEL_WARNING, ClusterEvent, ClusterInfoResponse, EventsRequest
 from orch_proto.objects_pb2 import Cluster, Delivery, Destination, Notification, NotificationRecord, Notifications
 from orch_rpc.errors import Unavailable
 from orch_support import loggers
@@ -45,12 +44,12 @@ class Notifier:
     def __init__(
         self,
         store: Store,
-        snapshot: Callable[[], Awaitable[Snapshot]],
+        info: Callable[[], Awaitable[ClusterInfoResponse]],
         events: EventReader,
         metrics: ManagerMetrics,
         clock: Clock,
     ) -> None:
-        self._store, self._snapshot, self._metrics, self._clock = store, snapshot, metrics, clock
+        self._store, self._info, self._metrics, self._clock = store, info, metrics, clock
         self._event_reader = events
         self._events: list[ClusterEvent] = []
         self._events_due_s = 0.0
@@ -80,14 +79,14 @@ class Notifier:
         """Returns when the last destination has been removed."""
         self._timers = {}
         senders: dict[str, asyncio.Task[None]] = {}
-        seen_index, seen_s = -1, 0.0
+        finder, seen_index, seen_s = ProblemFinder(self._store), -1, 0.0
         async with asyncio.TaskGroup() as group:
             while destinations := self.stored().destinations:
                 now_s = self._clock.monotonic_s()
                 if self._store.index != seen_index or self._timers or now_s - seen_s >= _IDLE_PERIOD_S:
                     seen_index, seen_s = self._store.index, now_s
                     try:
-                        await self._look()
+                        await self._look(finder)
                     except Exception as error:  # the next leader would fail on the same state
                         _log.exception("notify.check_failed", error)
                 self._prune()
@@ -100,17 +99,16 @@ class Notifier:
             for task in senders.values():
                 task.cancel()
 
-    async def _look(self) -> None:
+    async def _look(self, finder: ProblemFinder) -> None:
         receivers = [each.id for each in self.stored().destinations if not each.heartbeat]
         if not receivers:  # whoever is added next hears about the problems that exist then
             self._timers = {}
             del self.record.open[:]
             return
-        events = await self._recent_failures()
-        snapshot = replace(await self._snapshot(), events=events)
-        problems = await self._store.read_in_thread("", lambda: find_problems(without_output(snapshot)))
-        decision = decide(self.record, self._timers, problems, snapshot.now_unix_ms)
-        messages = messages_for(decision, snapshot.info.cluster, snapshot.now_unix_ms)
+        events, info, now_ms = await self._recent_failures(), await self._info(), self._clock.unix_ms()
+        problems = await self._store.read_in_thread("", partial(finder.find, now_ms, info, events))
+        decision = decide(self.record, self._timers, problems, now_ms)
+        messages = messages_for(decision, info.cluster, now_ms)
         for message in messages:
             message.destination_ids.extend(receivers)
             _log.info("notify.queued", title=message.title)

@@ -196,7 +196,7 @@ class Manager:
         )
         self.events = EventRecorder(self.store, options.state_dir / "events", self._clock, peers)
         events = EventReader(self.store, self.events, self._clock, options.node_id)
-        self.notifier = Notifier(self.store, cluster.snapshot, events, self.metrics, self._clock)
+        self.notifier = Notifier(self.store, cluster.leader_view, events, self.metrics, self._clock)
         self.issuer = Issuer(self.store, self.metrics, self._clock, options.acme_directory)
         self.leader_services = LeaderServices(
             self.store,

@@ -158,6 +158,6 @@ def test_the_output_of_health_checks_and_hooks_stays_in_the_cluster(reason: Fail
     else:
         task.status.state, task.status.reason, task.status.error = TASK_STATE_FAILED, reason, "it said: password=1"
     snapshot = Snapshot(1_000_000, services={"s": service}, tasks={"t": task})
-    (problem,) = find_problems(without_output(snapshot))
+    (problem,) = find_problems(Snapshot(1_000_000, services={"s": service}, tasks={"t": without_output(task)}))
     assert "password" not in str(problem)
     assert "password" in str(find_problems(snapshot))

@@ -1,0 +1,31 @@
+"""The manager frees old cycles, although the collector never runs a full collection by itself."""
+
+import subprocess
+import sys
+
+PROGRAM = """
+import asyncio, gc, weakref
+from orch_manager.server.memory import collect_old, limit_collections
+
+class Cycle:
+    def __init__(self):
+        self.itself, self.data = self, b"x" * 50_000_000
+
+async def main():
+    limit_collections()
+    collecting = asyncio.create_task(collect_old(0.01))
+    await asyncio.sleep(0)
+    cycle = Cycle()
+    gc.collect(1)
+    freed, cycle = weakref.ref(cycle), None
+    kept = [[] for _ in range(300_000)]
+    assert freed() is not None, "growth alone caused a full collection"
+    while freed() is not None:
+        await asyncio.sleep(0.01)
+
+asyncio.run(main())
+"""
+
+
+def test_an_old_cycle_is_freed_once_the_process_has_grown() -> None:
+    subprocess.run([sys.executable, "-c", PROGRAM], check=True, timeout=60)
