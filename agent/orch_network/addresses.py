@@ -6,9 +6,11 @@ The length of an address, 4 or 16 bytes, determines its family.
 from __future__ import annotations
 
 import socket
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import blake2b
+from itertools import repeat
 
 from orch_network.errors import InvalidRequest
 
@@ -53,7 +55,7 @@ def family_of(address: bytes) -> Family:
     return IPV4 if len(address) == 4 else IPV6
 
 
-# Cached because every service update lists all endpoints, and each one is parsed in several places.
+# Cached, so that the tables which hold an address share one object.
 _pack = lru_cache(maxsize=16_384)(socket.inet_pton)
 
 
@@ -70,6 +72,11 @@ def parse_address(text: str, description: str, family: Family | None = None) -> 
         raise InvalidRequest(
             f"{description}: {text!r} is not an {found.name} address; write it as {_EXAMPLES[found]}"
         ) from failure
+
+
+def pack_addresses(texts: Iterable[str], family: Family) -> Iterator[bytes]:
+    """Packs many addresses that are known to be valid."""
+    return map(_pack, repeat(family.number), texts)
 
 
 def format_address(packed: bytes) -> str:

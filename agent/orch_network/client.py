@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Any, Self
 
 from orch_kernel.buffers import enlarge_buffers
 from orch_network import limits, protocol
 from orch_network.errors import ConnectionLost, NetworkError
-from orch_network.protocol import Network, NodeKey, PublishedPort, Service, Task, to_json
+from orch_network.protocol import Network, Peer, PublishedPort, Service, Task, to_json
 
 
 class NetworkClient:
@@ -61,9 +61,9 @@ class NetworkClient:
         """Returns the node's WireGuard public key, or "" if the kernel lacks WireGuard."""
         return str(self.call(protocol.OP_KEY)["key"])
 
-    def encryption_keys_set(self, keys: Iterable[NodeKey]) -> None:
-        """Replaces the public keys of the other nodes."""
-        self.call(protocol.OP_KEYS_SET, keys=[to_json(key) for key in keys])
+    def peers_set(self, peers: Iterable[Peer]) -> None:
+        """Replaces the table of the other nodes."""
+        self.call(protocol.OP_PEERS_SET, peers=[to_json(peer) for peer in peers])
 
     def network_set(self, network: Network) -> None:
         """Creates or updates a network."""
@@ -85,9 +85,11 @@ class NetworkClient:
         """Detaches a task."""
         self.call(protocol.OP_DETACH, task_id=task_id)
 
-    def services_set(self, network_id: str, services: Iterable[Service]) -> None:
+    def services_set(self, network_id: str, services: Sequence[Service]) -> None:
         """Replaces all services of a network."""
-        self.call(protocol.OP_SERVICES_SET, network_id=network_id, services=[to_json(service) for service in services])
+        self.call(protocol.OP_SERVICES_KEEP, network_id=network_id, ids=[service.id for service in services])
+        for service in services:
+            self.service_patch(network_id, service)
 
     def service_patch(self, network_id: str, service: Service) -> None:
         """Adds or replaces a service."""

@@ -85,6 +85,10 @@ class Fields:
         values = self._list(key, limit, default)
         return tuple(read(value, f"{self._where}: {key}[{index}]") for index, value in enumerate(values))
 
+    def optional_objects(self, key: str, limit: int, read: Callable[[object, str], T]) -> tuple[T, ...] | None:
+        """Reads a list like ``objects``, or returns None if it is missing."""
+        return self.objects(key, limit, read) if key in self._value else None
+
     def value(self, key: str, read: Callable[[object, str], T], default: object = ...) -> T:
         """Reads a nested value with ``read(value, where)``."""
         return read(self._get(key, default), f"{self._where}: {key}")
@@ -102,6 +106,11 @@ class Fields:
         unknown = sorted(set(self._value) - self._seen)
         if unknown:
             raise InvalidRequest(f"{self._where}: unknown key {str(unknown[0])[:80]!r}")
+
+
+def read_identifier(value: object, where: str) -> str:
+    """Reads an ID that is an element of a list."""
+    return Fields({"id": value}, where).identifier("id")
 
 
 def is_name(value: str) -> bool:

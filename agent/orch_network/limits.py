@@ -20,10 +20,11 @@ MAX_TASKS: Final = 4096
 MAX_NETWORKS_PER_TASK: Final = 32
 MAX_SERVICES_PER_NETWORK: Final = 4096
 MAX_EXTRA_SUBNETS: Final = 1024
-#: The maximum number of endpoints per service.
-MAX_ENDPOINTS: Final = 4096
-#: The maximum number of nodes that forward routing mesh clients to one service.
-MAX_PEERS: Final = 4096
+#: The maximum number of tasks per service. The managers allow 4,096 replicas, and an update adds old tasks to them.
+MAX_ENDPOINTS: Final = 16_384
+#: The maximum number of other nodes.
+MAX_PEERS: Final = 8192
+MAX_VERSION: Final = (1 << 64) - 1
 #: The maximum number of interfaces that a node reports to the manager. A hypervisor can have hundreds.
 MAX_REPORTED_LINKS: Final = 64
 MAX_VNI: Final = (1 << 24) - 1

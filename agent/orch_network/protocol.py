@@ -13,12 +13,11 @@ names that end in 6 hold IPv6 addresses, and an empty string means no address.
 from __future__ import annotations
 
 import json
-import marshal
 import re
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, is_dataclass
-from typing import Any, Generic, TypeVar
-from weakref import WeakValueDictionary
+import zlib
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, is_dataclass, replace
+from typing import Any, TypeVar
 
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, parse_address, parse_subnet
@@ -33,7 +32,7 @@ OP_VERSION = "version"
 OP_ATTACH = "attach"
 OP_REATTACH = "reattach"
 OP_DETACH = "detach"
-OP_SERVICES_SET = "services_set"
+OP_DIGEST = "digest"
 OP_SERVICES_KEEP = "services_keep"
 OP_SERVICE_PATCH = "service_patch"
 OP_SERVICE_REMOVE = "service_remove"
@@ -47,7 +46,7 @@ OP_TARGETS_KEEP = "route_targets_keep"
 OP_HAPROXY = "haproxy"
 OP_FLOWS_SETTLE = "flows_settle"
 OP_KEY = "encryption_key"
-OP_KEYS_SET = "encryption_keys_set"
+OP_PEERS_SET = "peers_set"
 OP_PING = "ping"
 OP_STATUS = "status"
 OP_STATS = "stats"
@@ -56,7 +55,7 @@ OP_SHUTDOWN = "shutdown"
 
 
 T = TypeVar("T")
-_KEY = re.compile("[0-9a-f]{64}")
+_KEY = re.compile("([0-9a-f]{64})?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,7 +204,7 @@ def read_task(value: object, where: str = "task") -> Task:
     return Task(task_id, networks, default_network, resolvers, stack_id)
 
 
-@dataclass(frozen=True, slots=True, weakref_slot=True)
+@dataclass(frozen=True, slots=True)
 class Endpoint:
     """A task of a service on any node. ``aliases`` are the task's own names, such as its hostname."""
 
@@ -216,12 +215,13 @@ class Endpoint:
     address6: str = ""
 
 
-@dataclass(frozen=True, slots=True, weakref_slot=True)
+@dataclass(frozen=True, slots=True)
 class Remote:
     """The IPv4 or IPv6 address of a remote task, and the underlay address of its node."""
 
     address: str
     node: str
+    task_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,8 +238,7 @@ class Service:
     """A service on a network. Without a VIP, its name resolves to all endpoints (dnsrr).
 
     ``endpoints`` are the tasks that may receive traffic. ``remotes`` are all tasks on other nodes, including those that
-    are starting or stopping. ``peers`` are the nodes that forward connections to its published ports. The addresses in
-    ``avoided`` get no new VIP connections while other endpoints exist.
+    are starting or stopping. The addresses in ``avoided`` get no new VIP connections while other endpoints exist.
     """
 
     id: str
@@ -248,7 +247,8 @@ class Service:
     vip: str = ""
     endpoints: tuple[Endpoint, ...] = ()
     remotes: tuple[Remote, ...] = ()
-    peers: tuple[str, ...] = ()
+    #: Whether any node may forward connections to its tasks. The network then reaches all peers.
+    meshed: bool = False
     vip6: str = ""
     ports: tuple[NamedPort, ...] = ()
     avoided: tuple[str, ...] = ()
@@ -257,6 +257,26 @@ class Service:
     guest: bool = False
     #: Tasks that are not healthy yet. Only their own names resolve.
     starting: tuple[Endpoint, ...] = ()
+    #: Set by the agent with every change, so that it can tell later whether the service is up to date.
+    version: int = 0
+
+    @property
+    def task_ids(self) -> set[str]:
+        """The IDs of all tasks."""
+        return {task.task_id for tasks in (self.endpoints, self.starting, self.remotes) for task in tasks}
+
+    def patched(self, patch: Service, removed: Collection[str]) -> Service:
+        """Returns ``patch`` with this service's other tasks added, except for those in ``removed``."""
+        gone = patch.task_ids.union(removed)
+        endpoints = [task for task in self.endpoints if task.task_id not in gone]
+        kept = {text for task in endpoints for text in (task.address, task.address6)} if self.avoided else ()
+        return replace(
+            patch,
+            endpoints=(*endpoints, *patch.endpoints),
+            starting=(*[task for task in self.starting if task.task_id not in gone], *patch.starting),
+            remotes=(*[task for task in self.remotes if task.task_id not in gone], *patch.remotes),
+            avoided=(*[text for text in self.avoided if text in kept], *patch.avoided),
+        )
 
     @property
     def backends(self) -> tuple[Endpoint, ...]:
@@ -270,31 +290,15 @@ class Service:
         return tuple(task for task in self.starting if not names.isdisjoint(map(str.lower, task.aliases)))
 
 
-class _CachingParser(Generic[T]):
-    """A parser that validates each distinct value once and then returns the same object while that is in use.
-
-    Every service update lists all tasks, and most of them are unchanged.
-    """
-
-    def __init__(self, parse: Callable[[object, str], T]) -> None:
-        self._parse = parse
-        #: Keyed by the marshalled input, which distinguishes types such as 1 and True.
-        self._values: WeakValueDictionary[bytes, T] = WeakValueDictionary()
-
-    def read(self, value: object, where: str) -> T:
-        """Returns the parsed value. ``where`` is the prefix for error messages."""
-        try:
-            key = marshal.dumps(value, 2)  # type: ignore[arg-type]  # unsupported types raise
-        except ValueError:
-            return self._parse(value, where)
-        known = self._values.get(key)
-        if known is None:
-            known = self._parse(value, where)
-            self._values[key] = known
-        return known
+def difference(old: Sequence[T], new: Sequence[T]) -> tuple[list[T], list[T]]:
+    """Returns the items that were removed and those that were added. Objects that are in both cost very little."""
+    before, after = (dict(zip(map(id, items), items, strict=True)) for items in (old, new))
+    removed = dict.fromkeys(before[key] for key in before.keys() - after.keys())
+    added = dict.fromkeys(item for key, item in after.items() if key not in before)
+    return [item for item in removed if item not in added], [item for item in added if item not in removed]
 
 
-def _parse_endpoint(value: object, where: str) -> Endpoint:
+def _read_endpoint(value: object, where: str) -> Endpoint:
     fields = Fields(value, where)
     endpoint = Endpoint(
         task_id=fields.identifier("task_id"),
@@ -308,16 +312,13 @@ def _parse_endpoint(value: object, where: str) -> Endpoint:
     return endpoint
 
 
-def _parse_remote(value: object, where: str) -> Remote:
+def _read_remote(value: object, where: str) -> Remote:
     fields = Fields(value, where)
-    remote = Remote(address=fields.text("address"), node=fields.text("node"))
+    remote = Remote(fields.text("address"), fields.text("node"), fields.optional_identifier("task_id"))
     fields.done()
     parse_address(remote.address, f"{where}: address")
     parse_address(remote.node, f"{where}: node")
     return remote
-
-
-_read_endpoint, _read_remote = _CachingParser(_parse_endpoint).read, _CachingParser(_parse_remote).read
 
 
 def _read_named_port(value: object, where: str) -> NamedPort:
@@ -328,22 +329,27 @@ def _read_named_port(value: object, where: str) -> NamedPort:
 
 
 @dataclass(frozen=True, slots=True)
-class NodeKey:
-    """The underlay address of a node and its public key in hexadecimal."""
+class Peer:
+    """The underlay address of another node, and its public key in hexadecimal, if it has one."""
 
     node: str
-    key: str
+    key: str = ""
 
 
-def read_node_key(value: object, where: str) -> NodeKey:
-    """Parses and validates a node key."""
+def read_peer(value: object, where: str = "peer") -> Peer:
+    """Parses and validates a peer."""
     fields = Fields(value, where)
-    node_key = NodeKey(fields.text("node"), fields.text("key"))
+    peer = Peer(fields.text("node"), fields.text("key", ""))
     fields.done()
-    parse_address(node_key.node, f"{where}: node")
-    if not _KEY.fullmatch(node_key.key):
+    parse_address(peer.node, f"{where}: node")
+    if not _KEY.fullmatch(peer.key):
         raise InvalidRequest(f"{where}: key must be 64 hexadecimal digits")
-    return node_key
+    return peer
+
+
+def checksum(items: Iterable[object]) -> int:
+    """Returns a checksum of protocol values that does not depend on their order."""
+    return zlib.crc32("".join(sorted(map(repr, items))).encode())
 
 
 def read_service(value: object, where: str = "service") -> Service:
@@ -355,14 +361,15 @@ def read_service(value: object, where: str = "service") -> Service:
         aliases=fields.names("aliases", limits.MAX_ALIASES),
         vip=fields.text("vip", ""),
         endpoints=fields.objects("endpoints", limits.MAX_ENDPOINTS, _read_endpoint),
-        remotes=fields.objects("remotes", limits.MAX_ENDPOINTS, _read_remote),
-        peers=fields.objects("peers", limits.MAX_PEERS, _read_endpoint_address),
+        remotes=fields.objects("remotes", 2 * limits.MAX_ENDPOINTS, _read_remote),
+        meshed=fields.boolean("meshed", default=False),
         ports=fields.objects("ports", limits.MAX_PORTS, _read_named_port, ()),
         vip6=fields.text("vip6", ""),
-        avoided=fields.objects("avoided", limits.MAX_ENDPOINTS, _read_endpoint_address, ()),
+        avoided=fields.objects("avoided", limits.MAX_ENDPOINTS, read_address, ()),
         stack_id=fields.optional_identifier("stack_id"),
         guest=fields.boolean("guest", default=False),
         starting=fields.objects("starting", limits.MAX_ENDPOINTS, _read_endpoint, ()),
+        version=fields.integer("version", 0, limits.MAX_VERSION, 0),
     )
     fields.done()
     if service.vip or service.vip6:
@@ -404,7 +411,7 @@ def read_port(value: object, where: str = "port") -> PublishedPort:
         service_id=fields.identifier("service_id"),
         target=fields.integer("target", 1, 65535),
         host_ip=fields.text("host_ip", ""),
-        endpoints=fields.objects("endpoints", limits.MAX_ENDPOINTS, _read_endpoint_address),
+        endpoints=fields.objects("endpoints", limits.MAX_ENDPOINTS, read_address),
         proxy_protocol=fields.integer("proxy_protocol", 0, 2, 0),
     )
     fields.done()
@@ -439,6 +446,11 @@ class RouteTarget:
     network_id: str = ""
     address: str = ""
 
+    @property
+    def key(self) -> tuple[str, int]:
+        """The target's identity: (task_id, port)."""
+        return (self.task_id, self.port)
+
 
 def read_route_target(value: object, where: str = "target") -> RouteTarget:
     """Parses and validates a route's target."""
@@ -455,7 +467,8 @@ def read_route_target(value: object, where: str = "target") -> RouteTarget:
     return target
 
 
-def _read_endpoint_address(value: object, where: str) -> str:
+def read_address(value: object, where: str) -> str:
+    """Validates an address of either family."""
     if not isinstance(value, str):
         raise InvalidRequest(f"{where}: must be an address")
     parse_address(value, where)
@@ -489,7 +502,7 @@ def encode(message: Mapping[str, object]) -> bytes:
     """Encodes a packet. Raises InvalidRequest if it exceeds the size limit."""
     data = json.dumps(message, separators=(",", ":"), ensure_ascii=False).encode()
     if len(data) > limits.MAX_MESSAGE_BYTES:
-        raise InvalidRequest(f"a message of {len(data)} bytes exceeds {limits.MAX_MESSAGE_BYTES}; use service_patch")
+        raise InvalidRequest(f"a message of {len(data)} bytes exceeds {limits.MAX_MESSAGE_BYTES}; send it in parts")
     return data
 
 

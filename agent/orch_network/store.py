@@ -1,7 +1,7 @@
 """Stores the desired state in a journal, so that every change costs a single write.
 
 Each line holds ``KIND+KEY``, a tab and the object as JSON. A line with only the key deletes the object, and the last
-line for a key wins.
+line for a key wins. A line with two tabs is an amendment, which adds to the lines before it.
 
 The journal is on a tmpfs and is never synced, because namespaces and kernel tables do not survive a reboot either. All
 complete lines survive ``kill -9``.
@@ -40,8 +40,8 @@ class DesiredStateStore:
         self._directory = directory
         self._path = f"{directory}/journal"
         self._on_bad_line = on_bad_line
-        #: The offset and length of each object's line, excluding the newline.
-        self._lines: dict[str, tuple[int, int]] = {}
+        #: The offset and length of each object's line and of its amendments, including the newline.
+        self._lines: dict[str, list[tuple[int, int]]] = {}
         self._live_bytes = 0
         os.makedirs(directory, mode=0o700, exist_ok=True)
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -51,22 +51,33 @@ class DesiredStateStore:
         self._is_torn = self._size < len(data)
         offset = 0
         for line in data[: self._size].split(b"\n")[:-1]:
-            name, tab, _ = line.partition(b"\t")
-            self._index_line(name.decode("utf-8", "replace"), offset, len(line) if tab else 0)
+            self._index_line(line + b"\n", offset)
             offset += len(line) + 1
 
     def _read(self) -> bytes:
         with open(self._path, "rb") as file:
             return file.read()
 
-    def _index_line(self, name: str, offset: int, length: int) -> None:
-        self._live_bytes += length - self._lines.pop(name, (0, 0))[1]
-        if length:
-            self._lines[name] = (offset, length)
+    def _index_line(self, line: bytes, offset: int) -> None:
+        key, tab, text = line[:-1].partition(b"\t")
+        name = key.decode("utf-8", "replace")
+        if not text.startswith(tab) or not tab:
+            self._live_bytes -= sum(length for _, length in self._lines.pop(name, ()))
+        if tab:
+            self._lines.setdefault(name, []).append((offset, len(line)))
+            self._live_bytes += len(line)
 
     def save(self, kind: str, key: str, value: object) -> None:
         """Adds or replaces an object, which must be a dataclass or a JSON value."""
         self._append(f"{kind}+{key}", f"\t{_encode(value)}")
+
+    def amend(self, kind: str, key: str, change: object, whole: object) -> None:
+        """Records a change of a large object. Once the changes outweigh the object, it is saved as a ``whole``."""
+        lines = self._lines.get(f"{kind}+{key}")
+        if lines and sum(length for _, length in lines) < 2 * lines[0][1]:
+            self._append(f"{kind}+{key}", f"\t\t{_encode(change)}")
+        else:
+            self.save(kind, key, whole)
 
     def remove(self, kind: str, key: str) -> None:
         """Removes an object if it exists."""
@@ -83,7 +94,7 @@ class DesiredStateStore:
         while view:
             view = view[os.write(self._fd, view) :]
         self._is_torn = False
-        self._index_line(name, self._size, len(line) - 1 if text else 0)
+        self._index_line(line, self._size)
         self._size += len(line)
         if self._size > _MAX_JOURNAL_BYTES:
             with contextlib.suppress(OSError):  # the object has already been written
@@ -94,27 +105,27 @@ class DesiredStateStore:
         return sorted(self._lines)
 
     def load(self, kind: str, read: Callable[[object], T]) -> Iterator[T]:
-        """Yields all objects of a kind. Objects that ``read`` rejects are reported and skipped."""
+        """Yields all objects of a kind, each followed by its amendments. Unreadable lines are reported and skipped."""
         data = self._read()
         for name in self.names():
             if not name.startswith(f"{kind}+"):
                 continue
-            offset, length = self._lines[name]
-            try:
-                value = read(json.loads(data[offset : offset + length].partition(b"\t")[2]))
-            except (ValueError, InvalidRequest) as failure:
-                self._on_bad_line(f"{name} in {self._path}", failure)
-                continue
-            yield value
+            for offset, length in self._lines[name]:
+                try:
+                    value = read(json.loads(data[offset : offset + length].partition(b"\t")[2]))
+                except (ValueError, InvalidRequest) as failure:
+                    self._on_bad_line(f"{name} in {self._path}", failure)
+                    break
+                yield value
 
     def compact(self) -> None:
         """Rewrites the journal if most of it is obsolete. This is best done between requests."""
         if self._size < _MIN_COMPACTION_BYTES + 2 * self._live_bytes:
             return
         data = self._read()
-        lines = {name: data[offset : offset + length] for name, (offset, length) in self._lines.items()}
+        lines = [data[offset : offset + length] for each in self._lines.values() for offset, length in each]
         temporary = f"{self._path}.new"
-        content = b"".join(line + b"\n" for line in lines.values())
+        content = b"".join(lines)
         fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_CLOEXEC, 0o600)
         try:
             view = memoryview(content)
@@ -128,9 +139,10 @@ class DesiredStateStore:
         os.close(self._fd)
         self._fd, self._size, self._is_torn = fd, len(content), False
         offset = 0
-        for name, line in lines.items():
-            self._lines[name] = (offset, len(line))
-            offset += len(line) + 1
+        for each in self._lines.values():
+            for position, (_, length) in enumerate(each):
+                each[position] = (offset, length)
+                offset += length
 
     def close(self) -> None:
         """Closes the file."""

@@ -11,7 +11,7 @@ from typing import Final
 
 import orch_kernel
 
-PROTOCOL_VERSION: Final = 1
+PROTOCOL_VERSION: Final = 2
 #: The proxy has no control socket, so it writes its version to this file in its directory.
 PROXY_VERSION_FILE: Final = "version.json"
 

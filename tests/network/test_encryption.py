@@ -14,7 +14,7 @@ from network.netlab import FRONT, call_echo, task, tool, udp_socket, until
 from orch_network.client import NetworkClient
 from orch_network.errors import Conflict
 from orch_network.host.features import can_encrypt
-from orch_network.protocol import NodeKey, Remote, Service
+from orch_network.protocol import Peer, Remote, Service
 from process_state import in_network_namespace
 
 A, B = "203.0.113.1", "203.0.113.2"
@@ -35,8 +35,8 @@ class Pair:
     def exchange_keys(self) -> None:
         """Sends each node the other's public key, as the manager does."""
         first, second = self.clients
-        first.encryption_keys_set([NodeKey(B, second.encryption_key())])
-        second.encryption_keys_set([NodeKey(A, first.encryption_key())])
+        first.peers_set([Peer(B, second.encryption_key())])
+        second.peers_set([Peer(A, first.encryption_key())])
 
     def create_tasks(self) -> None:
         """Creates the network, a task on each node and the routes between them."""
@@ -132,7 +132,7 @@ def test_encryption_fails_closed(pair: Pair) -> None:
     with pair.capture() as packets:
         assert pair.server_name(1.0) == ""
     assert not ports(packets)
-    pair.clients[0].encryption_keys_set([])
+    pair.clients[0].peers_set([])
     with pair.capture() as packets:
         assert pair.server_name(1.0) == ""
     assert not ports(packets)
@@ -144,7 +144,7 @@ def test_unresponsive_peer_is_reported(pair: Pair) -> None:
     """The status lists a peer that never replies, for example because its key is wrong."""
     assert until(pair.server_name) == SECRET
     assert pair.clients[0].status()["silent_nodes"] == []
-    pair.clients[0].encryption_keys_set([NodeKey(B, "ab" * 32)])
+    pair.clients[0].peers_set([Peer(B, "ab" * 32)])
     assert pair.server_name(1.0) == ""
     assert pair.clients[0].status()["silent_nodes"] == [B]
 

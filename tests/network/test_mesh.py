@@ -10,7 +10,7 @@ import pytest
 
 from network.conftest import Lab
 from network.netlab import FIREWALL, FRONT, call_echo, service, task, tool, udp_socket
-from orch_network.protocol import PublishedPort, Remote
+from orch_network.protocol import Peer, PublishedPort, Remote
 
 ENTRY, HOME = "203.0.113.1", "203.0.113.2"
 
@@ -28,7 +28,8 @@ def entry(lab: Lab) -> Iterator[Lab]:
         with home.connect() as home_client:
             home_client.network_set(replace(FRONT, vni=4711, underlay=HOME))
             home_client.attach(task("web", "10.0.1.10"))
-            home_client.service_patch(FRONT.id, replace(web, peers=(ENTRY,)))
+            home_client.peers_set([Peer(ENTRY)])
+            home_client.service_patch(FRONT.id, replace(web, meshed=True))
         with lab.connect() as entry_client:
             entry_client.network_set(replace(FRONT, vni=4711, underlay=ENTRY))
             entry_client.service_patch(FRONT.id, replace(web, remotes=(Remote("10.0.1.10", HOME),)))

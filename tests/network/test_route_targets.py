@@ -170,10 +170,10 @@ def test_a_task_on_another_node_is_reached(lab: Lab, home: Lab, network: Network
         pytest.skip("this kernel has no WireGuard (tests/guest runs these tests on a kernel that does)")
     with lab.connect() as near, home.connect() as far:
         if network.encrypted:
-            near.encryption_keys_set([protocol.NodeKey(HOME, far.encryption_key())])
-            far.encryption_keys_set([protocol.NodeKey(ENTRY, near.encryption_key())])
+            near.peers_set([protocol.Peer(HOME, far.encryption_key())])
         target = start_task(home, far, replace(network, vni=4711, underlay=HOME), "web")
-        far.service_patch(network.id, Service("web", "web", peers=(ENTRY,)))
+        far.peers_set([protocol.Peer(ENTRY, near.encryption_key())])
+        far.service_patch(network.id, Service("web", "web", meshed=True))
         near.network_set(replace(network, vni=4711, underlay=ENTRY))
         near.service_patch(network.id, Service("web", "web", remotes=(Remote(target.address, HOME),)))
         expect(lab, set_targets(near, target)[0], "web")

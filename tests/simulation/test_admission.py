@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from orch_network import limits
+from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ApplyStackRequest, CreateRequest, UpdateRequest
 from orch_proto.objects_pb2 import Node, Service
@@ -134,11 +134,11 @@ def test_a_service_cannot_outgrow_the_nodes_load_balancers() -> None:
     """Nodes would refuse its endpoints, and keep sending traffic to the tasks that they knew before."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
-        too_many = limits.MAX_ENDPOINTS + 1
-        with pytest.raises(InvalidArgument, match=f"at most {limits.MAX_ENDPOINTS}"):
+        too_many = defaults.MAX_NETWORKED_TASKS + 1
+        with pytest.raises(InvalidArgument, match=f"at most {defaults.MAX_NETWORKED_TASKS}"):
             await cluster.apply(stack(service("web", too_many)))
         await cluster.apply(stack(service("web", 1)))
-        with pytest.raises(InvalidArgument, match=f"at most {limits.MAX_ENDPOINTS}"):
+        with pytest.raises(InvalidArgument, match=f"at most {defaults.MAX_NETWORKED_TASKS}"):
             await cluster.scale("shop_web", too_many)
 
     simulate(scenario)

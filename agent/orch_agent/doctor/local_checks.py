@@ -12,7 +12,7 @@ from typing import Any, Final
 from orch_agent.assignments import AssignedObjects
 from orch_agent.doctor.namespaces import run_inside
 from orch_agent.network import probe_packets
-from orch_agent.network.desired_state import LocalNode, services_on_networks, spans_nodes
+from orch_agent.network.desired_state import LocalNode, service_on_network, spans_nodes
 from orch_agent.network.mtu import encryption_bytes, overhead_bytes
 from orch_kernel import KernelError
 from orch_model.network.addressing import data_path_ports
@@ -84,9 +84,9 @@ def lookups(
     """Picks one local task and one service name to resolve for each network that has both."""
     names: dict[str, str] = {}
     for service in assigned.services.values():
-        for network_id, known in services_on_networks(service, local_node, ()).items():
-            if known.vip:
-                names.setdefault(network_id, known.name)
+        for on in service.networks:
+            if service_on_network(service, on, (), local_node, spans=False).vip:
+                names.setdefault(on.network_id, service.name)
     found: dict[str, Lookup] = {}
     for task_id in attached:
         task = assigned.tasks.get(task_id)

@@ -19,7 +19,7 @@ from orch_agent.doctor.namespaces import run_inside
 from orch_agent.doctor.responder import PORT, Responder, listening_sockets
 from orch_agent.errors import AgentError, LinkLost, LinkRefused
 from orch_agent.network import probe_packets
-from orch_agent.network.desired_state import LocalNode, desired_network, services_on_networks
+from orch_agent.network.desired_state import LocalNode, desired_network, rows_of, service_on_network
 from orch_agent.network.mtu import interface_with, overhead_bytes, overlay_mtu
 from orch_agent.network.probe_packets import SMALL_BYTES, Packet
 from orch_agent.packet_client import PacketLink
@@ -132,13 +132,15 @@ class NetworkDoctor:
         local_node = replace(self._local_node, mtu=overlay_mtu(self._local_node.data_path_address))
         network = desired_network(plan.network(call.data_path_port), local_node)
         assert network is not None
-        service = services_on_networks(plan.service(call.nodes), self._local_node, {plan.NAME})[plan.NAME]
+        planned = plan.service(call.nodes)
+        (on,) = planned.networks
+        service = service_on_network(planned, on, rows_of(on), self._local_node, spans=True)
         task = protocol.Task(plan.NAME, (protocol.TaskAddress(plan.NAME, str(plan.address_of(position))),), plan.NAME)
         try:
             await self._remove()
             await self._link.call(protocol.OP_NETWORK_SET, {"network": protocol.to_json(network)}, timeout_s=2)
-            services = {"network_id": plan.NAME, "services": [protocol.to_json(service)]}
-            await self._link.call(protocol.OP_SERVICES_SET, services, timeout_s=2)
+            patch = {"network_id": plan.NAME, "service": protocol.to_json(service)}
+            await self._link.call(protocol.OP_SERVICE_PATCH, patch, timeout_s=2)
             attached = await self._link.call(protocol.OP_ATTACH, {"task": protocol.to_json(task)}, timeout_s=2)
             namespace = Path(attached["netns"])
             responder = await Responder.start(*await run_inside(namespace, listening_sockets))

@@ -5,7 +5,10 @@ from __future__ import annotations
 import socket
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
+from functools import lru_cache
+from itertools import islice
 
+from orch_agent.assignments import EndpointRow
 from orch_agent.network.mtu import encryption_bytes, overlay_mtu
 from orch_agent.network.port_conflicts import PROTOCOLS
 from orch_model.network.features import DIRECT_DRIVERS, MACVLAN, allows_cloud_metadata
@@ -106,10 +109,10 @@ def is_reachable(endpoint: dispatcher.TaskEndpoint, local_node: LocalNode, *, sp
 
 def is_remote(endpoint: dispatcher.TaskEndpoint, local_node: LocalNode) -> bool:
     """Returns whether a task runs on another node that this node can reach."""
-    return _is_peer_address(endpoint.data_path_address, local_node)
+    return is_peer_address(endpoint.data_path_address, local_node)
 
 
-def _is_peer_address(data_path_address: str, local_node: LocalNode) -> bool:
+def is_peer_address(data_path_address: str, local_node: LocalNode) -> bool:
     """Returns whether an address belongs to another node and is in the same family as this node's."""
     version = _ip_version(local_node.data_path_address)
     return (
@@ -130,77 +133,67 @@ def _addresses(endpoint: dispatcher.TaskEndpoint) -> list[str]:
     return [address for address in (endpoint.address.split("/")[0], endpoint.address6) if address]
 
 
-def services_on_networks(
+def service_on_network(
     service: dispatcher.ServiceEndpoints,
+    attachment: dispatcher.ServiceOnNetwork,
+    rows: Iterable[EndpointRow],
     local_node: LocalNode,
-    spanning: Collection[str],
-    direct: Collection[str] = (),
-    peers: Collection[str] = (),
-) -> dict[str, protocol.Service]:
-    """Returns a service's configuration on each of its networks, by network ID.
+    *,
+    spans: bool,
+    is_direct: bool = False,
+) -> protocol.Service:
+    """Returns a service's configuration on one of its networks.
 
     Args:
         service: the service as the leader describes it.
+        attachment: its part for the network.
+        rows: the tasks to include.
         local_node: this node.
-        spanning: the IDs of the networks that extend to other nodes.
-        direct: the IDs of the networks whose tasks attach directly to host interfaces.
-        peers: the data-path addresses of all nodes.
+        spans: whether the network extends to other nodes.
+        is_direct: whether the network's tasks attach directly to host interfaces.
     """
-    is_meshed = any(port.mode != types.PUBLISH_MODE_HOST for port in service.ports)
-
-    def reachable(network_id: str, endpoints: Iterable[dispatcher.TaskEndpoint]) -> tuple[protocol.Endpoint, ...]:
-        return tuple(
-            protocol.Endpoint(
-                task_id=endpoint.task_id,
-                slot=endpoint.slot,
-                address=endpoint.address.split("/")[0],
-                address6=endpoint.address6,
-                aliases=_task_aliases(endpoint),
+    serving: list[protocol.Endpoint] = []
+    starting: list[protocol.Endpoint] = []
+    remotes: list[protocol.Remote] = []
+    avoided: list[str] = []
+    for endpoint, is_serving in rows:
+        reachable = is_reachable(endpoint, local_node, spans=spans)
+        if (is_direct or reachable) and (is_serving or not endpoint.stopping):
+            address, aliases = endpoint.address.split("/")[0], _task_aliases(endpoint)
+            task = protocol.Endpoint(endpoint.task_id, endpoint.slot, address, aliases, endpoint.address6)
+            (serving if is_serving else starting).append(task)
+            avoided += _addresses(endpoint) if is_serving and endpoint.data_path_address in local_node.silent else ()
+        if reachable and endpoint.node_id != local_node.node_id:
+            remotes += (
+                protocol.Remote(each, endpoint.data_path_address, endpoint.task_id) for each in _addresses(endpoint)
             )
-            for endpoint in endpoints
-            if network_id in direct or is_reachable(endpoint, local_node, spans=network_id in spanning)
-        )
+    has_ingress_ports = any(port.mode != types.PUBLISH_MODE_HOST for port in service.ports)
+    is_entrance = has_ingress_ports and attachment.network_id == service.ingress_network_id
+    return protocol.Service(
+        id=service.service_id,
+        name=service.name,
+        stack_id=service.stack_id,
+        guest=attachment.guest,
+        aliases=tuple(dict.fromkeys(attachment.aliases)),
+        vip=attachment.virtual_ip if service.mode != types.ENDPOINT_MODE_DNSRR else "",
+        vip6=attachment.virtual_ip6 if service.mode != types.ENDPOINT_MODE_DNSRR else "",
+        endpoints=tuple(serving),
+        starting=tuple(starting),
+        remotes=tuple(remotes),
+        avoided=tuple(avoided),
+        meshed=spans and (is_entrance or attachment.carries_routes),
+        ports=tuple(
+            protocol.NamedPort(port.name, PROTOCOLS[port.protocol], port.target_port)
+            for port in service.ports
+            if port.name and port.protocol in PROTOCOLS
+        ),
+    )
 
-    return {
-        attachment.network_id: protocol.Service(
-            id=service.service_id,
-            name=service.name,
-            stack_id=service.stack_id,
-            guest=attachment.guest,
-            aliases=tuple(dict.fromkeys(attachment.aliases)),
-            vip=attachment.virtual_ip if service.mode != types.ENDPOINT_MODE_DNSRR else "",
-            vip6=attachment.virtual_ip6 if service.mode != types.ENDPOINT_MODE_DNSRR else "",
-            endpoints=reachable(attachment.network_id, attachment.endpoints),
-            starting=reachable(attachment.network_id, (each for each in attachment.silent if not each.stopping)),
-            remotes=tuple(
-                protocol.Remote(address, endpoint.data_path_address)
-                for endpoint in (*attachment.endpoints, *attachment.silent)
-                if attachment.network_id in spanning
-                and endpoint.node_id != local_node.node_id
-                and is_remote(endpoint, local_node)
-                for address in _addresses(endpoint)
-            ),
-            peers=tuple(
-                address
-                for address in sorted(peers)
-                if attachment.network_id in spanning
-                and ((is_meshed and attachment.network_id == service.ingress_network_id) or attachment.carries_routes)
-                and _is_peer_address(address, local_node)
-            ),
-            ports=tuple(
-                protocol.NamedPort(port.name, PROTOCOLS[port.protocol], port.target_port)
-                for port in service.ports
-                if port.name and port.protocol in PROTOCOLS
-            ),
-            avoided=tuple(
-                address
-                for endpoint in attachment.endpoints
-                if local_node.silent and endpoint.data_path_address in local_node.silent
-                for address in _addresses(endpoint)
-            ),
-        )
-        for attachment in service.networks
-    }
+
+def rows_of(attachment: dispatcher.ServiceOnNetwork) -> list[EndpointRow]:
+    """Returns all tasks of a service on a network."""
+    serving = [EndpointRow(endpoint, is_serving=True) for endpoint in attachment.endpoints]
+    return serving + [EndpointRow(endpoint, is_serving=False) for endpoint in attachment.silent]
 
 
 def published_ports(
@@ -216,20 +209,17 @@ def published_ports(
     )
     if ingress is None:
         return []
+    endpoints = local = [endpoint for endpoint in ingress.endpoints if endpoint.node_id == local_node.node_id]
+    for silent in (local_node.silent, frozenset()) if ingress.network_id in spanning else ():
+        others = (each for each in ingress.endpoints if each.data_path_address not in silent)
+        # A port has no slots for more.
+        endpoints = endpoints or list(islice((each for each in others if is_remote(each, local_node)), limits.SLOTS))
+    addresses = tuple(address for endpoint in endpoints for address in _addresses(endpoint))
     ports = []
     for port in service.ports:
-        if port.protocol not in PROTOCOLS or not port.published_port:
-            continue
         host_mode = port.mode == types.PUBLISH_MODE_HOST
-        endpoints = [endpoint for endpoint in ingress.endpoints if endpoint.node_id == local_node.node_id]
-        if host_mode and not endpoints:
+        if port.protocol not in PROTOCOLS or not port.published_port or (host_mode and not local):
             continue
-        spans = ingress.network_id in spanning
-        if not endpoints:
-            others = [endpoint for endpoint in ingress.endpoints if is_reachable(endpoint, local_node, spans=spans)]
-            endpoints = [
-                endpoint for endpoint in others if endpoint.data_path_address not in local_node.silent
-            ] or others
         ports.append(
             protocol.PublishedPort(
                 protocol=PROTOCOLS[port.protocol],
@@ -238,7 +228,7 @@ def published_ports(
                 service_id=service.service_id,
                 target=port.target_port,
                 host_ip=port.host_ip,
-                endpoints=tuple(address for endpoint in endpoints for address in _addresses(endpoint)),
+                endpoints=addresses,
                 # Host-mode tasks already see the client's address, and UDP servers do not read PROXY headers.
                 proxy_protocol=0 if host_mode or port.protocol != types.PORT_PROTOCOL_TCP else service.proxy_protocol,
             )
@@ -246,6 +236,7 @@ def published_ports(
     return ports
 
 
+@lru_cache(maxsize=limits.MAX_PEERS)
 def _ip_version(address: str) -> int:
     """Returns an address's IP version, or 0 if it is not valid."""
     family, version = (socket.AF_INET6, 6) if ":" in address else (socket.AF_INET, 4)

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from orch_agent.network.desired_state import LocalNode, is_reachable
-from orch_agent.packet_client import PacketLink
+from orch_agent.packet_client import JsonObject, PacketLink
 from orch_network import protocol
 from orch_proto import dispatcher_pb2 as dispatcher
 
@@ -58,6 +58,8 @@ class RoutedTasks:
         #: The IDs of the services that have addresses, and of those whose change has not been passed on yet.
         self.with_targets: set[str] = set()
         self.changed: set[str] = set()
+        #: The addresses of each service's targets. A service is missing if its targets must be sent in full.
+        self.addresses: dict[str, dict[tuple[str, int], str]] = {}
 
     def record(self, service_id: str, endpoints: list[RouteEndpoint] | None) -> None:
         """Records a service's tasks, or None if this node serves no route to it."""
@@ -66,6 +68,11 @@ class RoutedTasks:
         elif self.endpoints.pop(service_id, None) is None:
             return
         self.changed.add(service_id)
+
+    def check_targets(self) -> list[str]:
+        """Marks the services whose targets are in doubt as changed, and returns all that may have targets."""
+        self.changed |= self.endpoints.keys() - self.addresses.keys()
+        return [*(self.endpoints.keys() | self.with_targets)]
 
     def route_endpoints(self, service_id: str) -> list[RouteEndpoint]:
         """Returns the tasks of a service to which this node can send new requests."""
@@ -87,17 +94,30 @@ class RoutedTasks:
             LinkLost: the network process does not respond. `NetworkSync.on_flushed` is called when it is back.
             LinkRefused: the node has too many targets.
         """
+        wanted, known = dict.fromkeys(targets), self.addresses.get(service_id)
+        (self.with_targets.add if wanted else self.with_targets.discard)(service_id)
+        fields: JsonObject = {"service_id": service_id, "user_id": self.haproxy_user_id}
+        if known is None:
+            known = self.addresses[service_id] = {}
+        else:
+            fields["removed"] = [protocol.to_json(protocol.RouteTarget(*each)) for each in known.keys() - wanted]
+        new = [each for each in wanted if each not in known]
+        task_ids = {task_id for task_id, _ in new}
         places = {
             (each.task_id, port): (each.network_id, each.address)
             for each in self.route_endpoints(service_id)
+            if each.task_id in task_ids
             for port in each.ports  # a compromised HAProxy may claim to have servers on others
         }
-        wanted = list(dict.fromkeys(targets))
-        (self.with_targets.add if wanted else self.with_targets.discard)(service_id)
-        fields = {
-            "service_id": service_id,
-            "user_id": self.haproxy_user_id,
-            "targets": [protocol.to_json(protocol.RouteTarget(*each, *places.get(each, ()))) for each in wanted],
-        }
-        addresses = (await self._link.call(protocol.OP_TARGETS_SET, fields))["addresses"]
-        return {target: address for target, address in zip(wanted, addresses, strict=True) if address}
+        fields["targets"] = [protocol.to_json(protocol.RouteTarget(*each, *places.get(each, ()))) for each in new]
+        try:
+            addresses = (await self._link.call(protocol.OP_TARGETS_SET, fields))["addresses"]
+        except BaseException:
+            self.addresses.pop(service_id, None)
+            raise
+        for each in known.keys() - wanted:
+            del known[each]
+        known.update((target, address) for target, address in zip(new, addresses, strict=True) if address)
+        if not wanted and service_id not in self.endpoints:
+            self.addresses.pop(service_id, None)
+        return dict(known)

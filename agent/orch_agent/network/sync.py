@@ -2,14 +2,14 @@
 
 Requests are executed in the order in which they are sent, so a network exists before a task attaches to it. Frequent
 changes, such as a service's endpoints, are coalesced: while one patch is in flight, only the latest state is queued.
-The full state is resent after a reconnect, after each COMPLETE assignment set, periodically, and whenever requests may
-have been sent out of order.
+The full state is compared with the network process's digest after a reconnect, after each COMPLETE assignment set,
+periodically, and whenever requests may have been sent out of order. Only what differs is sent.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 
@@ -19,33 +19,31 @@ from orch_agent.faults import FaultBoundary
 from orch_agent.network.desired_state import (
     LocalNode,
     desired_network,
-    is_remote,
+    is_peer_address,
     published_ports,
-    services_on_networks,
     spans_nodes,
 )
 from orch_agent.network.port_conflicts import addresses_at
 from orch_agent.network.route_endpoints import RoutedTasks, route_endpoints
+from orch_agent.network.sent_ports import Ports, SentPorts, key_fields
+from orch_agent.network.sent_services import Rows, SentServices
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_builder.containers import step_containers
-from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import is_interface_name
 from orch_network import limits, protocol
-from orch_network.errors import UnknownObject
+from orch_network.errors import Conflict, UnknownObject
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import types_pb2 as types
 from orch_support import loggers
 
-#: The minimum interval between service updates. During a deploy, every task that becomes healthy changes its service,
-#: and each update lists all endpoints. The first change after a quiet period is sent immediately.
+#: The minimum interval between service updates. During a deploy, every task that becomes healthy changes its service.
+#: The first change after a quiet period is sent immediately.
 SEND_INTERVAL_S = 0.02
 _SETTLE_INTERVAL_S = 0.005
 _ATTACH_TIMEOUT_S = 15.0
 #: The interval between address checks for interfaces that have published ports.
 POLL_INTERVAL_S = 5.0
 log = loggers.get("network")
-_PortKey = tuple[str, str, int]
-_PORT_KEY_FIELDS = ("host_ip", "protocol", "published")
 
 
 class NetworkSync:
@@ -63,7 +61,6 @@ class NetworkSync:
         self, link: PacketLink, local_node: LocalNode, alive: Callable[[], Collection[str]], *, forwarded: bool = False
     ) -> None:
         self._link = link
-        self._forwarded = forwarded
         self._local_node = local_node
         self._alive = alive
         self._assigned_objects = AssignedObjects()
@@ -72,11 +69,11 @@ class NetworkSync:
         self._all_dirty = False
         #: Whether a request was refused since the complete state was last sent.
         self._was_refused = False
-        self._dirty_services: set[str] = set()
-        self._sent_ports: dict[str, dict[_PortKey, protocol.PublishedPort]] = {}
-        self._sent_keys: dict[str, bytes] | None = None
-        #: For each service, the networks on which it was last configured. It may have left some since.
-        self._sent_networks: dict[str, set[str]] = {}
+        #: For each changed service, its changed rows, or None if anything may have changed.
+        self._dirty_services: dict[str, Rows | None] = {}
+        self._dirty_peers: set[str] = set()
+        self._services = SentServices()
+        self._ports = SentPorts(forwarded=forwarded)
         self._wake = asyncio.Event()
         #: The number of requests that `apply` has scheduled and that have not been sent yet.
         self._scheduled = 0
@@ -106,6 +103,7 @@ class NetworkSync:
         Raises:
             LinkLost: the link broke again. This method is called again after the next connection.
         """
+        self.routes.addresses.clear()
         if self._has_assignments:
             async with self._send_lock:
                 self._all_dirty = True
@@ -116,37 +114,32 @@ class NetworkSync:
 
     async def _send_full_state(self) -> None:
         self._all_dirty = self._was_refused = False
-        self._dirty_services.clear()
         assigned = self._assigned_objects
-        self._sent_keys = None
-        await self._send_keys()
-        await self._send(protocol.OP_SUBNETS_SET, subnets=self._assigned_objects.cluster_subnets)
+        await self._send(protocol.OP_SUBNETS_SET, subnets=assigned.cluster_subnets)
         # Assignments can change during each request, so every step looks at the latest ones.
-        desired = []
         for network_id in list(assigned.networks):
             if (network := self._desired_network(network_id)) is not None:
-                desired.append(network_id)
                 await self._send_about(network_id, protocol.OP_NETWORK_SET, network=protocol.to_json(network))
-        by_network: dict[str, list[JsonObject]] = {network_id: [] for network_id in desired}
-        self._sent_networks = {service.service_id: _network_ids(service) for service in assigned.services.values()}
-        sent_services = dict(assigned.services)
-        for service in sent_services.values():
-            for network_id, known in self._on_networks(service).items():
-                if network_id in by_network:
-                    by_network[network_id].append(protocol.to_json(known))
-        for network_id, services in by_network.items():
-            await self._send_services(network_id, services)
-        for service_id in self.routes.endpoints.keys() | sent_services.keys():
-            self._record_routes(service_id, sent_services.get(service_id))
+        present = await self._send(protocol.OP_DIGEST)
+        self._dirty_peers.clear()
+        peers = self._desired_peers(self._assigned_objects.peers)
+        if protocol.checksum(peers.items()) != present.get("peers"):
+            await self._send_peers(peers)
+        for network_id, versions in present.get("networks", {}).items():
+            self._services.compare(network_id, versions)
+            ids = [key for key in versions if network_id in _network_ids(self._assigned_objects.services.get(key))]
+            if len(ids) < len(versions):
+                await self._send_about(network_id, protocol.OP_SERVICES_KEEP, network_id=network_id, ids=ids)
+        self._dirty_services = dict.fromkeys(self._services.ids() | self._assigned_objects.services.keys())
+        await self._send_services()
         self._knows_routes = True
-        await self._send(protocol.OP_TARGETS_KEEP, ids=[*(self.routes.endpoints.keys() | self.routes.with_targets)])
-        # Update ports first: a network cannot be removed while a port refers to it.
-        self._sent_ports = self._desired_ports()
-        present = await self._send(protocol.OP_STATUS)
-        # Ports are set in one request, so a refused network must not keep all other ports closed.
-        existing = present.get("networks", desired)
-        sent = (port for ports in self._sent_ports.values() for port in ports.values() if port.network_id in existing)
-        await self._set_ports([protocol.to_json(self._effective_port(port)) for port in sent])
+        await self._send(protocol.OP_TARGETS_KEEP, ids=self.routes.check_targets())
+        present = await self._send(protocol.OP_DIGEST)
+        # Update ports first: a network cannot be removed while a port refers to it. They are set in one request, so a
+        # refused network must not keep all other ports closed.
+        ports = self._ports.effective(present.get("networks"))
+        if protocol.checksum(ports.values()) != present.get("ports"):
+            await self._set_ports(ports)
         # The leader may have reassigned the address of a finished task.
         not_ended = {
             task_id for task_id, task in assigned.tasks.items() if task.status.state < types.TASK_STATE_COMPLETE
@@ -159,43 +152,76 @@ class NetworkSync:
             if network_id not in self._assigned_objects.networks:
                 await self._send(protocol.OP_NETWORK_REMOVE, id=network_id)
 
-    async def _send_keys(self) -> None:
-        """Sends the peers' encryption keys. They must arrive before the routes that need them."""
-        desired = {
-            address: key
-            for address, key in self._assigned_objects.peers.items()
-            if key and address != self._local_node.data_path_address
-        }
-        if self._local_node.key and desired != self._sent_keys:
-            self._sent_keys = desired
-            keys = [protocol.to_json(protocol.NodeKey(node, key.hex())) for node, key in sorted(desired.items())]
-            await self._send(protocol.OP_KEYS_SET, keys=keys)
+    def _desired_peers(self, addresses: Iterable[str]) -> dict[str, str]:
+        """Returns the keys of those of the addresses that are peers."""
+        peers, node = self._assigned_objects.peers, self._local_node
+        return {each: peers[each].hex() for each in addresses if each in peers and is_peer_address(each, node)}
 
-    async def _send_services(self, network_id: str, services: list[JsonObject]) -> None:
-        """Replaces all services of a network, in one request if possible."""
-        if await self._try_bulk(protocol.OP_SERVICES_SET, network_id=network_id, services=services):
-            return
-        ids = [service["id"] for service in services]
-        await self._send_about(network_id, protocol.OP_SERVICES_KEEP, network_id=network_id, ids=ids)
-        for service in services:
-            await self._send_about(network_id, protocol.OP_SERVICE_PATCH, network_id=network_id, service=service)
+    async def _send_peers(self, keys: dict[str, str], **fields: object) -> None:
+        """Sends peers. Their keys must arrive before the routes that need them."""
+        await self._send(protocol.OP_PEERS_SET, peers=[{"node": node, "key": keys[node]} for node in keys], **fields)
 
-    async def _set_ports(self, ports: list[JsonObject]) -> None:
-        """Replaces all published ports, in one request if possible. Unchanged ports stay open throughout."""
-        if await self._try_bulk(protocol.OP_PORTS_SET, ports=ports):
-            return
-        keys = [{name: port[name] for name in _PORT_KEY_FIELDS} for port in ports]
-        await self._send(protocol.OP_PORTS_KEEP, ports=keys)
-        for port in ports:
-            await self._send_about(port["network_id"], protocol.OP_PORT_PATCH, port=port)
+    async def _send_services(self) -> None:
+        if self._dirty_peers:
+            addresses, self._dirty_peers = self._dirty_peers, set()
+            keys = self._desired_peers(addresses)
+            gone = [each for each in addresses - keys.keys() if is_peer_address(each, self._local_node)]
+            await self._send_peers(keys, removed=gone)
+        for service_id in list(self._dirty_services):
+            rows, assigned = self._dirty_services.pop(service_id, None), self._assigned_objects
+            service = assigned.services.get(service_id)
+            if service is None or rows is not None:
+                self._services.doubt(service_id)
+            elif not self._services.has_changed(service, assigned, self._local_node):
+                continue
+            try:
+                await self._send_service(service_id, service, rows)
+            except LinkLost:
+                self._services.doubt(service_id)
+                raise
+            await asyncio.sleep(0)  # there may have been no request
 
-    async def _try_bulk(self, operation: str, **fields: object) -> bool:
-        """Sends a whole list. Returns False if it is too large for a packet, or if one of its items is refused."""
+    async def _send_service(
+        self, service_id: str, service: dispatcher.ServiceEndpoints | None, rows: Rows | None
+    ) -> None:
+        if service is not None:
+            for on in list(service.networks):
+                if not await self._send_patches(service, on, rows):
+                    await self._send_patches(service, on, None)
+        self._record_routes(service_id, service, is_whole=rows is None)
+        for operation, fields in self._port_requests(service_id):
+            if operation == protocol.OP_PORT_PATCH:
+                await self._send_about(fields["port"]["network_id"], operation, **fields)
+            else:
+                await self._send(operation, **fields)
+        left = self._services.networks(service_id) - _network_ids(service)
+        self._services.remove(service_id, left)
+        for network_id in left:
+            await self._send_about(network_id, protocol.OP_SERVICE_REMOVE, network_id=network_id, service_id=service_id)
+
+    async def _send_patches(
+        self, service: dispatcher.ServiceEndpoints, on: dispatcher.ServiceOnNetwork, rows: Rows | None
+    ) -> bool:
+        """Updates a service on a network. Returns False if the network process had another version."""
+        await self._follow_scheduled()
         try:
-            await self._link.call_now(operation, fields)
-        except LinkRefused:
-            return False
+            patches = self._services.patches(service, on, rows, self._assigned_objects, self._local_node)
+            for patch in _until_fault(service.service_id, patches):
+                await self._link.call_now(protocol.OP_SERVICE_PATCH, patch)
+        except LinkRefused as error:
+            self._services.doubt(service.service_id, on.network_id)
+            self._report_refusal(protocol.OP_SERVICE_PATCH, error)
+            return error.kind != Conflict.kind
         return True
+
+    async def _set_ports(self, ports: Ports) -> None:
+        """Replaces all published ports, in one request if possible. Unchanged ports stay open throughout."""
+        try:
+            await self._link.call_now(protocol.OP_PORTS_SET, {"ports": protocol.to_json((*ports.values(),))})
+        except LinkRefused:  # the list is too large for a packet, or one of its items is refused
+            await self._send(protocol.OP_PORTS_KEEP, ports=[*map(key_fields, ports)])
+            for port in ports.values():
+                await self._send_about(port.network_id, protocol.OP_PORT_PATCH, port=protocol.to_json(port))
 
     def _desired_network(self, network_id: str) -> protocol.Network | None:
         if (network := self._assigned_objects.networks.get(network_id)) is not None:
@@ -225,20 +251,13 @@ class NetworkSync:
                 self._resend_everything()  # its services and ports were refused too
         return protocol.read_attached(await call(operation, fields))
 
-    def _spanning(self) -> set[str]:
-        return {
-            network.id for network in self._assigned_objects.networks.values() if spans_nodes(network, self._local_node)
-        }
+    def _spanning(self, service: dispatcher.ServiceEndpoints) -> set[str]:
+        networks = filter(None, map(self._assigned_objects.networks.get, _network_ids(service)))
+        return {network.id for network in networks if spans_nodes(network, self._local_node)}
 
-    def peers(self) -> set[str]:
+    def peers(self) -> list[str]:
         """Returns the data-path addresses of the other nodes that run tasks of the assigned services."""
-        endpoints = (
-            endpoint
-            for service in self._assigned_objects.services.values()
-            for attachment in service.networks
-            for endpoint in (*attachment.endpoints, *attachment.silent)
-        )
-        return {endpoint.data_path_address for endpoint in endpoints if is_remote(endpoint, self._local_node)}
+        return [address for address in self._services.nodes if is_peer_address(address, self._local_node)]
 
     def set_local_node(self, local_node: LocalNode) -> None:
         """Applies new data-path settings to all networks and their running tasks."""
@@ -249,26 +268,11 @@ class NetworkSync:
         """Updates the set of unresponsive nodes and rebalances the affected services."""
         changed = silent ^ self._local_node.silent
         self._local_node = replace(self._local_node, silent=silent)
-        self._dirty_services |= {
-            service_id
-            for service_id, service in self._assigned_objects.services.items()
-            if any(
-                endpoint.data_path_address in changed
-                for attachment in service.networks
-                for endpoint in attachment.endpoints
-            )
-        }
-        self._wake.set()
+        self._mark_dirty(self._services.on_nodes(changed))
 
-    def _on_networks(self, service: dispatcher.ServiceEndpoints) -> dict[str, protocol.Service]:
-        direct = {
-            network.id for network in self._assigned_objects.networks.values() if network.spec.driver in DIRECT_DRIVERS
-        }
-        with FaultBoundary(service.service_id):
-            return services_on_networks(
-                service, self._local_node, self._spanning(), direct, self._assigned_objects.peers
-            )
-        return {}
+    def _mark_dirty(self, service_ids: Iterable[str]) -> None:
+        self._dirty_services.update(dict.fromkeys(service_ids))
+        self._wake.set()
 
     def apply(
         self, assigned: AssignedObjects, delta: AssignmentDelta, *, confirm: str = ""
@@ -290,7 +294,7 @@ class NetworkSync:
         # A service may arrive before its network, or before the subnet that was added for its tasks.
         self._all_dirty |= self._was_refused and bool(delta.networks)
         if delta.networks:
-            self._dirty_services.update(
+            self._mark_dirty(
                 key for key, service in assigned.services.items() if _network_ids(service) & delta.networks
             )
         requests = []
@@ -300,22 +304,27 @@ class NetworkSync:
             network = self._desired_network(network_id)
             if network is not None:
                 requests.append(self._start(protocol.OP_NETWORK_SET, {"network": protocol.to_json(network)}))
-        self._dirty_services |= delta.services | delta.endpoints.keys()
-        if delta.peers:
-            self._dirty_services.update(key for key, each in assigned.services.items() if each.ports or each.routes)
+        self._mark_dirty(delta.services)
+        for service_id, rows in delta.endpoints.items():
+            if (pending := self._dirty_services.setdefault(service_id, {})) is not None:
+                pending.update(rows)
+        self._dirty_peers |= delta.peers
         if delta.ingress_changed:
-            self._dirty_services.update(key for key, service in assigned.services.items() if service.routes)
+            self._mark_dirty(key for key, service in assigned.services.items() if service.routes)
         for service_id, old in delta.services_removed.items():
-            self._dirty_services.discard(service_id)
+            self._dirty_services.pop(service_id, None)
             self._record_routes(service_id, None)
             requests.extend(self._start(*request) for request in self._port_requests(service_id))
+            network_ids = _network_ids(old) | self._services.networks(service_id)
+            self._services.remove(service_id, network_ids)
             requests.extend(
                 self._start(protocol.OP_SERVICE_REMOVE, {"network_id": network_id, "service_id": service_id})
-                for network_id in _network_ids(old) | self._sent_networks.pop(service_id, set())
+                for network_id in network_ids
                 if network_id in assigned.networks
             )
-        for service_id, ports in list(self._sent_ports.items()):
-            if any(port.network_id in delta.networks_removed for port in ports.values()):
+        for network_id in delta.networks_removed:
+            self._services.compare(network_id, {})
+            for service_id in {port.service_id for port in self.published() if port.network_id == network_id}:
                 requests.extend(self._start(*request) for request in self._port_requests(service_id))
         # A removed network is kept until no service publishes ports through it.
         kept_for_ports = {
@@ -325,7 +334,6 @@ class NetworkSync:
             self._start(protocol.OP_NETWORK_REMOVE, {"id": network_id})
             for network_id in {*delta.networks_removed, *(kept_for_ports - assigned.networks.keys())}
         )
-        self._wake.set()
         return requests
 
     async def run(self) -> None:
@@ -341,7 +349,7 @@ class NetworkSync:
             confirm, self._to_confirm = self._to_confirm, ""
             try:
                 async with self._send_lock:
-                    await self._flush()
+                    await (self._send_full_state() if self._all_dirty else self._send_services())
                 if confirm:
                     # UDP flows stick to a task after it leaves the load balancer, so the task must keep running until
                     # they have been moved.
@@ -365,15 +373,19 @@ class NetworkSync:
                 self._confirmed = confirm
                 self._has_confirmed.set()
 
-    def _record_routes(self, service_id: str, service: dispatcher.ServiceEndpoints | None) -> None:
+    def _record_routes(
+        self, service_id: str, service: dispatcher.ServiceEndpoints | None, *, is_whole: bool = True
+    ) -> None:
         """Records a service as it was sent to the network process, or None if it was removed."""
+        if is_whole:
+            self.routes.addresses.pop(service_id, None)  # its network may have been created again
         if service is not None and service.routes and self._assigned_objects.ingress is not None:
-            self.routes.record(service_id, route_endpoints(service, self._local_node, self._spanning()))
+            self.routes.record(service_id, route_endpoints(service, self._local_node, self._spanning(service)))
         else:
             self.routes.record(service_id, None)
 
     async def reconcile(self) -> None:
-        """Sends the complete state periodically, until cancelled.
+        """Compares the complete state periodically, until cancelled.
 
         The network process only compares the kernel with its own copy of the desired state. This repairs that copy,
         and retries requests that were refused.
@@ -400,68 +412,16 @@ class NetworkSync:
         self._has_confirmed.clear()
         return self._confirmed
 
-    async def _flush(self) -> None:
-        if self._all_dirty:
-            await self._send_full_state()
-            return
-        await self._send_keys()
-        dirty, self._dirty_services = self._dirty_services, set()
-        for service_id in dirty:
-            service = self._assigned_objects.services.get(service_id)
-            if service is None:
-                continue
-            for network_id, known in self._on_networks(service).items():
-                await self._send_about(
-                    network_id, protocol.OP_SERVICE_PATCH, network_id=network_id, service=protocol.to_json(known)
-                )
-            self._record_routes(service_id, service)
-            for operation, fields in self._port_requests(service_id):
-                if operation == protocol.OP_PORT_PATCH:
-                    await self._send_about(fields["port"]["network_id"], operation, **fields)
-                else:
-                    await self._send(operation, **fields)
-            left = self._sent_networks.get(service_id, set()) - _network_ids(service)
-            self._sent_networks[service_id] = _network_ids(service)
-            for network_id in left:
-                await self._send_about(
-                    network_id, protocol.OP_SERVICE_REMOVE, network_id=network_id, service_id=service_id
-                )
-
     def _port_requests(self, service_id: str) -> list[tuple[str, JsonObject]]:
-        """Returns the requests that bring a service's ports up to date, and records the ports as sent."""
-        sent = self._sent_ports.pop(service_id, {})
-        desired = self._service_ports(service_id)
-        # Several host addresses may map to a single forwarded port.
-        remaining = {self._effective_port(port).key for port in desired.values()}
-        closed = [key for port in sent.values() if (key := self._effective_port(port).key) not in remaining]
-        # Another service may have taken a port over already.
-        others = {port.key: port for port in map(self._effective_port, self.published())} if closed else {}
-        requests: list[tuple[str, JsonObject]] = [
-            (protocol.OP_PORT_PATCH, {"port": protocol.to_json(others[key])})
-            if key in others
-            else (protocol.OP_PORT_REMOVE, dict(zip(_PORT_KEY_FIELDS, key, strict=True)))
-            for key in closed
-        ]
-        requests += [
-            (protocol.OP_PORT_PATCH, {"port": protocol.to_json(self._effective_port(port))})
-            for key, port in desired.items()
-            if sent.get(key) != port
-        ]
-        if desired:
-            self._sent_ports[service_id] = desired
-        return requests
+        return self._ports.requests(service_id, self._service_ports(service_id))
 
-    def _desired_ports(self) -> dict[str, dict[_PortKey, protocol.PublishedPort]]:
-        desired = {service_id: self._service_ports(service_id) for service_id in self._assigned_objects.services}
-        return {service_id: ports for service_id, ports in desired.items() if ports}
-
-    def _service_ports(self, service_id: str) -> dict[_PortKey, protocol.PublishedPort]:
+    def _service_ports(self, service_id: str) -> Ports:
         """Returns a service's ports by key. Empty until its ingress network is assigned to this node."""
         service = self._assigned_objects.services.get(service_id)
         if self._ports_closed or service is None or service.ingress_network_id not in self._assigned_objects.networks:
             return {}
         with FaultBoundary(service_id):
-            ports = published_ports(service, self._local_node, self._spanning())
+            ports = published_ports(service, self._local_node, self._spanning(service))
             at_addresses = (replace(port, host_ip=address) for port in ports for address in addresses_at(port.host_ip))
             return {port.key: port for port in at_addresses}
         return {}
@@ -472,28 +432,28 @@ class NetworkSync:
             await asyncio.sleep(POLL_INTERVAL_S)
             for service_id, service in self._assigned_objects.services.items():
                 if any(is_interface_name(port.host_ip) for port in service.ports) and (
-                    self._service_ports(service_id) != self._sent_ports.get(service_id, {})
+                    self._service_ports(service_id) != self._ports.by_service.get(service_id, {})
                 ):
-                    self._dirty_services.add(service_id)
-                    self._wake.set()
+                    self._republish(service_id)
 
-    def _effective_port(self, port: protocol.PublishedPort) -> protocol.PublishedPort:
-        return replace(port, host_ip="") if self._forwarded else port
+    def _republish(self, service_id: str) -> None:
+        self._services.doubt(service_id)
+        self._mark_dirty([service_id])
 
     def close_ports(self) -> None:
         """Stops accepting new connections on all published ports. Established connections are unaffected."""
         self._ports_closed = True
-        self._dirty_services |= self._sent_ports.keys()
-        self._wake.set()
+        for service_id in self._ports.by_service:
+            self._republish(service_id)
 
     @property
     def is_forwarding(self) -> bool:
         """Whether this node has published ports or serves routes."""
-        return bool(self._sent_ports or self.routes.endpoints)
+        return bool(self._ports.by_service or self.routes.endpoints)
 
     def published(self) -> list[protocol.PublishedPort]:
         """Returns the ports sent to the network process, with the host addresses that were originally requested."""
-        return [port for ports in self._sent_ports.values() for port in ports.values()]
+        return self._ports.requested()
 
     def _start(self, operation: str, fields: JsonObject) -> asyncio.Task[JsonObject]:
         request = asyncio.get_running_loop().create_task(self._send_if_connected(operation, fields))
@@ -504,10 +464,13 @@ class NetworkSync:
     def _count_as_sent(self) -> None:
         self._scheduled -= 1
 
-    async def _send_about(self, concerned_id: str, operation: str, **fields: object) -> None:
-        """Sends a request that concerns a network after the one that creates it, and not if it has been withdrawn."""
+    async def _follow_scheduled(self) -> None:
         while self._scheduled:  # noqa: ASYNC110 -- they are sent in the next turn of the loop
             await asyncio.sleep(0)
+
+    async def _send_about(self, concerned_id: str, operation: str, **fields: object) -> None:
+        """Sends a request that concerns a network after the one that creates it, and not if it has been withdrawn."""
+        await self._follow_scheduled()
         if concerned_id in self._assigned_objects.networks:
             await self._send(operation, **fields)
 
@@ -525,10 +488,18 @@ class NetworkSync:
         try:
             return await self._link.call_now(operation, fields)
         except LinkRefused as error:
-            self._was_refused = True
-            log.warning("network.refused", operation=operation, why=str(error))
+            self._report_refusal(operation, error)
             return {}
 
+    def _report_refusal(self, operation: str, error: LinkRefused) -> None:
+        self._was_refused = True
+        log.warning("network.refused", operation=operation, why=str(error))
 
-def _network_ids(service: dispatcher.ServiceEndpoints) -> set[str]:
-    return {attachment.network_id for attachment in service.networks}
+
+def _until_fault(service_id: str, patches: Iterable[JsonObject]) -> Iterator[JsonObject]:
+    with FaultBoundary(service_id):
+        yield from patches
+
+
+def _network_ids(service: dispatcher.ServiceEndpoints | None) -> set[str]:
+    return {attachment.network_id for attachment in service.networks} if service is not None else set()

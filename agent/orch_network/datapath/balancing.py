@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 
 from orch_network import limits
-from orch_network.addresses import IPV4, Family, family_of, format_address, parse_address
+from orch_network.addresses import IPV4, Family, format_address, pack_addresses, parse_address
 from orch_network.datapath import slots
 from orch_network.datapath.rules import (
     ROUTER_BACKENDS,
@@ -23,6 +24,7 @@ from orch_network.datapath.rules import (
 )
 from orch_network.protocol import PublishedPort, Service
 
+_SLOT_WORDS = tuple(map(slot_word, range(limits.SLOTS)))
 Owners = tuple[bytes | None, ...]
 Changes = dict[str, tuple[Mapping[bytes, bytes], Mapping[bytes, bytes]]]
 
@@ -63,8 +65,7 @@ class LoadBalancer:
         """Restores services and ports after a restart, keeping the learned slot assignments."""
         for service in services:
             self.services[service.id] = service
-            self._hairpin.update(self._hairpin_addresses(service))
-            self._assign_vip(service)
+            self._hairpin.update(self._assign_vip(service))
         for key, port in ports.items():
             self._assign_port(key, port)
         self.ports = dict(ports)
@@ -102,12 +103,11 @@ class LoadBalancer:
         for vip in filter(None, (old_vip, new_vip)):
             current = self._vips.get(vip)
             vips.setdefault(vip, current.owners if current is not None else (None,) * limits.SLOTS)
+        # The connections of these backends may be balanced back to them.
+        before = set(self._vips[old_vip].members if old_vip in self._vips else ())
         if old_vip and old_vip != new_vip:
             self._drop_vip(old_vip)
-        if new is not None:
-            self._assign_vip(new)
-        before = set(self._hairpin_addresses(old)) if old is not None else set()
-        after = set(self._hairpin_addresses(new)) if new is not None else set()
+        after = set(self._assign_vip(new)) if new is not None else set()
         for addresses, by in ((before - after, -1), (after - before, 1)):
             for address in addresses:
                 hairpins.setdefault(address, address in self._hairpin)
@@ -125,27 +125,22 @@ class LoadBalancer:
         text = self._family.pick(service.vip, service.vip6)
         return parse_address(text, "vip") if text else b""
 
-    def _endpoints(self, service: Service) -> list[bytes]:
-        pick = self._family.pick
-        texts = [text for endpoint in service.backends if (text := pick(endpoint.address, endpoint.address6))]
-        if service.avoided:
-            texts = [text for text in texts if text not in service.avoided] or texts
-        return [parse_address(text, "endpoint") for text in texts]
+    def _members(self, service: Service) -> tuple[bytes, ...]:
+        texts = set(map(attrgetter(self._family.pick("address", "address6")), service.backends)) - {""}
+        return tuple(sorted(set(pack_addresses(texts.difference(service.avoided) or texts, self._family))))
 
-    def _hairpin_addresses(self, service: Service) -> list[bytes]:
-        """Returns the endpoints whose own connections may be balanced back to them."""
-        return self._endpoints(service) if self._vip(service) else []
-
-    def _assign_vip(self, service: Service) -> None:
+    def _assign_vip(self, service: Service) -> tuple[bytes, ...]:
+        """Assigns the slots of a service's VIP, and returns its backends."""
         vip = self._vip(service)
         if not vip:
-            return
+            return ()
         previous = self._vips.get(vip)
-        members = tuple(sorted(set(self._endpoints(service))))
+        members = self._members(service)
         owners = _next_owners(previous, members, self._learned.get(vip, ()))
         if previous is not None:
             self._stale_backends |= set(previous.members) - set(members)
         self._vips[vip] = BackendPool(owners, members, service.id)
+        return members
 
     def _drop_vip(self, vip: bytes) -> None:
         pool = self._vips.pop(vip, None)
@@ -196,8 +191,8 @@ class LoadBalancer:
         return current is not None and current[0] == target and backend in current[1].members
 
     def _assign_port(self, key: tuple[str, int], port: PublishedPort) -> None:
-        addresses = {parse_address(address, "endpoint") for address in port.endpoints}
-        members = tuple(sorted(address for address in addresses if family_of(address) is self._family))
+        texts = (text for text in port.endpoints if (":" in text) is (self._family is not IPV4))
+        members = tuple(sorted(set(pack_addresses(texts, self._family))))
         previous = self._published.get(key)
         learned = self._learned.get(port_words(*key), ())
         owners = _next_owners(previous[1] if previous is not None else None, members, learned)
@@ -250,10 +245,8 @@ def _next_owners(previous: BackendPool | None, members: tuple[bytes, ...], learn
     """Returns the new owner of each slot, with a fast path for the one-for-one swaps of a rolling update."""
     if previous is None:
         return slots.assign(learned, members)
-    if previous.members == members:
-        return previous.owners
-    if len(previous.members) == len(members) <= limits.SLOTS:
-        old, new = set(previous.members), set(members)
+    old, new = set(previous.members[: limits.SLOTS]), set(members[: limits.SLOTS])
+    if len(old) == len(new):
         return slots.transfer(previous.owners, sorted(old - new), sorted(new - old))
     return slots.assign(previous.owners, members)
 
@@ -274,4 +267,4 @@ def _add_differences(
 
 
 def _slot_elements(prefix: bytes, owners: Owners) -> dict[bytes, bytes]:
-    return {prefix + slot_word(slot): owner for slot, owner in enumerate(owners) if owner is not None}
+    return {prefix + word: owner for word, owner in zip(_SLOT_WORDS, owners, strict=True) if owner is not None}

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 
 from orch_kernel import KernelError
 from orch_network.addresses import IPV4, IPV6, family_of, format_address
@@ -35,7 +35,7 @@ class Encryption:
         self._namespaces = namespaces
         self._unavailable_reason = "its kernel has no WireGuard"
         self._family = 0
-        self._peers: frozenset[WireGuardPeer] | None = None
+        self._peers: set[WireGuardPeer] = set()
         self._local = b""
         self._port = 0
         self._mtu = 0
@@ -94,10 +94,14 @@ class Encryption:
             self.repair()
         return self._link
 
-    def set_peers(self, peers: Iterable[WireGuardPeer]) -> None:
-        """Replaces the WireGuard peers."""
-        self._peers = frozenset(peers)
-        self.repair()
+    def change_peers(self, added: Collection[WireGuardPeer], removed: Collection[WireGuardPeer]) -> None:
+        """Removes some WireGuard peers and adds others. The device gets them once an encrypted network exists."""
+        self._peers.difference_update(removed)
+        self._peers.update(added)
+        if self._port and (link := rt.links_by_name(self._link).get(_DEVICE)) is not None:
+            self._generic.execute(wireguard.change_peers(self._family, _DEVICE, self._port, added, removed))
+            self._link.execute([rt.delete_route(_route(peer, link.index)) for peer in removed])
+            self._link.execute([rt.replace_route(_route(peer, link.index)) for peer in added])
 
     def silent_nodes(self) -> list[str]:
         """Returns the addresses of peers that were sent encrypted packets but have never replied."""
@@ -125,9 +129,7 @@ class Encryption:
             return repairs  # no encrypted network exists yet, so the port stays closed
         differing = [*self._repair_settings(link, device), *self._repair_address(link.index)]
         repairs += [("encryption-device", f"{_DEVICE} had {description}") for description in differing]
-        if self._peers is not None:
-            repairs += self._repair_peers(device.peers, self._peers, link.index)
-        return repairs
+        return repairs + self._repair_peers(device.peers, self._peers, link.index)
 
     def _repair_settings(self, link: rt.Link, device: wireguard.Device) -> Iterator[str]:
         if device.port != self._port:
@@ -167,7 +169,7 @@ class Encryption:
         missing = [peer for peer in desired if peer not in current]
         stale = [peer for peer in current if peer not in desired]
         self._generic.execute(wireguard.change_peers(self._family, _DEVICE, self._port, missing, stale))
-        routes = {rt.Route(peer.address, family_of(peer.address).bits, index) for peer in desired}
+        routes = {_route(peer, index) for peer in desired}
         read = {rt.read_route(body) for family in (IPV4, IPV6) for body in self._link.dump(rt.list_routes(family))}
         actual_routes = {route for route in read if route is not None}
         self._link.execute([rt.delete_route(route) for route in actual_routes - routes])
@@ -175,3 +177,7 @@ class Encryption:
         return [("encryption-peer", f"node {format_address(peer.address)} was missing") for peer in missing] + [
             ("stale-encryption-peer", f"node {format_address(peer.address)} is no longer a peer") for peer in stale
         ]
+
+
+def _route(peer: WireGuardPeer, index: int) -> rt.Route:
+    return rt.Route(peer.address, family_of(peer.address).bits, index)

@@ -9,8 +9,9 @@ network. The alias is the next hop to its tasks and the source address of the co
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Sequence
+from collections.abc import Collection, Container, Iterator, Sequence
 from hashlib import blake2b
+from itertools import chain
 
 from orch_network import limits
 from orch_network.addresses import IPV6, Family, family_of, format_address, mac_of, parse_address
@@ -97,7 +98,7 @@ class Overlay:
     def delete_retired_routes(self) -> list[Request]:
         """Returns the requests that delete the entries of removed tasks and unused nodes."""
         routes = [route for route in self._retired_routes.items() if route[0] not in self.remotes.routes]
-        nodes = self._retired_nodes - set(self.remotes.nodes)
+        nodes = [node for node in self._retired_nodes if node not in self.remotes.nodes]
         self._retired_routes, self._retired_nodes = {}, set()
         if not self.index:
             return []
@@ -114,18 +115,23 @@ class Overlay:
         return [rt.replace_route(self._route(address, node))] if node is not None and self.index else []
 
     # ---- reconciliation --------------------------------------------------------------------------------------------
-    def desired_routes(self, local: Container[bytes]) -> list[rt.Route]:
-        """Returns the routes that the device should have."""
-        if not self.index:
-            return []
-        routes = [route for node in self.remotes.nodes for route in self._reply_routes(node)]
-        return routes + [self._route(*route) for route in self.remotes.routes.items() if route[0] not in local]
+    # The entries are those of the time of the call, but are built as they are read. They include retired ones.
+    def _nodes(self) -> set[bytes]:
+        return self._retired_nodes.union(self.remotes.nodes) if self.index else set()
 
-    def desired_neighbours(self) -> set[rt.Neighbour]:
+    def desired_routes(self, local: Container[bytes]) -> Iterator[rt.Route]:
+        """Returns the routes that the device should have."""
+        routes = self._retired_routes | self.remotes.routes if self.index else {}
+        to_tasks = (self._route(*route) for route in routes.items() if route[0] not in local)
+        return chain(chain.from_iterable(map(self._reply_routes, self._nodes())), to_tasks)
+
+    def desired_neighbours(self) -> Iterator[rt.Neighbour]:
         """Returns the neighbour entries that the device should have."""
-        return (
-            {neighbour for node in self.remotes.nodes for neighbour in self._neighbours(node)} if self.index else set()
-        )
+        return chain.from_iterable(map(self._neighbours, self._nodes()))
+
+    def desired_forwarding(self) -> Iterator[vxlan.Forwarding]:
+        """Returns the forwarding entries that the device should have."""
+        return map(self._forwarding, self._nodes())
 
     def repair_forwarding(self, link: NetlinkSocket) -> list[tuple[str, str]]:
         """Repairs the device's forwarding entries. Returns the repairs as (kind, detail)."""
@@ -133,7 +139,7 @@ class Overlay:
             return []
         read = (vxlan.read_forwarding(body) for body in link.dump(vxlan.list_forwarding()))
         current = {entry for entry in read if entry is not None and entry.link == self.index}
-        desired = {self._forwarding(node) for node in self.remotes.nodes}
+        desired = set(self.desired_forwarding())
         link.execute([vxlan.delete_forwarding(entry) for entry in current - desired])
         link.execute([vxlan.replace_forwarding(entry) for entry in desired - current])
         missing = [

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from orch_network.addresses import parse_address
-from orch_network.protocol import Service
+from orch_network.protocol import Remote, Service, difference
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,10 +28,14 @@ class Remotes:
     """A map from remote task addresses to their nodes."""
 
     def __init__(self) -> None:
+        #: A live view of the addresses of all other nodes. They must be reachable while a service is meshed.
+        self.peers: Collection[bytes] = ()
         self.routes: dict[bytes, bytes] = {}
-        self._by_service: dict[str, tuple[dict[bytes, bytes], frozenset[bytes]]] = {}
-        self._claims: dict[bytes, dict[str, bytes]] = {}
+        self._by_service: dict[str, tuple[Remote, ...]] = {}
+        #: The nodes that are claimed for each address, oldest first.
+        self._claims: dict[bytes, list[bytes]] = {}
         self._node_users: Counter[bytes] = Counter()
+        self._meshed: set[str] = set()
 
     @property
     def nodes(self) -> Collection[bytes]:
@@ -40,44 +44,43 @@ class Remotes:
 
     def change(self, changed: Mapping[str, Service | None]) -> RouteDelta:
         """Applies service updates, keyed by ID. None removes a service."""
-        nodes_before = set(self._node_users)
-        touched: set[bytes] = set()
+        before: dict[bytes, bytes | None] = {}
+        was_meshed = bool(self._meshed)
         for service_id, service in changed.items():
-            routes = {
-                parse_address(remote.address, "remote"): parse_address(remote.node, "node")
-                for remote in (service.remotes if service is not None else ())
-            }
-            peers = frozenset(parse_address(peer, "peer") for peer in (service.peers if service is not None else ()))
-            old_routes, old_peers = self._by_service.pop(service_id, ({}, frozenset()))
-            if routes or peers:
-                self._by_service[service_id] = (routes, peers)
-            touched |= self._claim(service_id, old_routes, routes)
-            self._node_users.update(peers)
-            self._node_users.subtract(old_peers)
-        before = {address: self.routes[address] for address in touched if address in self.routes}
-        after = {address: next(reversed(self._claims[address].values())) for address in touched & self._claims.keys()}
-        self._node_users.update(after.values())
-        self._node_users.subtract(before.values())
-        self._node_users = +self._node_users
-        for address in before.keys() - after.keys():
-            del self.routes[address]
-        self.routes.update(after)
-        nodes_after = self._node_users.keys()
-        return RouteDelta(
-            routes_set={address: node for address, node in after.items() if before.get(address) != node},
-            routes_removed={address: node for address, node in before.items() if address not in after},
-            nodes_added=frozenset(nodes_after - nodes_before),
-            nodes_removed=frozenset(nodes_before - nodes_after),
-        )
-
-    def _claim(self, service_id: str, old: Mapping[bytes, bytes], new: Mapping[bytes, bytes]) -> set[bytes]:
-        """Replaces a service's claims and returns the affected addresses."""
-        touched = {address for address in old.keys() | new.keys() if old.get(address) != new.get(address)}
-        for address in touched:
-            claims = self._claims.setdefault(address, {})
-            claims.pop(service_id, None)
-            if address in new:
-                claims[service_id] = new[address]
-            if not claims:
+            remotes = service.remotes if service is not None else ()
+            removed, added = difference(self._by_service.pop(service_id, ()), remotes)
+            if remotes:
+                self._by_service[service_id] = remotes
+            (self._meshed.add if service is not None and service.meshed else self._meshed.discard)(service_id)
+            for remotes_of_kind, apply in ((removed, list.remove), (added, list.append)):
+                for remote in remotes_of_kind:
+                    address = parse_address(remote.address, "remote")
+                    before[address] = self.routes.get(address)
+                    apply(self._claims.setdefault(address, []), parse_address(remote.node, "node"))
+        routes_set, routes_removed = {}, {}
+        for address, node in before.items():
+            if not self._claims[address]:
                 del self._claims[address]
-        return touched
+                if self.routes.pop(address, None) and node:
+                    routes_removed[address] = node
+            elif self._claims[address][-1] != node:
+                routes_set[address] = self.routes[address] = self._claims[address][-1]
+        gained = [*routes_set.values()]
+        lost = [node for address in (*routes_set, *routes_removed) if (node := before[address])]
+        if was_meshed != bool(self._meshed):
+            (lost if was_meshed else gained).extend(self.peers)
+        return RouteDelta(routes_set, routes_removed, *self._count(gained, lost))
+
+    def change_peers(self, added: Collection[bytes], removed: Collection[bytes]) -> RouteDelta:
+        """Applies a change of `peers`."""
+        return RouteDelta({}, {}, *(self._count(added, removed) if self._meshed else self._count((), ())))
+
+    def _count(self, gained: Collection[bytes], lost: Collection[bytes]) -> tuple[frozenset[bytes], frozenset[bytes]]:
+        """Counts the uses of nodes. Returns those that got their first use, and those that lost their last."""
+        added = frozenset(node for node in gained if node not in self._node_users)
+        self._node_users.update(gained)
+        self._node_users.subtract(lost)
+        removed = frozenset(node for node in lost if not self._node_users[node])
+        for node in removed:
+            del self._node_users[node]
+        return added, removed

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Generator, Iterable, Mapping
 
 from orch_kernel import KernelError
 from orch_network import limits
@@ -16,6 +16,7 @@ from orch_network.datapath.address_family import FamilyState, Uplink, create_fam
 from orch_network.datapath.conntrack_timeouts import raise_timeouts
 from orch_network.datapath.mtu import repair_mtus
 from orch_network.datapath.overlay import Overlay, node_alias
+from orch_network.datapath.remotes import RouteDelta
 from orch_network.datapath.routing import Routing
 from orch_network.datapath.task_link import TaskLink, TaskLinkEnd, link_mac, link_name
 from orch_network.kernel import conntrack, netns, vxlan
@@ -302,23 +303,25 @@ class Router:
         """Returns the ID of the service that owns a VIP, or None if the VIP is free."""
         return next(filter(None, (state.balancer.vip_owner(vip) for state in self.family_states)), None)
 
-    def put_service(self, service: Service) -> None:
-        """Adds or replaces a service."""
-        self.put_services([service], [])
-
     def put_services(self, changed: Iterable[Service], removed: Iterable[str]) -> None:
         """Updates some services and removes others in one atomic batch."""
         changed, removed = list(changed), list(removed)
         services: dict[str, Service | None] = dict.fromkeys(removed)
         services.update((service.id, service) for service in changed)
-        delta = self.overlay.remotes.change(services)
-        if any((delta.routes_set, delta.routes_removed, delta.nodes_added, delta.nodes_removed)):
-            self._routing.invalidate()
         # Add routes before sending traffic. `flush_stale_flows` deletes old routes once traffic has stopped.
-        self._link.execute(self.overlay.add_routes(delta, self.task_of_address))
+        self._change_routes(self.overlay.remotes.change(services))
         for state in self.family_states:
             state.change(state.balancer.put_services(changed, removed))
+
+    def change_peers(self, added: Collection[bytes], removed: Collection[bytes]) -> None:
+        """Applies a change of the node's table of peers."""
+        self._change_routes(self.overlay.remotes.change_peers(added, removed))
+
+    def _change_routes(self, delta: RouteDelta) -> None:
+        if any((delta.routes_set, delta.routes_removed, delta.nodes_added, delta.nodes_removed)):
+            self._routing.invalidate()
         self.overlay.retire_routes(delta)
+        self._link.execute(self.overlay.add_routes(delta, self.task_of_address))
 
     def set_ports(self, ports: Mapping[tuple[str, int], PublishedPort]) -> None:
         """Replaces the network's published ports, keyed by (protocol, published)."""
@@ -341,9 +344,8 @@ class Router:
         This runs shortly after the change, when published ports have been updated too. A client that is still
         connecting then retransmits and reaches another backend instead of getting "no route to host".
         """
-        removed = self._released_addresses.union(self.overlay.retired).difference(
-            self.task_of_address, self.overlay.remotes.routes
-        )
+        released = self._released_addresses.union(self.overlay.retired)
+        removed = released.difference(self.task_of_address).difference(self.overlay.remotes.routes)
         self._released_addresses.clear()
         flushed = [
             (state, state.flush_stale_flows(removed, spare_unanswered=spare_unanswered)) for state in self.family_states
@@ -357,8 +359,15 @@ class Router:
         return [vip for state in self.family_states for vip in state.balancer.oversubscribed_vips()]
 
     # ---- reconciliation --------------------------------------------------------------------------------------------
-    def repair(self, namespaces: netns.Namespaces) -> list[tuple[str, str]]:
-        """Repairs the namespace, except for missing task links. Returns the repairs as (kind, detail)."""
+    def check_tables(self) -> Generator[None, None, bool]:
+        """Returns whether the large tables are right. See `Routing.check_tables`."""
+        return self._routing.check_tables()
+
+    def repair(self, namespaces: netns.Namespaces, *, tables: bool = True) -> list[tuple[str, str]]:
+        """Repairs the namespace, except for missing task links. Returns the repairs as (kind, detail).
+
+        Without ``tables``, it relies on `check_tables`, unless something else needs repair.
+        """
         self._released_addresses.update(self.overlay.retired)
         self._link.execute(self.overlay.delete_retired_routes())
         repairs: list[tuple[str, str]] = []
@@ -380,9 +389,7 @@ class Router:
         managed = (limits.ROUTER_UPLINK, limits.OVERLAY_LINK, limits.TASK_LINK_PREFIX)
         mtus = {name: self.network.mtu for name in links if name.startswith(managed)}
         repairs += [("router-mtu", text) for text in repair_mtus(self._link, mtus)]
-        repairs += self._routing.repair(links)
-        repairs += self.overlay.repair_forwarding(self._link)
-        return repairs
+        return repairs + self._routing.repair(links, tables=tables or bool(repairs))
 
     def has_link(self, task_id: str) -> bool:
         """Returns whether the task's link was up at the last ``repair``. A query per task would be too slow."""

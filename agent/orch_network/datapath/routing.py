@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain, islice
+from typing import TypeVar
 
 from orch_network import limits
 from orch_network.addresses import IPV6, Family, Subnet, family_of, format_address
@@ -12,6 +14,7 @@ from orch_network.datapath.overlay import MESH_TABLE, Overlay
 from orch_network.datapath.rules import MESH_REPLY_MARK, REPLY_MARK
 from orch_network.datapath.task_link import TaskLink
 from orch_network.kernel import rtnetlink as rt
+from orch_network.kernel import vxlan
 from orch_network.kernel.netlink import NetlinkSocket
 
 #: The routing rule and table that send replies to external clients through the uplink.
@@ -20,6 +23,9 @@ _REPLY_RULE, _REPLY_TABLE = 100, 100
 _MESH_RULE = 101
 #: Repairs as (kind, detail).
 Repairs = list[tuple[str, str]]
+#: The number of table entries that `Routing.check_tables` handles in one step, which takes a few milliseconds.
+_ENTRIES_PER_STEP = 256
+_T = TypeVar("_T")
 
 
 class Routing:
@@ -52,7 +58,7 @@ class Routing:
 
     def invalidate(self) -> None:
         """Forces a full route comparison at the next repair. Call it when the desired routes change."""
-        self._verified_hashes.clear()
+        self._verified_hashes = {}  # a check that is under way writes to the old one
 
     def block(self, subnets: frozenset[Subnet]) -> None:
         """Replaces the unreachable subnets. Routes to tasks are more specific, so subnets may overlap."""
@@ -65,15 +71,36 @@ class Routing:
             removed = _unreachable_routes(before - subnets - set(state.subnets), state.family)
             self._link.execute([*map(rt.replace_route, added), *map(rt.delete_route, removed)])
 
-    def repair(self, links: Mapping[str, rt.Link]) -> Repairs:
-        """Runs one repair pass. ``links`` holds the namespace's links by name."""
+    def check_tables(self) -> Generator[None, None, bool]:
+        """Returns whether the routes, neighbours and forwarding entries are right, and yields between small steps.
+
+        Each table is compared with the desired state at the time of its dump, so changes in between do no harm.
+        """
+        for state in self._family_states:
+            bodies, verified = self._link.dump(rt.list_routes(state.family)), self._verified_hashes
+            if verified.get(state.family) != (digest := hash(b"".join(bodies))):
+                routes = self._desired_routes(state, rt.links_by_name(self._link))
+                if not (yield from _are_equal(map(rt.read_route, bodies), routes)):
+                    return False
+                verified[state.family] = digest
+            yield
+            neighbours = map(rt.read_neighbour, self._link.dump(rt.list_neighbours(state.family)))
+            desired = self._desired_neighbours(state.family, rt.links_by_name(self._link))
+            if not (yield from _are_equal(neighbours, desired)):
+                return False
+        read = map(vxlan.read_forwarding, self._link.dump(vxlan.list_forwarding()))
+        entries = (entry for entry in read if entry is not None and entry.link == self._overlay.index)
+        return (yield from _are_equal(entries, self._overlay.desired_forwarding()))
+
+    def repair(self, links: Mapping[str, rt.Link], *, tables: bool) -> Repairs:
+        """Runs one repair pass, with or without what `check_tables` covers. ``links`` holds the links by name."""
         repairs: Repairs = []
         for state in self._family_states:
             repairs += self._repair_addresses(state, links)
-            repairs += self._repair_routes(state, links)
+            repairs += self._repair_routes(state, links) if tables else ()
             repairs += self._repair_rules(state.family)
-            repairs += self._repair_neighbours(state.family, links)
-        return repairs
+            repairs += self._repair_neighbours(state.family, links) if tables else ()
+        return repairs + (self._overlay.repair_forwarding(self._link) if tables else [])
 
     def _repair_addresses(self, state: FamilyState, links: Mapping[str, rt.Link]) -> Repairs:
         repairs, requests = [], []
@@ -93,26 +120,18 @@ class Routing:
         return repairs
 
     def _repair_routes(self, state: FamilyState, links: Mapping[str, rt.Link]) -> Repairs:
-        bodies = self._link.dump(rt.list_routes(state.family))
-        # Comparing 10,000 routes takes 0.1 s, so skip it if the dump has not changed.
-        digest = hash(b"".join(bodies))
-        if self._verified_hashes.get(state.family) == digest:
-            return []
         desired = {_route_key(route): route for route in self._desired_routes(state, links)}
-        read = map(rt.read_route, bodies)
+        read = map(rt.read_route, self._link.dump(rt.list_routes(state.family)))
         current = {_route_key(route): route for route in read if route is not None}
         missing = [route for key, route in desired.items() if current.get(key) != route]
         stale = [route for key, route in current.items() if key not in desired]
-        if not missing and not stale:
-            self._verified_hashes[state.family] = digest
-            return []
         self._link.execute([rt.delete_route(route) for route in stale])
         self._link.execute([rt.replace_route(route) for route in missing])
         return [("router-route", f"route {route.describe()} was missing or differed") for route in missing] + [
             ("stale-route", f"route {route.describe()} was stale") for route in stale
         ]
 
-    def _desired_routes(self, state: FamilyState, links: Mapping[str, rt.Link]) -> list[rt.Route]:
+    def _desired_routes(self, state: FamilyState, links: Mapping[str, rt.Link]) -> Iterator[rt.Route]:
         routes = _unreachable_routes(self._blocked | set(state.subnets), state.family)
         uplink = links.get(limits.ROUTER_UPLINK)
         if uplink is not None:
@@ -120,9 +139,9 @@ class Routing:
             routes += [outward, replace(outward, table=_REPLY_TABLE)]
         indexes = {link.index for link in links.values()}
         local = {address for link in self._tasks.values() for address in link.addresses}
-        routes += self._overlay.desired_routes(local)
         routes += [route for link in self._tasks.values() if link.index in indexes for route in link.routes]
-        return [route for route in routes if family_of(route.destination) is state.family]
+        every = chain(routes, self._overlay.desired_routes(local))
+        return (route for route in every if family_of(route.destination) is state.family)
 
     def _repair_rules(self, family: Family) -> Repairs:
         desired = [rt.RoutingRule(_REPLY_RULE, _REPLY_TABLE, mark=REPLY_MARK)]
@@ -133,16 +152,18 @@ class Routing:
         self._link.execute([rt.add_rule(family, rule) for rule in missing])
         return [("router-rule", f"routing rule {rule.priority} was missing") for rule in missing]
 
-    def _desired_neighbours(self, links: Mapping[str, rt.Link]) -> set[rt.Neighbour]:
+    def _desired_neighbours(self, family: Family, links: Mapping[str, rt.Link]) -> Iterator[rt.Neighbour]:
         indexes = {link.index for link in links.values()}
         desired = {neighbour for link in self._tasks.values() if link.index in indexes for neighbour in link.neighbours}
         uplink = links.get(limits.ROUTER_UPLINK)
         if uplink is not None and self._family_states[-1].family is IPV6:
             desired.add(rt.Neighbour(uplink.index, self._uplink.node_address(IPV6), self._uplink.node_mac))
-        return desired | self._overlay.desired_neighbours()
+        return (
+            each for each in chain(desired, self._overlay.desired_neighbours()) if family_of(each.address) is family
+        )
 
     def _repair_neighbours(self, family: Family, links: Mapping[str, rt.Link]) -> Repairs:
-        desired = {neighbour for neighbour in self._desired_neighbours(links) if family_of(neighbour.address) is family}
+        desired = set(self._desired_neighbours(family, links))
         read = (rt.read_neighbour(body) for body in self._link.dump(rt.list_neighbours(family)))
         current = {neighbour for neighbour in read if neighbour is not None}
         own = {link.index for name, link in links.items() if name.startswith(limits.TASK_LINK_PREFIX)}
@@ -160,6 +181,16 @@ class Routing:
             ("router-neighbour", f"neighbour {format_address(neighbour.address)} was missing or differed")
             for neighbour in missing
         ] + [("stale-neighbour", f"neighbour {format_address(neighbour.address)} was stale") for neighbour in stale]
+
+
+def _are_equal(current: Iterable[_T | None], desired: Iterable[_T]) -> Generator[None, None, bool]:
+    """Compares the hashes of two tables' entries in steps. None stands for an entry that is not orch's."""
+    hashes: tuple[set[int], set[int]] = (set(), set())
+    for found, entries in zip(hashes, (iter(current), iter(desired)), strict=True):
+        while step := list(islice(entries, _ENTRIES_PER_STEP)):
+            found.update(map(hash, filter(None, step)))
+            yield
+    return hashes[0] == hashes[1]
 
 
 def _unreachable_routes(subnets: frozenset[Subnet], family: Family) -> list[rt.Route]:

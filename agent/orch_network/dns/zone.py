@@ -17,11 +17,12 @@ a service on a network that is only shared with it, answers other stacks last an
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import cached_property
 from typing import Final, NamedTuple, TypeVar
 
 from orch_network.addresses import IPV4, IPV6, parse_address
-from orch_network.protocol import Endpoint, Service
+from orch_network.protocol import Endpoint, Service, difference
 
 _T = TypeVar("_T")
 #: A search covers one scope: a stack, given by its ID, or one of these.
@@ -60,87 +61,122 @@ def _parse_addresses(ipv4: str, ipv6: str, description: str) -> Addresses:
     )
 
 
+class _Task(NamedTuple):
+    """A task in a zone. Comparisons rarely get past the ID."""
+
+    task_id: str
+    service_id: str
+    is_starting: bool
+    endpoint: Endpoint
+
+
+class _Records:
+    """The records that depend on all tasks of a service. They are built when a query needs them."""
+
+    def __init__(self, service: Service, suffix: str) -> None:
+        self.service = service
+        self.names = _name_and_aliases(service)
+        self.vips = _parse_addresses(service.vip, service.vip6, "vip")
+        self.keys: list[str | bytes] = [*self.names, *self.vips.ipv4, *self.vips.ipv6]
+        self._suffix = suffix
+
+    @cached_property
+    def healthy(self) -> Addresses:
+        return _merge(map(_addresses_of, self.service.endpoints))
+
+    @cached_property
+    def balanced(self) -> Addresses:
+        return self.vips if any(self.vips) else _merge(map(_addresses_of, self.service.backends))
+
+    @cached_property
+    def guest_names(self) -> frozenset[str]:
+        return guest_names(self.service, self._suffix)
+
+
 class Zone:
-    """The DNS records of one network. The cost of an update depends only on the service that changed."""
+    """The DNS records of one network. An update indexes only the tasks that have changed."""
 
     def __init__(self, network_name: str) -> None:
         self._suffix = f".{network_name.lower()}"
-        # name -> service ID -> addresses. If two services share an alias, the answer includes both.
-        self._names: dict[str, dict[str, Addresses]] = {}
-        self._owned: dict[str, tuple[tuple[str, ...], tuple[bytes, ...], tuple[str, ...]]] = {}
-        self._reverse: dict[bytes, dict[str, str]] = {}
-        #: By name or alias, then by service ID.
-        self._services: dict[str, dict[str, Service]] = {}
         #: By service ID.
-        self._stack_ids: dict[str, str] = {}
-        #: The `guest_names` of each guest, by service ID.
-        self._guests: dict[str, frozenset[str]] = {}
+        self._records: dict[str, _Records] = {}
+        #: Service IDs by name, alias and packed VIP. If two services share an alias, the answer includes both.
+        self._services: dict[str | bytes, list[str]] = {}
+        #: By slot name, alias and packed address.
+        self._tasks: dict[str | bytes, list[_Task]] = {}
         #: Incremented on every change.
         self.version = 0
 
     def put(self, service: Service) -> None:
         """Adds or replaces the records of a service."""
-        self.remove(service.id)
-        self._stack_ids[service.id] = service.stack_id
-        if service.guest:
-            self._guests[service.id] = guest_names(service, self._suffix)
-        names = service_names(service)
-        for name, addresses in names.items():
-            self._names.setdefault(name, {})[service.id] = addresses
-        reverse = service_reverse(service)
-        for address, name in reverse.items():
-            self._reverse.setdefault(address, {})[service.id] = f"{name}{self._suffix}"
-        for service_name in _name_and_aliases(service):
-            self._services.setdefault(service_name, {})[service.id] = service
-        self._owned[service.id] = (tuple(names), tuple(reverse), _name_and_aliases(service))
+        new = _Records(service, self._suffix)
+        if (old := self._records.get(service.id)) is None or old.keys != new.keys:
+            self.remove(service.id)
+            for key in new.keys:
+                self._services.setdefault(key, []).append(service.id)
+            old = _Records(Service(service.id, service.name), self._suffix)
+        self._records[service.id] = new
+        self._index(old.service, service, new.names)
 
     def remove(self, service_id: str) -> None:
         """Removes the records of a service, if any."""
-        self.version += 1
-        self._stack_ids.pop(service_id, None)
-        self._guests.pop(service_id, None)
-        names, addresses, aliases = self._owned.pop(service_id, ((), (), ()))
-        for service_name in aliases:
-            named = self._services[service_name]
-            del named[service_id]
-            if not named:
-                del self._services[service_name]
-        for name in names:
-            owners = self._names[name]
-            del owners[service_id]
-            if not owners:
-                del self._names[name]
-        for address in addresses:
-            reverse_owners = self._reverse[address]
-            del reverse_owners[service_id]
-            if not reverse_owners:
-                del self._reverse[address]
+        if (old := self._records.pop(service_id, None)) is not None:
+            self._index(old.service, Service(service_id, ""), old.names)
+            for key in old.keys:
+                _discard(self._services, key, service_id)
 
-    def _find(self, table: dict[str, dict[str, _T]], name: str, scope: str) -> list[_T]:
+    def _index(self, old: Service, new: Service, names: Sequence[str]) -> None:
+        self.version += 1
+        for is_starting, lists in ((False, (old.endpoints, new.endpoints)), (True, (old.starting, new.starting))):
+            removed, added = difference(*lists)
+            for endpoint in removed:
+                for key in _task_keys(endpoint, names):
+                    _discard(self._tasks, key, _Task(endpoint.task_id, new.id, is_starting, endpoint))
+            for endpoint in added:
+                task = _Task(endpoint.task_id, new.id, is_starting, endpoint)
+                for key in _task_keys(endpoint, names):
+                    self._tasks.setdefault(key, []).append(task)
+
+    def _named(self, key: str) -> Collection[str]:
+        """Returns the IDs of the services that have a name or alias."""
+        return self._services.get(key, ())
+
+    def _owners(self, key: str) -> Collection[str]:
+        """Returns the IDs of the services that have a name of any kind."""
+        tasks = [task.service_id for task in self._tasks.get(key, ())]
+        return dict.fromkeys((*self._named(key), *self._named(key.removeprefix("tasks.")), *tasks))
+
+    def _find(self, owners: Callable[[str], Collection[str]], name: str, scope: str) -> list[tuple[str, _Records]]:
+        """Returns the services that answer for a name, each with the form of the name that it has."""
         for key in (name, name.removesuffix(self._suffix)):
-            owners = table.get(key)
-            if owners and (found := [value for owner, value in owners.items() if self._answers(owner, name, scope)]):
+            records = map(self._records.__getitem__, owners(key))
+            if found := [(key, each) for each in records if _answers(each, name, scope)]:
                 return found
         return []
 
-    def _answers(self, service_id: str, name: str, scope: str) -> bool:
-        if scope == _MEMBERS:
-            return service_id not in self._guests
-        if scope == _GUESTS:
-            return name in self._guests.get(service_id, ())
-        return self._stack_ids[service_id] == scope
+    def _addresses(self, key: str, records: _Records) -> Addresses:
+        # Services often use their own name as the hostname, and it must still resolve to the service.
+        if key in records.names:
+            return records.balanced
+        if key.removeprefix("tasks.") in records.names:
+            return records.healthy
+        return _merge(map(_addresses_of, self._endpoints(key, records.service.id)))
+
+    def _endpoints(self, key: str | bytes, service_id: str) -> list[Endpoint]:
+        """Returns a service's healthy tasks with a name or address, or else its starting ones."""
+        tasks = [task for task in self._tasks[key] if task.service_id == service_id]
+        return [task.endpoint for task in tasks if not task.is_starting] or [task.endpoint for task in tasks]
 
     def belongs_to(self, name: str, scope: str) -> bool:
         """Returns whether a name belongs to a scope. This includes any ``SLOT.NAME`` of its services, even if empty."""
         slot, _, service_name = name.partition(".")
         return bool(
-            self._find(self._names, name, scope)
-            or (slot.isdecimal() and self._find(self._services, service_name, scope))
+            self._find(self._owners, name, scope) or (slot.isdecimal() and self._find(self._named, service_name, scope))
         )
 
     def lookup(self, name: str, scope: str = _MEMBERS) -> Addresses | None:
         """Returns the addresses of a lower-case name in a scope, or None."""
-        matches = self._find(self._names, name, scope)
+        matches = [self._addresses(*found) for found in self._find(self._owners, name, scope)]
         if not matches:
             # A slot that has no task yet is not looked up outside, where the negative answer may be valid for a day.
             return Addresses((), ()) if scope != _GUESTS and self.belongs_to(name, scope) else None
@@ -149,7 +185,7 @@ class Zone:
     def srv_targets(self, name: str, scope: str = _MEMBERS) -> tuple[SrvTarget, ...] | None:
         """Returns the targets of ``_PORT._PROTOCOL.SERVICE`` in a scope, or None."""
         port, protocol, service_name = (*name.split(".", 2), "", "")[:3]
-        services = self._find(self._services, service_name, scope)
+        services = [records.service for _, records in self._find(self._named, service_name, scope)]
         if not services or port[:1] != "_" or protocol[:1] != "_":
             return None
         return tuple(
@@ -161,11 +197,30 @@ class Zone:
 
     def reverse(self, address: bytes) -> tuple[str, ...]:
         """Returns the names of an address, if it is in this network."""
-        return tuple(self._reverse.get(address, {}).values())
+        names = {
+            key: _task_name(self._endpoints(address, key)[-1], self._records[key].service)
+            for key in [task.service_id for task in self._tasks.get(address, ())]
+        }
+        names |= {key: self._records[key].service.name.lower() for key in self._services.get(address, ())}
+        return tuple(name + self._suffix for name in names.values())
+
+
+def _discard(table: dict[str | bytes, list[_T]], key: str | bytes, item: _T) -> None:
+    table[key].remove(item)
+    if not table[key]:
+        del table[key]
+
+
+def _answers(records: _Records, name: str, scope: str) -> bool:
+    if scope == _MEMBERS:
+        return not records.service.guest
+    if scope == _GUESTS:
+        return records.service.guest and name in records.guest_names
+    return records.service.stack_id == scope
 
 
 def _name_and_aliases(service: Service) -> tuple[str, ...]:
-    return tuple({name.lower() for name in (service.name, *service.aliases)})
+    return tuple(sorted({name.lower() for name in (service.name, *service.aliases)}))
 
 
 def _port_number(service: Service, port: str, protocol: str) -> int:
@@ -184,36 +239,15 @@ def _task_name(endpoint: Endpoint, service: Service) -> str:
     return name.lower()
 
 
-def service_names(service: Service) -> dict[str, Addresses]:
-    """Returns all names of a service, in lower case, with their addresses."""
-    healthy = _merge(map(_addresses_of, service.endpoints))
-    if service.vip or service.vip6:
-        balanced = _parse_addresses(service.vip, service.vip6, "vip")
-    else:
-        balanced = healthy if service.endpoints else _merge(map(_addresses_of, service.backends))
-    own = _name_and_aliases(service)
-    # Later ones win. Services often use their own name as the hostname, and it must still resolve to the service.
-    return (
-        _task_names(service.starting, own)
-        | _task_names(service.endpoints, own)
-        | {f"tasks.{name}": healthy for name in own}
-        | dict.fromkeys(own, balanced)
-    )
-
-
 def _addresses_of(endpoint: Endpoint) -> Addresses:
     return _parse_addresses(endpoint.address, endpoint.address6, "endpoint")
 
 
-def _task_names(endpoints: Iterable[Endpoint], own: Sequence[str]) -> dict[str, Addresses]:
-    """Returns the slot names and aliases of tasks. ``own`` are the names of their service."""
-    found: dict[str, list[Addresses]] = {}
-    for endpoint in endpoints:
-        addresses = _addresses_of(endpoint)
-        slot_names = (f"{endpoint.slot}.{name}" for name in own if endpoint.slot)
-        for name in (*slot_names, *endpoint.aliases):
-            found.setdefault(name.lower(), []).append(addresses)
-    return {name: matches[0] if len(matches) == 1 else _merge(matches) for name, matches in found.items()}
+def _task_keys(endpoint: Endpoint, own: Sequence[str]) -> set[str | bytes]:
+    """Returns a task's slot names, aliases and packed addresses. ``own`` are the names of its service."""
+    ipv4, ipv6 = _addresses_of(endpoint)
+    slot_names = [f"{endpoint.slot}.{name}" for name in own if endpoint.slot]
+    return {*slot_names, *map(str.lower, endpoint.aliases), *ipv4, *ipv6}
 
 
 def guest_names(service: Service, suffix: str) -> frozenset[str]:
@@ -232,18 +266,6 @@ def guest_names(service: Service, suffix: str) -> frozenset[str]:
         names.add(f"{endpoint.slot}.{name}")
         names.update(alias.lower() for alias in endpoint.aliases if alias.endswith(f".{endpoint.task_id}"))
     return frozenset({*names, *(each + suffix for each in names)})
-
-
-def service_reverse(service: Service) -> dict[bytes, str]:
-    """Returns the PTR name of each address of a service, without the network suffix."""
-    reverse: dict[bytes, str] = {}
-    for endpoint in (*service.starting, *service.endpoints):
-        name = _task_name(endpoint, service)
-        for address in filter(None, (endpoint.address, endpoint.address6)):
-            reverse[parse_address(address, "endpoint")] = name
-    for vip in filter(None, (service.vip, service.vip6)):
-        reverse[parse_address(vip, "vip")] = service.name.lower()
-    return reverse
 
 
 def _scope(zones: Sequence[Zone], name: str, stack_id: str) -> str:

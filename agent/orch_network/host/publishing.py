@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from typing import Final
 
 from orch_network import limits
@@ -79,8 +80,6 @@ class PortPublisher:
 
     def set_all(self, ports: tuple[PublishedPort, ...]) -> None:
         """Replaces all published ports."""
-        if ports and len(ports) == len(self.ports) and {port.key: port for port in ports} == self.ports:
-            return  # The agent periodically resends the complete state.
         desired: dict[tuple[str, str, int], PublishedPort] = {}
         by_number: dict[int, list[PublishedPort]] = {}
         for port in ports:
@@ -117,9 +116,12 @@ class PortPublisher:
             raise NetworkLimitExceeded(
                 f"this node has reached its limit of {limits.MAX_PORTS} published ports; remove some first"
             )
-        _check_port(
-            port, [other for key, other in self.ports.items() if key != port.key], self._router(port.network_id)
-        )
+        if current is not None and replace(port, endpoints=current.endpoints) == current:
+            new = replace(port, endpoints=tuple(set(port.endpoints).difference(current.endpoints)))
+            _check_port(new, (), self._router(port.network_id))
+        else:
+            others = [other for key, other in self.ports.items() if key != port.key]
+            _check_port(port, others, self._router(port.network_id))
         self._store.save(_KIND, _store_key(port), port)
         self.ports[port.key] = port
         router = self._routers[port.network_id]

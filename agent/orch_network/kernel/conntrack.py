@@ -27,6 +27,7 @@ _UDP = bytes((17,))
 _FILTER, _FILTER_ORIG_FLAGS, _FILTER_BY_PROTOCOL = 25, 1, 1 << 3
 #: Finds the destination ports of an entry without parsing it. Other bytes can match too.
 _DESTINATION_PORTS = re.compile(re.escape(attribute(_PROTO_DESTINATION, b"..")[:4]) + b"(?=(..))", re.DOTALL)
+_GET_STATISTICS, _ENTRIES = (1 << 8) | 5, 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +79,10 @@ class FlushResult:
 def _list(netlink: NetlinkSocket, family: Family, protocol: bytes = b"") -> list[bytes]:
     """Returns the entries, or only those of a protocol. Linux before 5.8 returns all of them anyway."""
     selector = struct.pack(">BBH", family.number, 0, 0)
+    # A dump walks the table that all namespaces share, which takes about 10 ms however few entries are ours.
+    (statistics,) = netlink.query(Request("count tracked connections", _GET_STATISTICS, 0, selector))
+    if not any(parse_attributes(statistics, 4)[_ENTRIES]):
+        return []
     if protocol:
         selector += nested(_TUPLE_ORIG, nested(_TUPLE_PROTO, attribute(_PROTO_NUMBER, protocol)))
         selector += nested(_FILTER, attribute(_FILTER_ORIG_FLAGS, struct.pack("=I", _FILTER_BY_PROTOCOL)))

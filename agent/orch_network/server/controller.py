@@ -52,6 +52,7 @@ from orch_network.protocol import Network, Task
 from orch_network.proxy.config import ProxyConfigWriter
 from orch_network.server.cluster_subnets import ClusterSubnets
 from orch_network.server.flows import FlowFlusher
+from orch_network.server.peers import Peers
 from orch_network.server.route_targets import RouteTargets
 from orch_network.server.services import Services
 from orch_network.store import DesiredStateStore
@@ -111,6 +112,7 @@ class NetworkController:
         self.encryption = Encryption(self.namespaces, paths.encryption)
         self.routers: dict[str, Router] = {}
         self.cluster_subnets = ClusterSubnets(store, self.routers)
+        self.peers = Peers(store, self.routers, self.encryption)
         self.zones: dict[str, Zone] = {}
         self.tasks: dict[str, Task] = {}
         self.flows = FlowFlusher(loop, self.routers, self.node, counters)
@@ -205,9 +207,11 @@ class NetworkController:
         if network.wire is not None:
             context = DirectNetworkContext(self.parents, self.namespaces, self.paths.task)
             return DirectNetwork(network, uplink, path, link_name, context)
-        return Router(network, uplink, path, link_name)
+        router = Router(network, uplink, path, link_name)
+        router.overlay.remotes.peers = self.peers.addresses
+        return router
 
-    def repair_router(self, router: Router) -> list[tuple[str, str]]:
+    def repair_router(self, router: Router, *, tables: bool = True) -> list[tuple[str, str]]:
         """Repairs a router, including its VXLAN device. Returns the repairs as (kind, detail)."""
         repairs: list[tuple[str, str]] = []
         router.block_subnets(self.cluster_subnets.subnets)
@@ -220,7 +224,7 @@ class NetworkController:
                 name = f"ipv4/conf/{link_name}/rp_filter"
                 if netns.read_sysctl(name) not in ("0", ""):
                     netns.write_sysctl(name, "0")
-        return repairs + router.repair(self.namespaces)
+        return repairs + router.repair(self.namespaces, tables=tables or bool(repairs))
 
     def _encryption_netlink(self, router: Router) -> NetlinkSocket | None:
         """Returns the netlink socket for creating an encrypted network's VXLAN device, or None for other networks."""

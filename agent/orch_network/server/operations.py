@@ -7,12 +7,11 @@ from dataclasses import asdict
 from typing import Any
 
 from orch_network import limits, protocol
-from orch_network.addresses import parse_address
-from orch_network.fields import Fields
-from orch_network.kernel.wireguard import WireGuardPeer
+from orch_network.fields import Fields, read_identifier
 from orch_network.protocol import (
+    read_address,
     read_network,
-    read_node_key,
+    read_peer,
     read_port,
     read_port_key,
     read_route_target,
@@ -86,18 +85,20 @@ def _network_operations(controller: NetworkController) -> dict[str, Operation]:
 
 
 def _service_operations(controller: NetworkController) -> dict[str, Operation]:
-    def services_set(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "services_set")
-        network_id = fields.identifier("network_id")
-        services = fields.objects("services", limits.MAX_SERVICES_PER_NETWORK, read_service)
-        fields.done()
-        controller.services.set_all(network_id, services)
-        return _DONE
+    def digest(message: dict[str, Any]) -> OperationResult:
+        Fields(message, protocol.OP_DIGEST).done()
+        services = {
+            network_id: {service.id: service.version for service in router.services.values()}
+            for network_id, router in controller.routers.items()
+        }
+        peers = protocol.checksum(controller.peers.keys.items())
+        ports = protocol.checksum(controller.publisher.ports.values())
+        return OperationResult({"networks": services, "peers": peers, "ports": ports, "tasks": list(controller.tasks)})
 
     def services_keep(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "services_keep")
         network_id = fields.identifier("network_id")
-        ids = fields.objects("ids", limits.MAX_SERVICES_PER_NETWORK, _read_id)
+        ids = fields.objects("ids", limits.MAX_SERVICES_PER_NETWORK, read_identifier)
         fields.done()
         controller.services.retain(network_id, ids)
         return _DONE
@@ -105,8 +106,11 @@ def _service_operations(controller: NetworkController) -> dict[str, Operation]:
     def service_patch(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "service_patch")
         network_id, service = fields.identifier("network_id"), fields.value("service", read_service)
+        removed = fields.optional_objects("removed", limits.MAX_ENDPOINTS, read_identifier)
+        kept = fields.objects("kept", limits.MAX_ENDPOINTS, read_identifier, ())
+        base = fields.integer("base", 0, limits.MAX_VERSION, 0)
         fields.done()
-        controller.services.put(network_id, service)
+        controller.services.put(network_id, service, removed=removed, kept=kept, base=base)
         return _DONE
 
     def service_remove(message: dict[str, Any]) -> OperationResult:
@@ -120,12 +124,13 @@ def _service_operations(controller: NetworkController) -> dict[str, Operation]:
         fields = Fields(message, protocol.OP_TARGETS_SET)
         service_id, user_id = fields.identifier("service_id"), fields.integer("user_id", 0, limits.MAX_USER_ID)
         targets = fields.objects("targets", limits.MAX_ROUTE_TARGETS, read_route_target)
+        removed = fields.optional_objects("removed", limits.MAX_ROUTE_TARGETS, read_route_target)
         fields.done()
-        return OperationResult({"addresses": controller.route_targets.replace(service_id, targets, user_id)})
+        return OperationResult({"addresses": controller.route_targets.change(service_id, targets, removed, user_id)})
 
     def targets_keep(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, protocol.OP_TARGETS_KEEP)
-        ids = fields.objects("ids", limits.MAX_ROUTE_TARGETS, _read_id)
+        ids = fields.objects("ids", limits.MAX_ROUTE_TARGETS, read_identifier)
         fields.done()
         controller.route_targets.retain(ids)
         return _DONE
@@ -135,7 +140,7 @@ def _service_operations(controller: NetworkController) -> dict[str, Operation]:
         return OperationResult({"settled": controller.flows.flush_now()})
 
     return {
-        protocol.OP_SERVICES_SET: services_set,
+        protocol.OP_DIGEST: digest,
         protocol.OP_SERVICES_KEEP: services_keep,
         protocol.OP_SERVICE_PATCH: service_patch,
         protocol.OP_SERVICE_REMOVE: service_remove,
@@ -183,10 +188,6 @@ def _port_operations(controller: NetworkController) -> dict[str, Operation]:
     }
 
 
-def _read_id(value: object, where: str) -> str:
-    return Fields({"id": value}, where).identifier("id")
-
-
 def _node_operations(controller: NetworkController, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
     def get_status(message: dict[str, Any]) -> OperationResult:
         Fields(message, "status").done()
@@ -229,19 +230,19 @@ def _node_operations(controller: NetworkController, shutdown: Callable[[bool], N
         Fields(message, "encryption_key").done()
         return OperationResult({"key": controller.encryption.key.hex()})
 
-    def keys_set(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "encryption_keys_set")
-        keys = fields.objects("keys", limits.MAX_PEERS, read_node_key)
+    def peers_set(message: dict[str, Any]) -> OperationResult:
+        fields = Fields(message, protocol.OP_PEERS_SET)
+        peers = fields.objects("peers", limits.MAX_PEERS, read_peer)
+        removed = fields.optional_objects("removed", limits.MAX_PEERS, read_address)
         fields.done()
-        controller.encryption.set_peers(
-            WireGuardPeer(parse_address(key.node, "node"), bytes.fromhex(key.key)) for key in keys
-        )
+        controller.peers.change(peers, removed)
+        controller.flows.schedule()  # which deletes the entries of removed peers
         return _DONE
 
     return {
         protocol.OP_PORTS_TRY: ports_try,
         protocol.OP_KEY: get_key,
-        protocol.OP_KEYS_SET: keys_set,
+        protocol.OP_PEERS_SET: peers_set,
         protocol.OP_STATUS: get_status,
         protocol.OP_HAPROXY: haproxy,
         protocol.OP_PING: ping,

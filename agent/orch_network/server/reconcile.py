@@ -54,6 +54,7 @@ class Repair:
 
 def restore(controller: NetworkController, inherited_fds: dict[str, int]) -> None:
     """Loads the desired state at startup and adopts namespaces and sockets. Call ``reconcile`` afterwards."""
+    controller.peers.restore()
     created = _restore_networks(controller)
     if controller.encryption.open():
         for router in controller.routers.values():
@@ -130,7 +131,7 @@ class PeriodicReconciler:
         self._controller.loop.after(limits.RECONCILE_EVERY_S, self._start_pass)
 
     def _start_pass(self) -> None:
-        self._remaining, self._spent_s = iter(_steps(self._controller)), 0.0
+        self._remaining, self._spent_s = _steps(self._controller), 0.0
         self._controller.loop.soon(self._run_next_step)
 
     def _run_next_step(self) -> None:
@@ -147,7 +148,7 @@ class PeriodicReconciler:
         self._spent_s += time.monotonic() - started
 
 
-def _steps(controller: NetworkController) -> list[Step]:
+def _steps(controller: NetworkController) -> Iterator[Step]:
     steps: list[Step] = [
         partial(_compact, controller),
         partial(_repair_mounts, controller),
@@ -155,9 +156,30 @@ def _steps(controller: NetworkController) -> list[Step]:
     ]
     steps.append(lambda: controller.node.repair_uplinks(controller.routers.values()))
     steps += [controller.publisher.retry_reservations, controller.parents.remove_stale, controller.encryption.repair]
-    steps += [partial(_repair_router, controller, router) for router in controller.routers.values()]
-    steps += [partial(_repair_task, controller, task) for task in controller.tasks.values()]
-    return steps
+    yield from steps
+    for router in list(controller.routers.values()):
+        yield from _router_steps(controller, router)
+    yield from [partial(_repair_task, controller, task) for task in controller.tasks.values()]
+
+
+def _router_steps(controller: NetworkController, router: Router) -> Iterator[Step]:
+    """Compares a router's large tables in many short steps, so that they are repaired at once only if necessary."""
+    check, is_intact = router.check_tables(), None
+
+    def advance() -> Repairs:
+        nonlocal is_intact
+        try:
+            next(check)
+        except StopIteration as end:
+            is_intact = bool(end.value)  # None if the previous step has failed
+        return []
+
+    # Each step runs right after it is yielded.
+    while controller.routers.get(router.network.id) is router:
+        if is_intact is not None:
+            yield partial(controller.repair_router, router, tables=not is_intact)
+            return
+        yield advance
 
 
 def _run(controller: NetworkController, step: Step) -> list[Repair]:
@@ -190,12 +212,6 @@ def _repair_mounts(controller: NetworkController) -> Repairs:
             netns.release(path)
             repairs.append(("stale-namespace", f"{name} belongs to no network or task"))
     return repairs
-
-
-def _repair_router(controller: NetworkController, router: Router) -> Repairs:
-    if controller.routers.get(router.network.id) is not router:
-        return []
-    return controller.repair_router(router)
 
 
 def _repair_task(controller: NetworkController, task: Task) -> Repairs:

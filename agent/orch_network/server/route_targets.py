@@ -14,10 +14,10 @@ from orch_network.datapath.rules import port_word, port_words
 from orch_network.errors import InvalidRequest, NetworkLimitExceeded
 from orch_network.fields import Fields
 from orch_network.host.node import HostNetwork
-from orch_network.protocol import RouteTarget, read_route_target
+from orch_network.protocol import RouteTarget, fields_of, read_route_target
 from orch_network.store import DesiredStateStore
 
-_KIND: Final = "targets"
+_KIND: Final = "target"
 _SETTINGS: Final = "target-settings"
 _FIRST_PORT, _LAST_PORT = 1024, 65535
 
@@ -46,7 +46,8 @@ class RouteTargets:
         self._store = store
         self._node = node
         self._routers = routers
-        self._entries: dict[str, tuple[_Entry, ...]] = {}
+        #: By service ID, and then by task ID and port.
+        self._entries: dict[str, dict[tuple[str, int], _Entry]] = {}
         self._used_ports: set[int] = set()
         self._last_port = _LAST_PORT
         self._user_id = 0
@@ -56,31 +57,39 @@ class RouteTargets:
         for settings in self._store.load(_SETTINGS, _read_settings):
             self._last_port, self._user_id = settings
             self._node.allow_route_user(self._user_id, apply=False)
-        for service_id, entries in self._store.load(_KIND, _read_entries):
-            self._entries[service_id] = entries
-            self._used_ports.update(entry.port for entry in entries)
-            for state, elements in self._elements(entries).items():
+        for service_id, entry in self._store.load(_KIND, _read_entry):
+            self._entries.setdefault(service_id, {})[entry.target.key] = entry
+            self._used_ports.add(entry.port)
+            for state, elements in self._elements([entry]).items():
                 state.route_elements.update(elements)
 
-    def replace(self, service_id: str, targets: Sequence[RouteTarget], user_id: int) -> list[str]:
-        """Replaces a service's targets, and returns the address and port of each, or "" if its task is unknown."""
-        user_id = user_id if targets else self._user_id  # without targets, HAProxy may not be running
-        before, settings = self._entries.get(service_id, ()), (self._last_port, self._user_id)
-        if len(self._used_ports) - len(before) + len(targets) > limits.MAX_ROUTE_TARGETS:
+    def change(
+        self, service_id: str, targets: Sequence[RouteTarget], removed: Sequence[RouteTarget] | None, user_id: int
+    ) -> list[str]:
+        """Adds targets to a service, and removes those in ``removed``, or all others if that is None.
+
+        Returns:
+            The address and port of each of ``targets``, or "" if its task is unknown.
+        """
+        known, settings = self._entries.get(service_id, {}), (self._last_port, self._user_id)
+        given = {target.key: target for target in targets}
+        gone = set(known if removed is None else (each.key for each in removed if each.key in known)).difference(given)
+        if not given and len(gone) == len(known):
+            user_id = self._user_id  # without targets, HAProxy may not be running
+        if len(self._used_ports) - len(gone) + sum(key not in known for key in given) > limits.MAX_ROUTE_TARGETS:
             raise NetworkLimitExceeded(f"routes can reach at most {limits.MAX_ROUTE_TARGETS} ports of tasks")
-        known = {(entry.target.task_id, entry.target.port): entry for entry in before}
-        found = [self._entry(target, known.get((target.task_id, target.port))) for target in targets]
+        found = {key: self._entry(target, known.get(key)) for key, target in given.items()}
         if (self._last_port, user_id) != settings:
             self._store.save(_SETTINGS, "node", {"last_port": self._last_port, "user_id": user_id})
             self._user_id = user_id
         self._node.allow_route_user(user_id)
-        self._set(service_id, tuple(entry for entry in found if entry))
-        return [str(entry or "") for entry in found]
+        self._set(service_id, dict.fromkeys(gone) | found)
+        return [str(found[target.key] or "") for target in targets]
 
     def retain(self, service_ids: Collection[str]) -> None:
         """Removes the targets of all services except the given ones."""
         for service_id in self._entries.keys() - service_ids:
-            self._set(service_id, ())
+            self._set(service_id, dict.fromkeys(self._entries[service_id]))
 
     def _entry(self, target: RouteTarget, known: _Entry | None) -> _Entry | None:
         router = self._routers.get(target.network_id)
@@ -108,14 +117,20 @@ class RouteTargets:
                 elements.setdefault(state, {})[port_words("tcp", entry.port)] = task
         return elements
 
-    def _set(self, service_id: str, entries: tuple[_Entry, ...]) -> None:
-        before = self._entries.get(service_id, ())
-        if not entries:
-            self._store.remove(_KIND, service_id)
-            self._entries.pop(service_id, None)
-        elif entries != before:
-            self._store.save(_KIND, service_id, {"service_id": service_id, "entries": entries})
-            self._entries[service_id] = entries
+    def _set(self, service_id: str, changes: Mapping[tuple[str, int], _Entry | None]) -> None:
+        known = self._entries.setdefault(service_id, {})
+        before = [known[key] for key in changes if key in known]
+        entries = [entry for entry in changes.values() if entry is not None]
+        for key, entry in changes.items():
+            name = f"{service_id}+{key[0]}+{key[1]}"
+            if entry is None:
+                self._store.remove(_KIND, name)
+                known.pop(key, None)
+            elif entry != known.get(key):
+                self._store.save(_KIND, name, {"service_id": service_id, **fields_of(entry)})
+                known[key] = entry
+        if not known:
+            del self._entries[service_id]
         self._used_ports.difference_update(entry.port for entry in before)
         self._used_ports.update(entry.port for entry in entries)
         old, new = self._elements(before), self._elements(entries)
@@ -128,12 +143,7 @@ def _read_settings(value: object) -> tuple[int, int]:
     return fields.integer("last_port", _FIRST_PORT, _LAST_PORT), fields.integer("user_id", 0, limits.MAX_USER_ID)
 
 
-def _read_entries(value: object) -> tuple[str, tuple[_Entry, ...]]:
-    fields = Fields(value, "stored targets")
-    return fields.identifier("service_id"), fields.objects("entries", limits.MAX_ROUTE_TARGETS, _read_entry)
-
-
-def _read_entry(value: object, where: str) -> _Entry:
-    fields = Fields(value, where)
-    port = fields.integer("port", _FIRST_PORT, _LAST_PORT)
-    return _Entry(fields.value("target", read_route_target), fields.text("address"), port)
+def _read_entry(value: object) -> tuple[str, _Entry]:
+    fields = Fields(value, "stored target")
+    target, port = fields.value("target", read_route_target), fields.integer("port", _FIRST_PORT, _LAST_PORT)
+    return fields.identifier("service_id"), _Entry(target, fields.text("address"), port)

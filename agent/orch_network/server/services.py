@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from typing import Final
 
 from orch_network import limits
@@ -10,7 +11,7 @@ from orch_network.addresses import parse_address
 from orch_network.datapath.router import Router
 from orch_network.dns.zone import Zone
 from orch_network.errors import Conflict, InvalidRequest, NetworkLimitExceeded
-from orch_network.fields import Fields
+from orch_network.fields import Fields, read_identifier
 from orch_network.protocol import Service, read_service
 from orch_network.store import DesiredStateStore
 
@@ -42,56 +43,76 @@ class Services:
 
     def load(self) -> dict[str, list[Service]]:
         """Loads the services from disk into the zones at startup, and returns them by network ID."""
-        found: dict[str, list[Service]] = {}
-        for network_id, service in self._store.load(_KIND, _read_stored):
+        found: dict[str, dict[str, Service]] = {}
+        for network_id, service, removed, base in self._store.load(_KIND, _read_stored):
             if network_id in self._zones:
-                found.setdefault(network_id, []).append(service)
+                known = found.setdefault(network_id, {})
+                if removed is None:
+                    known[service.id] = service
+                elif service.id in known and known[service.id].version == base:  # otherwise a line was damaged
+                    known[service.id] = known[service.id].patched(service, removed)
+        for network_id, known in found.items():
+            for service in known.values():
                 self._zones[network_id].put(service)
-        return found
-
-    def set_all(self, network_id: str, services: tuple[Service, ...]) -> None:
-        """Replaces all services of a network."""
-        router = self._router(network_id)
-        desired = {service.id: service for service in services}
-        if len(desired) < len(services):
-            raise InvalidRequest(f"services of network {network_id}: an ID appears twice")
-        _check(router, services)
-        removed = [service_id for service_id in router.services if service_id not in desired]
-        changed = [service for service in services if router.services.get(service.id) != service]
-        for service_id in removed:
-            self._delete(network_id, service_id)
-        for service in changed:
-            self._save(network_id, service)
-        router.put_services(changed, removed)
-        self._flush_flows()
+        return {network_id: list(known.values()) for network_id, known in found.items()}
 
     def retain(self, network_id: str, service_ids: tuple[str, ...]) -> None:
         """Removes all services of a network except the given ones."""
         for service_id in self._router(network_id).services.keys() - set(service_ids):
             self.remove(network_id, service_id)
 
-    def put(self, network_id: str, service: Service) -> None:
-        """Adds or replaces a service. The cost depends only on its own endpoints."""
+    def put(
+        self,
+        network_id: str,
+        patch: Service,
+        *,
+        removed: Collection[str] | None = None,
+        kept: Collection[str] = (),
+        base: int = 0,
+    ) -> None:
+        """Adds or changes a service.
+
+        Args:
+            network_id: Its network.
+            patch: Its settings, and the tasks that are new or have changed.
+            removed: The IDs of the tasks to remove. None means all others, except for those in ``kept``.
+            kept: See ``removed``.
+            base: The version that the service must have, or 0 for any.
+        """
         router = self._router(network_id)
-        if router.services.get(service.id) == service:
-            return
-        if service.id not in router.services and len(router.services) >= limits.MAX_SERVICES_PER_NETWORK:
+        current = router.services.get(patch.id)
+        if base and (current is None or current.version not in (base, patch.version)):
+            raise Conflict(f"service {patch.name} is not in the state that the change applies to; send all of it")
+        if current is None and len(router.services) >= limits.MAX_SERVICES_PER_NETWORK:
             raise NetworkLimitExceeded(
                 f"network {network_id} has reached its limit of {limits.MAX_SERVICES_PER_NETWORK} services"
             )
-        for vip in _vips(service):
-            holder = router.vip_owner(vip)
-            if holder not in (None, service.id):
-                raise _vip_taken(service, vip, str(holder))
-        _check(router, (service,))
-        self._save(network_id, service)
-        router.put_service(service)
+        _check(router, patch)
+        service = patch
+        if current is not None and (kept or removed is not None):
+            removed = current.task_ids.difference(kept) if removed is None else removed
+            service = current.patched(patch, removed)
+        if max(len(service.endpoints), len(service.starting), len(service.remotes) // 2) > limits.MAX_ENDPOINTS:
+            raise NetworkLimitExceeded(f"service {patch.name} has reached its limit of {limits.MAX_ENDPOINTS} tasks")
+        for holder in {router.vip_owner(vip) or patch.id for vip in _vips(patch)} - {patch.id}:
+            # The managers have reassigned the VIP, and the other service's change has not arrived yet.
+            outdated = replace(router.services[holder], vip="", vip6="", version=0)
+            self.put(network_id, outdated)
+        key, whole = f"{network_id}+{patch.id}", {"network_id": network_id, "service": service}
+        if current is None or service is patch or not base:
+            self._store.save(_KIND, key, whole)
+        else:
+            change = {**whole, "service": patch, "removed": [*(removed or ())], "base": current.version}
+            self._store.amend(_KIND, key, change, whole)
+        self._zones[network_id].put(service)
+        router.put_services([service], [])
         self._flush_flows()
 
     def remove(self, network_id: str, service_id: str) -> None:
         """Removes a service if it exists."""
         router = self._router(network_id)
-        self._delete(network_id, service_id)
+        self._store.remove(_KIND, f"{network_id}+{service_id}")
+        self._zones[network_id].remove(service_id)
         router.put_services([], [service_id])
         self._flush_flows()
 
@@ -100,45 +121,23 @@ class Services:
         for service_id in router.services:
             self._store.remove(_KIND, f"{router.network.id}+{service_id}")
 
-    def _save(self, network_id: str, service: Service) -> None:
-        self._store.save(_KIND, f"{network_id}+{service.id}", {"network_id": network_id, "service": service})
-        self._zones[network_id].put(service)
 
-    def _delete(self, network_id: str, service_id: str) -> None:
-        self._store.remove(_KIND, f"{network_id}+{service_id}")
-        self._zones[network_id].remove(service_id)
-
-
-def _read_stored(value: object) -> tuple[str, Service]:
+def _read_stored(value: object) -> tuple[str, Service, tuple[str, ...] | None, int]:
     fields = Fields(value, "stored service")
-    return fields.identifier("network_id"), fields.value("service", read_service)
+    removed = fields.optional_objects("removed", 2 * limits.MAX_ENDPOINTS, read_identifier)
+    base = fields.integer("base", 0, limits.MAX_VERSION, 0)
+    return fields.identifier("network_id"), fields.value("service", read_service), removed, base
 
 
-def _check(router: Router, services: Iterable[Service]) -> None:
-    """Rejects addresses outside the network and duplicate VIPs."""
-    holders: dict[str, str] = {}
-    for service in services:
-        # The parser returns the same object for an unchanged endpoint, which has already been checked.
-        current = router.services.get(service.id)
-        known = (
-            set(map(id, (*current.endpoints, *current.starting, *current.remotes))) if current is not None else set()
-        )
-        endpoints = (endpoint for endpoint in (*service.endpoints, *service.starting) if id(endpoint) not in known)
-        remotes = (remote.address for remote in service.remotes if id(remote) not in known)
-        texts = (text for endpoint in endpoints for text in (endpoint.address, endpoint.address6))
-        for text in (*_vips(service), *texts, *remotes):
-            if text and router.state_for(parse_address(text, "address")) is None:
-                raise InvalidRequest(
-                    f"service {service.name}: {text} is not in {router.subnets} of network {router.network.name}"
-                )
-        for vip in _vips(service):
-            if holders.setdefault(vip, service.id) != service.id:
-                raise _vip_taken(service, vip, holders[vip])
+def _check(router: Router, service: Service) -> None:
+    """Rejects addresses outside the network."""
+    texts = {text for task in (*service.endpoints, *service.starting) for text in (task.address, task.address6)}
+    for text in texts.union(_vips(service), (remote.address for remote in service.remotes)):
+        if text and router.state_for(parse_address(text, "address")) is None:
+            raise InvalidRequest(
+                f"service {service.name}: {text} is not in {router.subnets} of network {router.network.name}"
+            )
 
 
 def _vips(service: Service) -> list[str]:
     return [vip for vip in (service.vip, service.vip6) if vip]
-
-
-def _vip_taken(service: Service, vip: str, holder: str) -> Conflict:
-    return Conflict(f"service {service.name}: VIP {vip} belongs to service {holder}; one of them must change")

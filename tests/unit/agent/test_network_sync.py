@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from orch_agent.assignments import AssignedObjects, AssignmentDelta
-from orch_agent.network.desired_state import LocalNode, desired_network, published_ports, services_on_networks
+from orch_agent.network.desired_state import LocalNode, desired_network, published_ports, rows_of, service_on_network
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import PacketLink
 from orch_network import protocol
@@ -60,6 +60,10 @@ def service(mode: types.PublishMode.ValueType = types.PUBLISH_MODE_INGRESS) -> d
         ],
         ingress_network_id="n1",
     )
+
+
+def converted(sent: dispatcher.ServiceEndpoints, node: LocalNode, *, spans: bool = True) -> protocol.Service:
+    return service_on_network(sent, sent.networks[0], rows_of(sent.networks[0]), node, spans=spans)
 
 
 def test_a_network_without_a_pool_needs_no_router() -> None:
@@ -116,13 +120,13 @@ def test_encrypted_network_fits_the_path_and_never_sends_plain_text() -> None:
 
 def test_service_is_converted_per_network() -> None:
     """Names are deduplicated, addresses lose their prefix lengths, and dnsrr has no virtual IP."""
-    known = services_on_networks(service(), LOCAL_NODE, SPANNING)["n1"]
+    known = converted(service(), LOCAL_NODE)
     assert known.aliases == ("web",)
     assert [endpoint.address for endpoint in known.endpoints] == ["10.0.1.3", "10.0.1.4"]
     assert known.vip == "10.0.1.2"
     rotating = service()
     rotating.mode = types.ENDPOINT_MODE_DNSRR
-    assert services_on_networks(rotating, LOCAL_NODE, SPANNING)["n1"].vip == ""
+    assert converted(rotating, LOCAL_NODE).vip == ""
 
 
 def test_task_is_resolvable_by_hostname() -> None:
@@ -132,26 +136,27 @@ def test_task_is_resolvable_by_hostname() -> None:
     second.task_id = "0123456789abcdefghijklmno"
     for configured, expected in (("", "t1"), ("web-host", "web-host"), ("no host", None), ("{{.Node.Hostname}}", None)):
         first.given_hostname = configured
-        names = [endpoint.aliases for endpoint in services_on_networks(sent, LOCAL_NODE, SPANNING)["n1"].endpoints]
+        names = [endpoint.aliases for endpoint in converted(sent, LOCAL_NODE).endpoints]
         assert names == [("h1", expected) if expected else ("h1",), ("0123456789ab",)]
 
 
 def test_every_remote_task_has_a_route() -> None:
     """Remote tasks are routable even when they are not load balanced, and all other nodes are peers."""
-    known = services_on_networks(service(), LOCAL_NODE, SPANNING, peers=["192.0.2.1", "192.0.2.2", "192.0.2.3"])["n1"]
+    known = converted(service(), LOCAL_NODE)
     assert [(remote.address, remote.node) for remote in known.remotes] == [
         ("10.0.1.4", "192.0.2.2"),
         ("10.0.1.5", "192.0.2.2"),
     ]
-    assert known.peers == ("192.0.2.2", "192.0.2.3")
+    assert known.meshed
+    assert not converted(service(types.PUBLISH_MODE_HOST), LOCAL_NODE).meshed
 
 
 @pytest.mark.parametrize(("local_node", "spanning"), [(LOCAL_NODE, set[str]()), (LocalNode("a"), SPANNING)])
 def test_unreachable_nodes_are_omitted(local_node: LocalNode, spanning: set[str]) -> None:
     """A node-local network, or a node without a data path, lists only local tasks."""
-    known = services_on_networks(service(), local_node, spanning)["n1"]
+    known = converted(service(), local_node, spans=bool(spanning))
     assert [endpoint.address for endpoint in known.endpoints] == ["10.0.1.3"]
-    assert (known.remotes, known.peers) == ((), ())
+    assert not known.remotes
 
 
 def test_published_ports_prefer_local_tasks() -> None:
@@ -171,7 +176,7 @@ def test_published_ports_prefer_local_tasks() -> None:
 def test_unresponsive_node_is_a_last_resort() -> None:
     """Its tasks still resolve by name, but the routing mesh uses other tasks if there are any."""
     local_node = LocalNode("c", "192.0.2.3", silent=frozenset({"192.0.2.2"}))
-    known = services_on_networks(service(), local_node, SPANNING)["n1"]
+    known = converted(service(), local_node)
     assert [endpoint.address for endpoint in known.endpoints] == ["10.0.1.3", "10.0.1.4"]
     assert known.avoided == ("10.0.1.4",)
     assert {port.endpoints for port in published_ports(service(), local_node, SPANNING)} == {("10.0.1.3",)}
@@ -199,7 +204,7 @@ class RecordingLink:
 
     def __init__(self, status: dict[str, Any] | None = None) -> None:
         self.sent: list[tuple[str, dict[str, Any]]] = []
-        #: The response to a status request.
+        #: The response to a request for the digest.
         self.status = status or {}
         #: Called with each operation before it is recorded.
         self.on_call: Callable[[str], None] = lambda _operation: None
@@ -209,7 +214,7 @@ class RecordingLink:
         self.on_call(operation)
         await asyncio.sleep(0)
         self.sent.append((operation, fields))
-        return self.status if operation == protocol.OP_STATUS else {}
+        return self.status if operation == protocol.OP_DIGEST else {}
 
     call_now = call
 
@@ -261,7 +266,7 @@ def test_refused_network_does_not_close_other_ports() -> None:
     """Ports are set in one request, which omits those on a network that could not be created."""
 
     async def play() -> dict[str, Any]:
-        link = RecordingLink({"networks": ["n1"]})
+        link = RecordingLink({"networks": {"n1": {}}})
         sync = NetworkSync(cast("PacketLink", link), LOCAL_NODE, list)
         other = service()
         other.service_id, other.ingress_network_id, other.ports[0].published_port = "s2", "n2", 8090
@@ -304,7 +309,7 @@ def test_service_removed_during_a_sync_stays_removed() -> None:
     """The service may be sent once more, so a full sync without it follows."""
 
     async def play() -> list[dict[str, Any]]:
-        link = RecordingLink()
+        link = RecordingLink({"networks": {"n1": {"s1": 1}}})
         sync = NetworkSync(cast("PacketLink", link), LOCAL_NODE, list)
         assigned = AssignedObjects(networks={"n1": _with_pool("n1", 1)}, services={"s1": service()})
 
@@ -321,7 +326,7 @@ def test_service_removed_during_a_sync_stays_removed() -> None:
             while await sync.applied() != "gone":
                 pass
             sender.cancel()
-        return link.last(protocol.OP_SERVICES_SET)["services"]  # type: ignore[no-any-return]
+        return link.last(protocol.OP_SERVICES_KEEP)["ids"]  # type: ignore[no-any-return]
 
     assert asyncio.run(play()) == []
 
@@ -331,7 +336,7 @@ def test_starting_tasks_are_named_and_stopping_ones_are_not() -> None:
     sent = service()
     starting, stopping = sent.networks[0].silent
     starting.given_hostname, starting.domainname, stopping.stopping = "mail", "example.test", True
-    (known,) = services_on_networks(sent, LOCAL_NODE, SPANNING)["n1"].starting
+    (known,) = converted(sent, LOCAL_NODE).starting
     assert (known.address, known.aliases) == ("10.0.1.5", ("mail", "mail.example.test"))
 
 

@@ -16,6 +16,7 @@ from orch_agent.assignments import AssignedObjects, AssignmentDelta
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import PacketLink
+from orch_network import protocol
 from orch_proto.objects_pb2 import Network
 from unit.agent.test_network_sync import LOCAL_NODE
 
@@ -143,23 +144,21 @@ def test_an_oversized_request_is_refused_and_the_link_stays(tmp_path: Path) -> N
     asyncio.run(with_link(server, link, scenario))
 
 
-def test_ports_and_services_that_exceed_a_packet_all_arrive(tmp_path: Path) -> None:
-    """Items that do not fit in one request are sent as individual patches."""
-    link = PacketLink("test", tmp_path / "s", max_request_bytes=1000)
-    common = {"host_ip": "", "protocol": "tcp", "padding": "x" * 200}
-    items = [{"id": str(number), "published": number, "network_id": "n", **common} for number in range(20)]
+def test_ports_that_exceed_a_packet_all_arrive(tmp_path: Path) -> None:
+    """Ports that do not fit in one request are sent as individual patches."""
+    link = PacketLink("test", tmp_path / "s", max_request_bytes=1500)
+    ports = [protocol.PublishedPort("tcp", number, "n", "web", 80) for number in range(1, 21)]
     received: list[object] = []
 
     def answer(request: dict[str, Any]) -> dict[str, object]:
-        received.extend(request[key] for key in ("port", "service") if key in request)
+        received.extend([request["port"]] if "port" in request else [])
         return {"ok": {}}
 
     async def scenario() -> None:
         await link.call("status")
         sync = NetworkSync(link, LOCAL_NODE, list)
         sync.apply(AssignedObjects(networks={"n": Network(id="n")}), AssignmentDelta())
-        await sync._set_ports(items)
-        await sync._send_services("n", items)
-        assert received == items * 2
+        await sync._set_ports({port.key: port for port in ports})
+        assert received == [protocol.to_json(port) for port in ports]
 
     asyncio.run(with_link(Server(link.path, answer), link, scenario))

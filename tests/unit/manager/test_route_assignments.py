@@ -8,7 +8,7 @@ from typing import TypeVar
 import pytest
 
 from followers import Follower
-from orch_agent.network.desired_state import LocalNode, services_on_networks
+from orch_agent.network.desired_state import LocalNode, service_on_network
 from orch_agent.network.route_endpoints import route_endpoints
 from orch_manager.state import task_states
 from orch_manager.store.schema import StoreObject
@@ -80,8 +80,9 @@ def test_an_ingress_node_gets_the_service_its_network_and_its_certificate() -> N
     assert assigned.ingress is not None
     assert assigned.ingress.acme_thumbprint == "print"
     assert assigned.services["web"].networks[0].endpoints[0].spec_version == 7
-    far = services_on_networks(assigned.services["web"], LocalNode("far", "192.0.2.2"), {"old"}, peers=assigned.peers)
-    assert far["old"].peers == ("192.0.2.1",)
+    web = assigned.services["web"]
+    assert service_on_network(web, web.networks[0], (), LocalNode("far", "192.0.2.2"), spans=True).meshed
+    assert "192.0.2.1" in assigned.peers
     topic = edge.feed.topic_of("web")
     assert topic is not None
     assert edge.feed.audiences.of(topic.audience) == {"edge"}, "drains wait for this node"

@@ -107,7 +107,7 @@ def test_errors_keep_their_kind_across_the_socket() -> None:
 
 def test_a_message_above_the_limit_is_refused_by_its_sender() -> None:
     """An oversized request fails with advice instead of hanging."""
-    with pytest.raises(InvalidRequest, match="service_patch"):
+    with pytest.raises(InvalidRequest, match="in parts"):
         protocol.request(1, "services_set", services=["x" * limits.MAX_MESSAGE_BYTES])
 
 

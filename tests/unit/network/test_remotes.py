@@ -11,11 +11,9 @@ from orch_network.protocol import Remote, Service
 ADDRESSES = st.sampled_from([f"10.0.1.{number}" for number in range(2, 7)])
 NODES = st.sampled_from([f"192.0.2.{number}" for number in range(1, 4)])
 SERVICES = st.builds(
-    lambda routes, peers: Service(
-        "s", "s", remotes=tuple(Remote(*pair) for pair in routes.items()), peers=tuple(peers)
-    ),
+    lambda routes, meshed: Service("s", "s", remotes=tuple(Remote(*pair) for pair in routes.items()), meshed=meshed),
     st.dictionaries(ADDRESSES, NODES),
-    st.sets(NODES),
+    st.booleans(),
 )
 CHANGES = st.lists(st.dictionaries(st.sampled_from("abc"), st.none() | SERVICES, min_size=1))
 
@@ -24,6 +22,7 @@ CHANGES = st.lists(st.dictionaries(st.sampled_from("abc"), st.none() | SERVICES,
 def test_deltas_add_up_to_the_desired_state(changes: list[dict[str, Service | None]]) -> None:
     """Applying the deltas in order yields exactly the routes and nodes of the latest services."""
     remotes, routes, nodes = Remotes(), dict[bytes, bytes](), set[bytes]()
+    remotes.peers = {bytes((192, 0, 2, 3)), bytes((192, 0, 2, 4))}
     latest: dict[str, Service | None] = {}
     for change in changes:
         delta = remotes.change(change)
@@ -35,9 +34,7 @@ def test_deltas_add_up_to_the_desired_state(changes: list[dict[str, Service | No
         assert nodes == set(remotes.nodes)
     present = [service for service in latest.values() if service is not None]
     assert len(routes) == len({remote.address for service in present for remote in service.remotes})
-    assert set(routes.values()) <= nodes
-    if not present:
-        assert not nodes
+    assert nodes == {*routes.values(), *(remotes.peers if any(service.meshed for service in present) else ())}
 
 
 def test_reused_address_keeps_its_route() -> None:

@@ -1,0 +1,60 @@
+"""Remembers the ports that were sent to the network process, and turns changes into requests. Performs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from dataclasses import replace
+
+from orch_agent.packet_client import JsonObject
+from orch_network import protocol
+
+PortKey = tuple[str, str, int]
+Ports = dict[PortKey, protocol.PublishedPort]
+
+
+def key_fields(key: PortKey) -> JsonObject:
+    """Returns the fields that identify a port in a request."""
+    return dict(zip(("host_ip", "protocol", "published"), key, strict=True))
+
+
+class SentPorts:
+    """The published ports of all services. If they are ``forwarded``, each is open on all of the node's addresses."""
+
+    def __init__(self, *, forwarded: bool) -> None:
+        self._forwarded = forwarded
+        #: With the host addresses that were originally requested.
+        self.by_service: dict[str, Ports] = {}
+
+    def requested(self) -> list[protocol.PublishedPort]:
+        """Returns all ports as they were requested."""
+        return [port for ports in self.by_service.values() for port in ports.values()]
+
+    def effective(self, network_ids: Container[str] | None = None) -> Ports:
+        """Returns the ports as the network process has them, on all networks or on the given ones."""
+        ports = (port for port in self.requested() if network_ids is None or port.network_id in network_ids)
+        return {port.key: port for port in map(self._effective, ports)}
+
+    def _effective(self, port: protocol.PublishedPort) -> protocol.PublishedPort:
+        return replace(port, host_ip="") if self._forwarded else port
+
+    def requests(self, service_id: str, desired: Ports) -> list[tuple[str, JsonObject]]:
+        """Returns the requests that bring a service's ports up to date, and records the ports as sent."""
+        sent = self.by_service.pop(service_id, {})
+        # Several host addresses may map to a single forwarded port.
+        remaining = {self._effective(port).key for port in desired.values()}
+        closed = [key for port in sent.values() if (key := self._effective(port).key) not in remaining]
+        # Another service may have taken a port over already.
+        others = self.effective() if closed else {}
+        requests: list[tuple[str, JsonObject]] = [
+            (protocol.OP_PORT_PATCH, {"port": protocol.to_json(others[key])})
+            if key in others
+            else (protocol.OP_PORT_REMOVE, key_fields(key))
+            for key in closed
+        ]
+        if desired:
+            self.by_service[service_id] = desired
+        return requests + [
+            (protocol.OP_PORT_PATCH, {"port": protocol.to_json(self._effective(port))})
+            for key, port in desired.items()
+            if sent.get(key) != port
+        ]

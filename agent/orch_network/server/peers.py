@@ -1,0 +1,60 @@
+"""Keeps the table of the other nodes, and applies its changes to the store, the routers and WireGuard."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import ExitStack
+from typing import Final
+
+from orch_network.addresses import parse_address
+from orch_network.datapath.encryption import Encryption
+from orch_network.datapath.router import Router
+from orch_network.kernel.wireguard import WireGuardPeer
+from orch_network.protocol import Peer, read_peer
+from orch_network.store import DesiredStateStore
+
+_KIND: Final = "peer"
+
+
+class Peers:
+    """The other nodes. ``routers`` is a live view by network ID."""
+
+    def __init__(self, store: DesiredStateStore, routers: Mapping[str, Router], encryption: Encryption) -> None:
+        self._store = store
+        self._routers = routers
+        self._encryption = encryption
+        #: By address.
+        self.keys: dict[str, str] = {}
+        self.addresses: set[bytes] = set()
+
+    def restore(self) -> None:
+        """Loads the peers at startup, before the routers."""
+        self._apply({peer.node: peer.key for peer in self._store.load(_KIND, read_peer)}, ())
+
+    def change(self, peers: Sequence[Peer], removed: Collection[str] | None) -> None:
+        """Adds or replaces some peers, and removes those in ``removed``, or all others if that is None."""
+        given = {peer.node: peer.key for peer in peers}
+        gone = {node for node in (self.keys if removed is None else removed) if node in self.keys and node not in given}
+        changed = {node: key for node, key in given.items() if self.keys.get(node) != key}
+        for node in gone:
+            self._store.remove(_KIND, node)
+        for node, key in changed.items():
+            self._store.save(_KIND, node, Peer(node, key))
+        self._apply(changed, gone)
+
+    def _apply(self, changed: Mapping[str, str], gone: Collection[str]) -> None:
+        old = {node: self.keys.pop(node) for node in (*changed, *gone) if node in self.keys}
+        self.keys.update(changed)
+        added = {parse_address(node, "node") for node in changed} - self.addresses
+        removed = {parse_address(node, "node") for node in gone} & self.addresses
+        self.addresses |= added
+        self.addresses -= removed
+        # Each must learn of the change, even if the kernel refuses another's part.
+        with ExitStack() as steps:
+            steps.callback(self._encryption.change_peers, _with_keys(changed), _with_keys(old))
+            for router in self._routers.values():
+                steps.callback(router.change_peers, added, removed)
+
+
+def _with_keys(keys: Mapping[str, str]) -> list[WireGuardPeer]:
+    return [WireGuardPeer(parse_address(node, "node"), bytes.fromhex(key)) for node, key in keys.items() if key]
