@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from orch_agent.ingress.launcher import CONFIG_FILE, SUCCESSOR_SOCKET
+from orch_agent.ingress.launcher import BACKENDS_DIRECTORY, CONFIG_FILE, SUCCESSOR_SOCKET
 from orch_proto import defaults
 
 #: ``HOST/PATH/`` to ``BACKEND:SERVICE:REDIRECT:PREFIX_TO_STRIP:HAS_OWN_CERTIFICATE``. The longest key wins.
@@ -210,20 +210,20 @@ def fixed_files(hold_ms: int = defaults.ROUTE_HOLD_MS, crowd: int = defaults.PRO
     hold, main = _HOLD.replace("HOLD_MS", str(hold_ms)), _MAIN.replace("CROWD", str(crowd))
     threads = min(len(os.sched_getaffinity(0)), _MAX_THREADS)
     checksum = zlib.crc32((hold + main).encode())
-    return {"hold.lua": hold, CONFIG_FILE: f"global\n  description {checksum}\n  nbthread {threads}\n{main}"}
+    return {
+        "hold.lua": hold,
+        CONFIG_FILE: f"global\n  description {checksum}\n  nbthread {threads}\n{main}",
+        f"{BACKENDS_DIRECTORY}/quiet.cfg": "global\n  quiet\n",  # read last, so errors in others are still printed
+    }
 
 
-def backends_text(servers: Mapping[str, Iterable[tuple[str, str, int]]]) -> str:
-    """Returns the backends' part of the configuration, given the name, address and weight of each one's servers."""
-    return (
-        "".join(
-            f"backend {backend} from route\n  {_SUCCESSOR_SERVER} weight 0\n"
-            f"  use-server {SUCCESSOR} if {{ var(txn.is_passed_on) -m found }}\n"
-            + "".join(f"  server {name} {address} weight {weight} {SERVER_OPTIONS}\n" for name, address, weight in each)
-            for backend, each in servers.items()
-        )
-        + "global\n  quiet\n"
-    )  # Last, so that errors in the files are still printed.
+def backend_file(backend: str, servers: Iterable[tuple[str, str, int]] = ()) -> tuple[str, str]:
+    """Returns the name and content of a backend's file, given the name, address and weight of each server."""
+    return f"{BACKENDS_DIRECTORY}/{backend}.cfg", (
+        f"backend {backend} from route\n  {_SUCCESSOR_SERVER} weight 0\n"
+        f"  use-server {SUCCESSOR} if {{ var(txn.is_passed_on) -m found }}\n"
+        + "".join(f"  server {name} {address} weight {weight} {SERVER_OPTIONS}\n" for name, address, weight in servers)
+    )
 
 
 def lines_text(entries: Mapping[str, str]) -> str:

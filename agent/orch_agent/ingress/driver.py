@@ -15,7 +15,6 @@ from typing import Final, Protocol
 from orch_agent.errors import CommandRefused, LinkRefused
 from orch_agent.ingress import config, desired
 from orch_agent.ingress.desired import RouteKey, ServerKey
-from orch_agent.ingress.launcher import BACKENDS_FILE
 from orch_agent.ingress.process import HaproxyFiles
 from orch_agent.ingress.reports import COUNTERS, Sample
 from orch_agent.ingress.runtime_api import RuntimeApi
@@ -110,6 +109,7 @@ class Driver:
         self._routes_of_host: Counter[str] = Counter()
         #: The file names of each host's certificates. There are two while one is replaced.
         self.certificates: dict[str, list[str]] = {}
+        #: The names of the maps, lists and backends whose files are out of date.
         self._changed_files: set[str] = set()
 
     async def read(self) -> None:
@@ -137,7 +137,7 @@ class Driver:
                 self.retiring.add("")
         hosts = dict.fromkeys(self._routes_of_host, "on")
         await self.set_map(config.HOSTS_MAP, hosts)
-        self._changed_files = {*config.MAPS, config.CERTIFICATE_LIST, BACKENDS_FILE}
+        self._changed_files = {*config.MAPS, config.CERTIFICATE_LIST, *self.backends, *self.free}
 
     @property
     def services(self) -> set[str]:
@@ -152,12 +152,12 @@ class Driver:
     def save(self, extra_backends: int = 0) -> None:
         """Writes the files that have changed. Extra backends take effect with the next reload."""
         changed, self._changed_files = self._changed_files, set()
-        if extra_backends or BACKENDS_FILE in changed:
-            count = len(self.backends) + len(self.free) + extra_backends
-            servers: dict[str, list[tuple[str, str, int]]] = {f"b{number}": [] for number in range(count)}
-            for name, backend in self.backends.items():
-                servers[name] = [(key.name, it.address, it.weight) for key, it in backend.servers.items() if it.weight]
-            self._files.write(BACKENDS_FILE, config.backends_text(servers))
+        count = len(self.backends) + len(self.free)
+        changed.update(f"b{number}" for number in range(count, count + extra_backends))
+        for name in changed.difference(config.MAPS, [config.CERTIFICATE_LIST]):
+            servers = self.backends.get(name, Backend(name)).servers
+            enabled = [(key.name, each.address, each.weight) for key, each in servers.items() if each.weight]
+            self._files.write(*config.backend_file(name, enabled))
         for name in changed & self._maps.keys():
             self._files.write(name, config.lines_text(self._maps[name]))
         if config.CERTIFICATE_LIST in changed:
@@ -333,7 +333,7 @@ class Driver:
             await self.api.do(f"set weight {name} {new.weight}")
             await self.api.do(f"enable server {name}")
         backend.servers[key] = new
-        self._changed_files.add(BACKENDS_FILE)
+        self._changed_files.add(backend.name)
 
     async def retire(self, service_id: str) -> None:
         """Deletes the servers and frees the backends that are no longer wanted, if their requests have ended."""

@@ -20,7 +20,8 @@ from orch_kernel.fdstore import FdStore
 LAUNCH_FILE: Final = "launch.json"
 #: `orch_network.host.port_reservations` recognises the process by this name.
 CONFIG_FILE: Final = "orch-routes.cfg"
-BACKENDS_FILE: Final = "backends.cfg"
+#: It has a file for each backend, so that a change of one server rewrites little.
+BACKENDS_DIRECTORY: Final = "backends"
 RUNTIME_SOCKET: Final = "runtime.sock"
 #: It belongs to HAProxy's user.
 SUCCESSOR_SOCKET: Final = "successor.sock"
@@ -91,7 +92,7 @@ def main(directory: str) -> None:
     os.set_inheritable(fd := os.open(".", os.O_PATH), True)  # noqa: FBT003 -- the standard library's signature
     os.chdir("/")
     directory = f"/proc/self/fd/{fd}"
-    command = [launch["program"], "-W", "-f", f"{directory}/{CONFIG_FILE}", "-f", f"{directory}/{BACKENDS_FILE}"]
+    command = [launch["program"], "-W", "-f", f"{directory}/{CONFIG_FILE}", "-f", f"{directory}/{BACKENDS_DIRECTORY}"]
     environment = {"DIRECTORY": directory, "HTTPS_PORT": str(launch["ports"][1])}
     for name, descriptors in sockets.items():
         environment[name] = ",".join(f"fd@{fd}" for fd in descriptors)

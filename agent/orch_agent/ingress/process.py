@@ -20,7 +20,7 @@ from orch_agent.errors import CannotServe
 from orch_agent.ingress import config
 from orch_agent.ingress.installation import Installation, find_haproxy
 from orch_agent.ingress.launcher import (
-    BACKENDS_FILE,
+    BACKENDS_DIRECTORY,
     CONFIG_FILE,
     LAUNCH_FILE,
     RUNTIME_SOCKET,
@@ -169,11 +169,13 @@ class HaproxyProcess:
             self._silent_since_s = now_s
 
     def _prepare(self, haproxy: Installation) -> None:
-        self.files.directory.mkdir(exist_ok=True)
-        os.chown(self.files.directory, -1, haproxy.group_id)
-        self.files.directory.chmod(0o710)
+        shutil.rmtree(backends := self.files.directory / BACKENDS_DIRECTORY, ignore_errors=True)
+        for directory, mode in ((self.files.directory, 0o710), (backends, 0o750)):
+            directory.mkdir(exist_ok=True)
+            os.chown(directory, -1, haproxy.group_id)
+            directory.chmod(mode)
         files = dict.fromkeys((*config.MAPS, config.CERTIFICATE_LIST), "") | self._fixed
-        files[BACKENDS_FILE] = config.backends_text({f"b{number}": () for number in range(self._options.backends)})
+        files.update(config.backend_file(f"b{number}") for number in range(self._options.backends))
         for name, text in (files | {LAUNCH_FILE: self._launch(haproxy)}).items():
             self.files.write(name, text)
 
@@ -217,7 +219,7 @@ class HaproxyProcess:
         """Returns what HAProxy has against its files. It prints that itself only at its first start."""
         directory, program = self.files.directory, self._haproxy.path if self._haproxy else "haproxy"
         environment = {"DIRECTORY": ".", "HTTPS_PORT": "1"} | dict.fromkeys(SOCKET_VARIABLES, "unix@/unused")
-        command = [program, "-c", "-f", CONFIG_FILE, "-f", BACKENDS_FILE]
+        command = [program, "-c", "-f", CONFIG_FILE, "-f", BACKENDS_DIRECTORY]
         try:
             result = subprocess.run(
                 command, cwd=directory, env=environment, capture_output=True, text=True, check=False, timeout=10

@@ -29,6 +29,7 @@ log = loggers.get("network")
 POLL_INTERVAL_S: Final = 5.0
 #: The interval between path probes. A probe sends a full-size packet to every peer.
 PROBE_S: Final = 60.0
+#: The most peers in one probe or one check of the routes. In a larger cluster, they take turns.
 MAX_PROBED: Final = 256
 _IP_MTU: Final = 14  # linux/in.h
 
@@ -106,6 +107,7 @@ class DataPath:
         self._peers = peers
         self._changed = changed
         self._probed: dict[str, int] = {}
+        self._routed: dict[str, int] = {}
         self._probe_due_s = 0.0
         self._largest = 0
 
@@ -128,9 +130,13 @@ class DataPath:
         interface = interface_with(self.local_node.data_path_address)
         if interface is None:
             return
-        peers = sorted(self._peers())
+        peers = set(self._peers())
+        self._routed = {peer: size for peer, size in self._routed.items() if peer in peers}
         await self._probe(peers, interface[1])
-        known = [size for peer in peers for size in (route_mtu(peer), self._probed.get(peer, 0)) if size]
+        for peer in _longest_waiting(peers, self._routed):
+            self._routed.pop(peer, None)
+            self._routed[peer] = route_mtu(peer)
+        known = filter(None, (*self._routed.values(), *map(self._probed.get, peers)))
         overhead = overhead_bytes(self.local_node.data_path_address)
         mtu = max(limits.MIN_MTU, min(interface[1], *known, limits.MAX_MTU) - overhead)
         if mtu != self.local_node.mtu:
@@ -138,14 +144,13 @@ class DataPath:
             self.local_node = replace(self.local_node, mtu=mtu)
             self._changed(self.local_node)
 
-    async def _probe(self, peers: list[str], largest: int) -> None:
+    async def _probe(self, peers: set[str], largest: int) -> None:
         """Measures path MTUs. A reduced size is measured twice, to rule out ordinary packet loss."""
         now_s = asyncio.get_running_loop().time()
-        fresh = [peer for peer in peers if peer not in self._probed]
+        targets = list(peers.difference(self._probed))[:MAX_PROBED]
         if now_s >= self._probe_due_s or largest != self._largest:
             self._probe_due_s, self._largest = now_s + PROBE_S, largest
-            fresh = peers
-        targets = fresh[:MAX_PROBED]
+            targets = _longest_waiting(peers, self._probed)
         if not targets:
             return
         found = await asyncio.to_thread(probe_packets.path_mtu, targets, largest)
@@ -153,6 +158,12 @@ class DataPath:
         if narrow:
             again = await asyncio.to_thread(probe_packets.path_mtu, narrow, largest)
             found |= {peer: max(found[peer], again.get(peer, 0)) for peer in narrow}
-        self._probed = {peer: size for peer, size in self._probed.items() if peer in peers}
+        others = peers.difference(targets)
+        self._probed = {peer: size for peer, size in self._probed.items() if peer in others}
         # For a peer that ignores pings, rely on the kernel's routes alone.
         self._probed |= {peer: found[peer] if found.get(peer, 0) > probe_packets.SMALL_BYTES else 0 for peer in targets}
+
+
+def _longest_waiting(peers: set[str], measured: dict[str, int]) -> list[str]:
+    """Returns the peers whose turn it is: new ones, and then those that were measured first."""
+    return [*peers.difference(measured), *filter(peers.__contains__, measured)][:MAX_PROBED]

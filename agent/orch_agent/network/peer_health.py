@@ -19,20 +19,38 @@ PING_INTERVAL_S: Final = 1.0
 #: A node counts as unresponsive after this many consecutive failed rounds of several packets each.
 MAX_MISSES: Final = 2
 _TRIES: Final = 3
-#: The maximum number of peers to ping. In a larger cluster the lowest addresses are chosen.
+#: Up to this many peers are all pinged in every round. No round pings more.
 MAX_PEERS: Final = 256
+#: Of more peers, this many have their turn in each round. Those that have missed replies are added.
+PEERS_PER_TURN: Final = 32
 
 
 class PeerLiveness:
-    """Counts the missed replies of peers that have replied before. Performs no I/O."""
+    """Chooses the peers to ping, and counts the missed replies of those that have replied before. Performs no I/O."""
 
     def __init__(self) -> None:
+        self._has_replied: set[str] = set()
         self._missed: Counter[str] = Counter()
+        self._waiting: list[str] = []
+
+    def next_round(self, peers: Callable[[], Collection[str]]) -> list[str]:
+        """Returns the peers to ping. `peers` is only called once all of them have had their turn."""
+        if not self._waiting:
+            self._waiting = list(current := set(peers()))
+            self._has_replied &= current
+            self._missed = Counter({address: count for address, count in self._missed.items() if address in current})
+            if len(current) <= MAX_PEERS:
+                self._waiting = []
+                return list(current)
+        turn, self._waiting[-PEERS_PER_TURN:] = self._waiting[-PEERS_PER_TURN:], []
+        return list(dict.fromkeys(turn + sorted(self._missed, key=self._missed.__getitem__)))[:MAX_PEERS]
 
     def record_round(self, targets: Collection[str], answered: Collection[str]) -> frozenset[str]:
         """Records a round of pings and returns the unresponsive peers."""
-        known = {*self._missed, *answered} & set(targets)
-        self._missed = Counter({address: 0 if address in answered else self._missed[address] + 1 for address in known})
+        self._has_replied.update(answered)
+        for address in answered:
+            self._missed.pop(address, None)
+        self._missed.update(self._has_replied.intersection(targets).difference(answered))
         return frozenset(address for address, misses in self._missed.items() if misses >= MAX_MISSES)
 
 
@@ -54,7 +72,7 @@ class PeerMonitor:
         """Runs until cancelled."""
         while True:
             await asyncio.sleep(PING_INTERVAL_S)
-            targets = sorted(self._peers())[:MAX_PEERS]
+            targets = self._liveness.next_round(self._peers)
             if not targets and not self._silent:
                 continue
             silent = self._liveness.record_round(targets, await asyncio.to_thread(_ping, targets))

@@ -404,14 +404,14 @@ async def test_started_afresh(rig: Rig) -> None:
     await rig.assign("web", SHOP, tasks=["web"])
 
     def is_damaged() -> bool:
-        return "web.web" not in (rig.directory / "backends.cfg").read_text()
+        return "web.web" not in (rig.directory / "backends/b0.cfg").read_text()
 
     for number in (signal.SIGSTOP, signal.SIGKILL):
         worker = await rig.worker()
-        rig.haproxy.files.write("backends.cfg", "damaged\n")
+        rig.haproxy.files.write("backends/b0.cfg", "damaged\n")
         os.kill(worker, number)
         await until(lambda: not rig.ingress.is_serving)
-        await until(lambda: rig.ingress.is_serving and rig.haproxy.files.has("backends.cfg") and not is_damaged())
+        await until(lambda: rig.ingress.is_serving and rig.haproxy.files.has("backends/b0.cfg") and not is_damaged())
         assert (await rig.ask("shop.test/")).status == 200
 
 
@@ -541,7 +541,7 @@ async def test_reload_while_holding(rig: Rig) -> None:
 async def test_failed_reload(rig: Rig) -> None:
     """The log has HAProxy's reason, and the old process goes on."""
     await rig.assign("web", SHOP, tasks=["web"])
-    rig.haproxy.files.write("backends.cfg", "global\n  damaged\n  quiet\n")
+    rig.haproxy.files.write("backends/b0.cfg", "global\n  damaged\n")
     api = await rig.haproxy.connect()
     assert api is not None
     await api.do("prompt")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from orch_agent.network.peer_health import MAX_MISSES, PeerLiveness
+import pytest
+
+from orch_agent.network.peer_health import MAX_MISSES, MAX_PEERS, PEERS_PER_TURN, PeerLiveness
 
 BOTH = ("192.0.2.1", "192.0.2.2")
 
@@ -22,6 +24,27 @@ def test_node_that_never_replied_is_ignored() -> None:
     answers = PeerLiveness()
     for _ in range(MAX_MISSES + 1):
         assert answers.record_round(BOTH, BOTH[:1]) == frozenset()
-    answers.record_round(BOTH[1:], ())
+    assert answers.next_round(lambda: BOTH[1:]) == [BOTH[1]]
     for _ in range(MAX_MISSES + 1):
         assert answers.record_round(BOTH, ()) == frozenset()
+
+
+@pytest.mark.parametrize(("count", "turns"), [(3, 1), (MAX_PEERS, 1), (2000, 2000 // PEERS_PER_TURN + 1)])
+def test_any_peer_is_noticed_with_few_pings(count: int, turns: int) -> None:
+    """A small cluster pings every peer in every round. In a large one, a missed reply is followed up at once."""
+    peers, answers, sizes = {f"peer{number}" for number in range(count)}, PeerLiveness(), set[int]()
+
+    def run(rounds: int, down: set[str]) -> frozenset[str]:
+        for _ in range(rounds):
+            targets = answers.next_round(lambda: peers)
+            sizes.add(len(targets))
+            silent = answers.record_round(targets, set(targets) - down)
+        return silent
+
+    assert not run(turns, set())
+    assert max(sizes) == (count if turns == 1 else PEERS_PER_TURN)
+    down = {min(peers), max(peers)}
+    assert run(turns + MAX_MISSES - 1, down) == down
+    assert not run(1, set())
+    assert run(MAX_MISSES * turns + 1, peers) == peers
+    assert max(sizes) <= MAX_PEERS
