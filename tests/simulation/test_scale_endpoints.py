@@ -1,0 +1,199 @@
+"""The dispatcher's work, messages and bytes grow with a change and with the nodes that it concerns."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from orch_manager.dispatcher import broadcast
+from orch_manager.state import task_states
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, Cluster, Node, Secret, Service, Task
+from simulation.costs import assert_no_growth, lines_run
+from simulation.feed_rig import Rig, attached, network, node_id_of, service, task
+from simulation.virtual_time import run
+
+WEB, DB = service("web", "front"), service("db", "back")
+
+
+@asynccontextmanager
+async def cluster(nodes: int, replicas: int) -> AsyncIterator[Rig]:
+    """Nodes 0 and 1 run `replicas` tasks of db, with a secret. Every other node runs a task of web."""
+    tasks = [task(DB, slot + 1, node_id_of(slot % 2)) for slot in range(replicas)]
+    tasks[0].spec.container.secrets.add(secret_id="key")
+    tasks += [task(WEB, number, node_id_of(number)) for number in range(2, nodes)]
+    async with attached(nodes, network("front"), network("back"), WEB, DB, Secret(id="key"), *tasks) as rig:
+        yield rig
+
+
+async def stop(rig: Rig, of: Service, slot: int) -> str:
+    await rig.edit(
+        Task, task_id := task(of, slot, "").id, lambda item: setattr(item, "desired_state", task_states.SHUTDOWN)
+    )
+    return task_id
+
+
+async def replace(rig: Rig, of: Service, slot: int, node_id: str) -> None:
+    """Fails a task and starts its replacement."""
+    await rig.edit(Task, task(of, slot, "").id, lambda item: setattr(item.status, "state", task_states.FAILED))
+    new = task(of, 1000 + slot, node_id)
+    new.status.state, new.restart_count = task_states.ASSIGNED, 1
+    await rig.create(new)
+    await asyncio.sleep(0.5)
+    await rig.edit(Task, new.id, lambda item: setattr(item.status, "state", task_states.RUNNING))
+
+
+def test_a_change_for_two_nodes_costs_the_same_in_any_cluster() -> None:
+    """Neither the other nodes nor the other tasks of the service add to the work, or hear of it."""
+
+    async def work(nodes: int, replicas: int) -> Counter[str]:
+        async with cluster(nodes, replicas) as rig:
+            rig.order.clear()
+            with lines_run("orch_manager.dispatcher") as lines:
+                await replace(rig, DB, 3, node_id_of(0))
+                await stop(rig, DB, 4)
+                await rig.edit(Secret, "key", lambda item: item.spec.annotations.labels.update(a="b"))
+                await rig.edit(Cluster, "cluster", lambda item: item.spec.annotations.labels.update(a="b"))
+                await rig.edit(Node, node_id_of(0), lambda item: item.spec.annotations.labels.update(a="b"))
+                await rig.create(Node(id="new", description={"data_path_address": "198.51.100.1"}))
+                await rig.settle()
+            assert set(rig.order) == {node_id_of(0), node_id_of(1)}
+            return lines
+
+    assert_no_growth(run(work(4, 6)), run(work(60, 150)))
+
+
+def test_a_failed_task_costs_each_node_two_small_messages() -> None:
+    """It does not matter how large its service is."""
+
+    async def check(nodes: int) -> None:
+        async with cluster(nodes, 2) as rig:
+            await replace(rig, WEB, 2, node_id_of(3))
+            await asyncio.sleep(1)
+            received = rig.node(4).received
+            assert len(received) <= 2
+            assert sum(message.ByteSize() for message in received) <= 400
+
+    run(check(5))
+    run(check(60))
+
+
+def test_a_replacement_goes_ahead_of_a_large_change() -> None:
+    """The other orders wait for the broadcast, which brings each node its task and all endpoints in one message."""
+
+    async def scenario() -> None:
+        async with cluster(40, 2) as rig:
+            tasks = [task(WEB, 100 + number, node_id_of(number)) for number in range(2, 40)]
+            tasks[-1].status.state, tasks[-1].restart_count = task_states.ASSIGNED, 1
+            rig.order.clear()
+            await rig.create(*tasks)
+            assert len(await rig.settle()) == len(tasks)
+            assert rig.order[0] == tasks[-1].node_id
+
+    run(scenario())
+
+
+def test_stuck_nodes_delay_no_other_and_get_no_queue() -> None:
+    """Only so many messages are in flight at first. Once a stuck node reads again, one more brings it up to date."""
+
+    async def scenario() -> None:
+        async with cluster(60, 2) as rig:
+            *stuck, last = (rig.nodes[key] for key in sorted(map(node_id_of, range(2, 60))))
+            for node in stuck:
+                node.is_reading.clear()
+            before = sum(node.session.assignments.number for node in stuck)
+            await rig.edit(Service, "web", lambda item: item.spec.task.networks[0].aliases.append("www"))
+            await asyncio.sleep(0.05)
+            assert sum(node.session.assignments.number for node in stuck) - before == broadcast._SENDING_SESSIONS
+            for slot in range(100, 105):
+                await rig.create(task(WEB, slot, last.node_id))
+                await asyncio.sleep(1)
+            assert len(last.agent.assigned.services["web"].networks[0].endpoints) == 63
+            stuck[0].is_reading.set()
+            await asyncio.sleep(1)
+            assert len(stuck[0].received) == 2
+            assert stuck[0].agent.assigned.services == last.agent.assigned.services
+
+    run(scenario())
+
+
+def test_only_a_detached_follower_holds_up_a_drain() -> None:
+    """It does so until it has confirmed in a new session, or is down."""
+
+    async def scenario() -> None:
+        async with cluster(4, 8) as rig:
+            rig.node(3).detach()
+            first = await stop(rig, DB, 1)
+            await rig.settle()
+            assert rig.node(0).drained == [first]
+            rig.node(1).detach()
+            second = await stop(rig, DB, 3)
+            await rig.settle()
+            assert rig.node(0).drained == [first]
+            await rig.node(1).attach()
+            await rig.settle()
+            assert rig.node(0).drained == [first, second]
+            rig.node(1).detach()
+            third = await stop(rig, DB, 5)
+            await rig.edit(Node, node_id_of(1), lambda item: setattr(item.status, "state", NODE_STATE_DOWN))
+            fourth = await stop(rig, DB, 7)
+            await rig.settle()
+            assert set(rig.node(0).drained) == {first, second, third, fourth}
+
+    run(scenario())
+
+
+def test_a_new_leader_waits_for_every_node_once() -> None:
+    """It cannot know what a node that has not attached was told."""
+
+    async def scenario() -> None:
+        async with cluster(3, 4) as rig:
+            await rig.new_term()
+            await asyncio.gather(rig.node(0).attach(), rig.node(1).attach())
+            first = await stop(rig, DB, 1)
+            await rig.settle()
+            assert rig.node(0).drained == []
+            await rig.node(2).attach()
+            await rig.settle()
+            rig.node(2).detach()
+            second = await stop(rig, DB, 3)
+            await rig.settle()
+            assert rig.node(0).drained == [first, second]
+
+    run(scenario())
+
+
+def test_a_drain_waits_for_the_followers_of_a_topic_that_its_service_has_left() -> None:
+    """A node that has not applied the end of a published port still sends its traffic to the task."""
+
+    async def scenario() -> None:
+        async with cluster(3, 4) as rig:
+            await rig.edit(Service, "db", lambda item: item.endpoint.ports.add(published_port=80))
+            await rig.settle()
+            rig.node(2).is_reading.clear()
+            await rig.edit(Service, "db", lambda item: item.endpoint.ClearField("ports"))
+            await rig.settle()
+            stopped = await stop(rig, DB, 1)
+            await rig.settle()
+            assert rig.node(0).drained == []
+            rig.node(2).is_reading.set()
+            await rig.settle()
+            assert rig.node(0).drained == [stopped]
+
+    run(scenario())
+
+
+def test_tasks_that_stop_together_share_one_confirmation() -> None:
+    """Each follower is asked once, and their node hears of them in one message."""
+
+    async def scenario() -> None:
+        async with cluster(3, 8) as rig:
+            stopped = await asyncio.gather(*(stop(rig, DB, slot) for slot in (1, 3, 5)))
+            messages = await rig.settle()
+            assert sum(message.assignments.confirm for message in messages) == 2
+            assert [set(each.traffic_drained.task_ids) for each in messages if each.HasField("traffic_drained")] == [
+                set(stopped)
+            ]
+
+    run(scenario())
