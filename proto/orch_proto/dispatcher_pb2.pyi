@@ -604,9 +604,12 @@ class StatusBatch(_message.Message):
     UPDATES_FIELD_NUMBER: _builtins.int
     REPLACEMENTS_FIELD_NUMBER: _builtins.int
     SENT_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    ACK_MAY_WAIT_FIELD_NUMBER: _builtins.int
     batch: _builtins.int
     sent_at_unix_ms: _builtins.int
     """The node's clock when it sent the batch. The leader uses it to convert the reported times to its own clock."""
+    ack_may_wait: _builtins.bool
+    """The agent sends its next batch without waiting for this acknowledgement, so it may come in an assignment set."""
     @_builtins.property
     def updates(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskStatusUpdate]: ...
     @_builtins.property
@@ -618,10 +621,11 @@ class StatusBatch(_message.Message):
         updates: _abc.Iterable[Global___TaskStatusUpdate] | None = ...,
         replacements: _abc.Iterable[Global___Replacement] | None = ...,
         sent_at_unix_ms: _builtins.int = ...,
+        ack_may_wait: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "replacements", b"replacements", "sent_at_unix_ms", b"sent_at_unix_ms", "updates", b"updates"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_may_wait", b"ack_may_wait", "batch", b"batch", "replacements", b"replacements", "sent_at_unix_ms", b"sent_at_unix_ms", "updates", b"updates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -836,6 +840,8 @@ Global___HeartbeatAck: _TypeAlias = HeartbeatAck  # noqa: Y015
 
 @_typing.final
 class StatusAck(_message.Message):
+    """It also covers all earlier batches."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     BATCH_FIELD_NUMBER: _builtins.int
@@ -930,6 +936,7 @@ class AssignmentSet(_message.Message):
     POLICY_FIELD_NUMBER: _builtins.int
     ENDPOINT_BATCHES_FIELD_NUMBER: _builtins.int
     DROPPED_TOPICS_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_BATCH_FIELD_NUMBER: _builtins.int
     type: Global___AssignmentSetType.ValueType
     applies_to: _builtins.str
     results_in: _builtins.str
@@ -937,6 +944,8 @@ class AssignmentSet(_message.Message):
     """More parts of a large COMPLETE set follow. The agent applies them together after the last one."""
     confirm: _builtins.bool
     """Asks the agent to send `applied` once its network reflects this set."""
+    acknowledged_batch: _builtins.int
+    """If it is not 0, it stands for a StatusAck with this number."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___AssignmentChange]: ...
     @_builtins.property
@@ -968,10 +977,11 @@ class AssignmentSet(_message.Message):
         policy: Global___AssignedPolicy | None = ...,
         endpoint_batches: _abc.Iterable[_builtins.bytes] | None = ...,
         dropped_topics: _abc.Iterable[_builtins.int] | None = ...,
+        acknowledged_batch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_subnets", b"cluster_subnets", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_to", b"applies_to", "changes", b"changes", "cluster_subnets", b"cluster_subnets", "confirm", b"confirm", "dropped_topics", b"dropped_topics", "endpoint_batches", b"endpoint_batches", "more", b"more", "policy", b"policy", "results_in", b"results_in", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_batch", b"acknowledged_batch", "applies_to", b"applies_to", "changes", b"changes", "cluster_subnets", b"cluster_subnets", "confirm", b"confirm", "dropped_topics", b"dropped_topics", "endpoint_batches", b"endpoint_batches", "more", b"more", "policy", b"policy", "results_in", b"results_in", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

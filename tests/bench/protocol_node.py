@@ -47,6 +47,7 @@ class Node:
         self.tasks: dict[str, list] = {}
         self.queued: dict[str, int] = {}
         self.in_flight: dict[str, int] = {}
+        self.ack_may_wait = False
         self.drained: set[str] = set()
         self.batch, self.holds, self.is_complete, self.is_cut_off = 0, "", False, False
         self.outgoing: asyncio.Queue[wire.AgentMessage] = asyncio.Queue()
@@ -138,6 +139,8 @@ class Node:
             else:
                 self.bench.active_s = self.heard_s
             if kind == "assignments":
+                if message.assignments.acknowledged_batch == self.batch:
+                    self.acknowledged()
                 self.assigned(message.assignments)
             elif kind == "status_ack" and message.status_ack.batch == self.batch:
                 self.acknowledged()
@@ -216,11 +219,13 @@ class Node:
         self.tasks[task_id][4] = self.queued[task_id] = state
 
     def flush(self) -> None:
-        if self.in_flight or not self.queued:
+        if not self.queued or (self.in_flight and not self.ack_may_wait):
             return
-        self.in_flight, self.queued, self.batch = self.queued, {}, self.batch + 1
-        batch = wire.StatusBatch(batch=self.batch)
-        for task_id, state in self.in_flight.items():
+        self.ack_may_wait = not self.in_flight and set(self.queued.values()) == {RUNNING}
+        chosen, self.queued, self.batch = self.queued, {}, self.batch + 1
+        self.in_flight |= chosen
+        batch = wire.StatusBatch(batch=self.batch, ack_may_wait=self.ack_may_wait)
+        for task_id, state in chosen.items():
             status = types.TaskStatus(state=state, timestamp_unix_ms=now_unix_ms(), message="reported")
             batch.updates.add(task_id=task_id, status=status)
         self.outgoing.put_nowait(wire.AgentMessage(statuses=batch))

@@ -65,7 +65,8 @@ class Reader:
         self.detach()
         node = self.rig.store.get(Node, self.node_id) or Node()
         self.session = await self.rig.registry.register(self.node_id, copy.deepcopy(node.description), "", 0)
-        self.sender = asyncio.create_task(_Stream(self.rig.registry, self.session, self, self)._send())  # type: ignore[arg-type]
+        self.stream = _Stream(self.rig.registry, self.session, self, self)  # type: ignore[arg-type]  # no managers
+        self.sender = asyncio.create_task(self.stream._send())
 
     def detach(self) -> None:
         if (sender := self.sender) is not None:

@@ -153,12 +153,12 @@ def check(rig: Rig, node: Reader) -> None:
     assert assigned.peers == (peers if needs_peers else {})
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=settings().max_examples // 2, deadline=None)
 @given(
-    st.lists(st.tuples(st.sampled_from(STEPS.split()), st.integers(0, 2), st.integers(0, 11)), min_size=25),
-    st.booleans(),
+    steps=st.lists(st.tuples(st.sampled_from(STEPS.split()), st.integers(0, 2), st.integers(0, 11)), min_size=25),
+    is_cramped=st.booleans(),
 )
-def test_nodes_end_up_with_the_current_state(steps: list[tuple[str, int, int]], is_cramped: bool) -> None:
+def test_nodes_end_up_with_the_current_state(steps: list[tuple[str, int, int]], *, is_cramped: bool) -> None:
     """Also with logs, batches and turns so small that they overflow. Unused topics are freed."""
 
     async def scenario() -> None:

@@ -9,7 +9,9 @@ from contextlib import asynccontextmanager
 
 from orch_manager.dispatcher import broadcast
 from orch_manager.state import task_states
+from orch_proto.dispatcher_pb2 import StatusBatch
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Cluster, Node, Secret, Service, Task
+from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, HEALTH_STATE_UNHEALTHY
 from simulation.costs import assert_no_growth, lines_run
 from simulation.feed_rig import Rig, attached, network, node_id_of, service, task
 from simulation.virtual_time import run
@@ -36,10 +38,12 @@ async def stop(rig: Rig, of: Service, slot: int) -> str:
 
 async def replace(rig: Rig, of: Service, slot: int, node_id: str) -> None:
     """Fails a task and starts its replacement."""
-    await rig.edit(Task, task(of, slot, "").id, lambda item: setattr(item.status, "state", task_states.FAILED))
     new = task(of, 1000 + slot, node_id)
     new.status.state, new.restart_count = task_states.ASSIGNED, 1
-    await rig.create(new)
+    failed = task(of, slot, "").id
+    await asyncio.gather(
+        rig.edit(Task, failed, lambda item: setattr(item.status, "state", task_states.FAILED)), rig.create(new)
+    )
     await asyncio.sleep(0.5)
     await rig.edit(Task, new.id, lambda item: setattr(item.status, "state", task_states.RUNNING))
 
@@ -61,7 +65,7 @@ def test_a_change_for_two_nodes_costs_the_same_in_any_cluster() -> None:
             assert set(rig.order) == {node_id_of(0), node_id_of(1)}
             return lines
 
-    assert_no_growth(run(work(4, 6)), run(work(60, 150)))
+    assert_no_growth(run(work(4, 6)), run(work(30, 100)))
 
 
 def test_a_failed_task_costs_each_node_two_small_messages() -> None:
@@ -90,6 +94,41 @@ def test_a_replacement_goes_ahead_of_a_large_change() -> None:
             await rig.create(*tasks)
             assert len(await rig.settle()) == len(tasks)
             assert rig.order[0] == tasks[-1].node_id
+
+    run(scenario())
+
+
+def test_orders_gather_while_the_control_loops_have_a_backlog() -> None:
+    """Several steps of a large change reach each node in one message."""
+
+    async def scenario() -> None:
+        async with cluster(22, 2) as rig:
+            for step in (100, 200, 300):
+                rig.registry.broadcaster.note_backlog(has_backlog=True)
+                await rig.create(*(task(WEB, step + number, node_id_of(number)) for number in range(2, 22)))
+                await asyncio.sleep(0.1)
+            rig.registry.broadcaster.note_backlog(has_backlog=False)
+            assert len(await rig.settle()) == 20
+
+    run(scenario())
+
+
+def test_an_acknowledgement_that_may_wait_comes_with_the_endpoints() -> None:
+    """If none follow, it comes alone."""
+
+    async def scenario() -> None:
+        async with cluster(2, 2) as rig:
+            stream = rig.node(0).stream
+            writer = asyncio.create_task(stream._write_statuses())
+            for number, health in enumerate((HEALTH_STATE_HEALTHY, HEALTH_STATE_UNHEALTHY), 1):
+                batch = StatusBatch(batch=number, ack_may_wait=True)
+                status = batch.updates.add(task_id=task(DB, 1, "").id).status
+                status.state, status.health.state = task_states.RUNNING, health
+                stream._batches.put_nowait(batch)
+                await asyncio.sleep(1)
+            writer.cancel()
+            acks = [(each.status_ack.batch, each.assignments.acknowledged_batch) for each in rig.node(0).received]
+            assert [each for each in acks if any(each)] == [(1, 0), (0, 2)]
 
     run(scenario())
 

@@ -295,6 +295,8 @@ class SessionClient:
                 silence.reschedule(None)
                 match message.WhichOneof("message"):
                     case "assignments":
+                        if batch := message.assignments.acknowledged_batch:
+                            self._reporter.acknowledged(batch)
                         self._worker.apply_assignments(message.assignments)
                     case "status_ack":
                         self._reporter.acknowledged(message.status_ack.batch)

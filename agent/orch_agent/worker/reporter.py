@@ -24,6 +24,9 @@ class StatusReporter:
 
     Only one batch is in flight at a time, so a quiet node reports immediately and a busy node sends large batches. Only
     a task's latest status is kept, because its observed state only moves forward.
+
+    A batch that only has running tasks is the exception. Nothing waits for it, so the leader may acknowledge it with
+    the endpoints that follow from it, which saves a message.
     """
 
     def __init__(self) -> None:
@@ -32,6 +35,7 @@ class StatusReporter:
         self._replacements: dict[str, dispatcher.Replacement] = {}
         self._replacements_in_flight: dict[str, dispatcher.Replacement] = {}
         self._batch = 0
+        self._ack_may_wait = False
         self._changed = asyncio.Event()
         #: Called with the IDs of the tasks whose final status the leader has acknowledged.
         self.on_final_acknowledged: Callable[[Collection[str]], None] = lambda _task_ids: None
@@ -75,7 +79,9 @@ class StatusReporter:
 
     async def next_batch(self) -> dispatcher.StatusBatch:
         """Waits until updates are queued and no batch is in flight, then returns the next batch."""
-        while not (self._queued or self._replacements) or self._in_flight or self._replacements_in_flight:
+        while not (self._queued or self._replacements) or (
+            (self._in_flight or self._replacements_in_flight) and not self._ack_may_wait
+        ):
             self._changed.clear()
             await self._changed.wait()
         self._batch += 1
@@ -94,9 +100,12 @@ class StatusReporter:
             del self._queued[task_id]
         for task_id in by_id:
             del self._replacements[task_id]
-        self._in_flight, self._replacements_in_flight = chosen, by_id
+        are_running = all(status.state == types.TASK_STATE_RUNNING for status in chosen.values())
+        self._ack_may_wait = are_running and not by_id and not self._in_flight
+        self._in_flight, self._replacements_in_flight = self._in_flight | chosen, by_id
         return dispatcher.StatusBatch(
             batch=self._batch,
+            ack_may_wait=self._ack_may_wait,
             sent_at_unix_ms=now_unix_ms(),
             updates=[dispatcher.TaskStatusUpdate(task_id=task_id, status=status) for task_id, status in chosen.items()],
             replacements=by_id.values(),

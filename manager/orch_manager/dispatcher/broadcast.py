@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -18,10 +18,13 @@ _SENDING_SESSIONS: Final = 48
 _STUCK_S: Final = 0.1
 #: A broadcast first waits this long for each session, a fraction of what it takes, for the rest of the same change.
 _LINGER_S: Final = 50e-6
-#: The pause after a broadcast, as a multiple of its duration, and its bounds.
+#: The pause after a broadcast, as a multiple of its duration, and its bounds. A drain ends it after one such duration.
 _PAUSE_FACTOR: Final = 3
 _SHORTEST_PAUSE_S: Final = 0.02
 _LONGEST_PAUSE_S: Final = defaults.STOP_DELAY_MS / 1000
+_LONGEST_DRAIN_PAUSE_S: Final = _LONGEST_PAUSE_S / 8
+#: While the control loops have a backlog, a broadcast waits until there are this many orders for each session.
+_HELD_ORDERS: Final = 5
 
 
 class Broadcaster:
@@ -36,18 +39,30 @@ class Broadcaster:
         self._node_ids: set[str] = set()
         self._is_wanted = asyncio.Event()
         self._is_urgent = asyncio.Event()
+        self._orders = 0
+        self._is_ripe = asyncio.Event()
+        self._is_ripe.set()
         self._queue: deque[AgentSession] = deque()
         self._has_queue = asyncio.Event()
         self._is_through = asyncio.Event()
         self._sending: set[AgentSession] = set()
         self._has_room = asyncio.Event()
 
-    def request(self, node_ids: Iterable[str] = (), *, is_urgent: bool = False) -> None:
+    def request(self, node_ids: Collection[str] = (), *, is_urgent: bool = False) -> None:
         """Asks for a broadcast that includes these nodes. An urgent one cuts the pause short."""
         self._node_ids.update(node_ids)
+        self._orders += len(node_ids)
         self._is_wanted.set()
         if is_urgent:
             self._is_urgent.set()
+            self._is_ripe.set()
+
+    def note_backlog(self, has_backlog: bool) -> None:  # noqa: FBT001 -- a callback
+        """Notes whether the control loops are in the middle of a large change."""
+        if has_backlog and self._orders < _HELD_ORDERS * len(self._sessions) and not self._is_urgent.is_set():
+            self._is_ripe.clear()
+        else:
+            self._is_ripe.set()
 
     def enqueue(self, sessions: Iterable[AgentSession]) -> None:
         """Wakes sessions as soon as there is room."""
@@ -70,6 +85,9 @@ class Broadcaster:
             while True:
                 await self._is_wanted.wait()
                 await asyncio.sleep(_LINGER_S * len(self._sessions))
+                if self._node_ids:
+                    await _wait(self._is_ripe, _LONGEST_PAUSE_S / 2)
+                self._orders = 0
                 self._is_wanted.clear()
                 self._is_urgent.clear()
                 node_ids, self._node_ids = await prepare() | self._node_ids, set()
@@ -78,8 +96,10 @@ class Broadcaster:
                 started_s = loop.time()
                 self.enqueue(filter(None, map(self._sessions.get, sorted(node_ids))))
                 await self._is_through.wait()
-                pause_s = _PAUSE_FACTOR * (loop.time() - started_s)
-                await _wait(self._is_urgent, min(max(pause_s, _SHORTEST_PAUSE_S), _LONGEST_PAUSE_S))
+                took_s = loop.time() - started_s
+                await asyncio.sleep(paused_s := min(took_s, _LONGEST_DRAIN_PAUSE_S))
+                pause_s = min(max(_PAUSE_FACTOR * took_s, _SHORTEST_PAUSE_S), _LONGEST_PAUSE_S)
+                await _wait(self._is_urgent, pause_s - paused_s)
 
     async def _wake_queued(self) -> None:
         while True:

@@ -40,6 +40,8 @@ class AgentSession:
         self.assignments = assignments
         self.wake = asyncio.Event()
         self.assignments_dirty = False
+        #: The status batch whose acknowledgement waits for the next assignment set, or 0.
+        self.batch_to_acknowledge = 0
         self.heartbeat_ack_dirty = False
         #: The description and address that the datastore could not take. Each heartbeat tries again.
         self.unwritten: tuple[NodeDescription, str] | None = None

@@ -120,7 +120,12 @@ class LeaderServices:
         )
         faults = self._registry.faults
         runner = LoopRunner(
-            self._store, loops, clock=self._clock, faults=faults, on_step=self._metrics.step_duration.observe
+            self._store,
+            loops,
+            clock=self._clock,
+            faults=faults,
+            on_step=self._metrics.step_duration.observe,
+            on_backlog=self._registry.broadcaster.note_backlog,
         )
 
         def on_failure(stage: str) -> None:

@@ -51,6 +51,23 @@ def test_only_one_batch_is_in_flight() -> None:
     asyncio.run(scenario())
 
 
+def test_a_failure_does_not_wait_for_a_deferred_acknowledgement() -> None:
+    """Only a batch of running tasks permits one. The next batch goes at once, and its acknowledgement covers both."""
+
+    async def scenario() -> None:
+        reporter = StatusReporter()
+        reporter.report("a", status(types.TASK_STATE_RUNNING))
+        first = await reporter.next_batch()
+        reporter.report("b", status(types.TASK_STATE_FAILED))
+        second = await asyncio.wait_for(reporter.next_batch(), 20)
+        assert (first.ack_may_wait, second.ack_may_wait, len(second.updates)) == (True, False, 1)
+        assert not reporter.is_acknowledged("a")
+        reporter.acknowledged(second.batch)
+        assert all(map(reporter.is_acknowledged, "ab"))
+
+    asyncio.run(scenario())
+
+
 def test_a_lost_session_loses_no_status() -> None:
     """Statuses in flight when a session ends are resent unless newer ones replace them."""
 
