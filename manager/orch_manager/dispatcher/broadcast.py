@@ -79,7 +79,6 @@ class Broadcaster:
     async def run(self, prepare: Callable[[], Awaitable[set[str]]]) -> None:
         """Broadcasts until cancelled. `prepare` publishes the changes and returns the nodes that they concern."""
         loop = asyncio.get_running_loop()
-        self._queue.clear()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._wake_queued(), name="dispatcher-queue")
             while True:
