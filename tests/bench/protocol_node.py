@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from bench.many_nodes import Bench
 
 PREPARING, READY, RUNNING, SHUTDOWN, FAILED = 320, 384, 512, 640, 704
+#: Real nodes have processors of their own. These take turns to dial, so that their timeouts measure the manager.
+DIALLING = asyncio.Lock()
 
 
 class Node:
@@ -70,6 +72,8 @@ class Node:
         try:
             await asyncio.sleep(self.timing.turn_s())
             while True:
+                async with DIALLING:
+                    await asyncio.sleep(0.001)
                 began, address, self.leader = time.monotonic(), self.managers.next(), ""
                 had_session = await self.attempt(channels.only(address))
                 if self.leader and self.leader != address:

@@ -205,7 +205,7 @@ class SimulatedCluster:
                 while not is_listening(self.socket):
                     assert manager.returncode is None, "the manager ended at its start"
                     await asyncio.sleep(0.05)
-                for node in self.nodes:  # one by one, because the manager limits the handshakes of one address
+                for node in self.nodes:
                     self.sessions[node] = asyncio.create_task(node.run(address))
                     await node.attached.wait()
             yield
