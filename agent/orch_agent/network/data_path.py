@@ -23,6 +23,7 @@ from orch_network import limits
 from orch_network.host.features import addresses_by_link
 from orch_rpc.errors import InvalidArgument
 from orch_support import loggers
+from orch_support.waiting import until_tick_s
 
 log = loggers.get("network")
 #: The interval between checks of the interface and routes. A check costs a few system calls.
@@ -115,7 +116,7 @@ class DataPath:
         """Checks the data path periodically until cancelled."""
         while self.local_node.data_path_address:
             await self.check()
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(until_tick_s(POLL_INTERVAL_S))
 
     async def refresh_key(self) -> None:
         """Fetches the node's key, which changes if the WireGuard device is recreated."""

@@ -13,6 +13,7 @@ from typing import Final
 
 from orch_agent.network import probe_packets
 from orch_support import loggers
+from orch_support.waiting import until_tick_s
 
 log = loggers.get("network")
 PING_INTERVAL_S: Final = 1.0
@@ -70,8 +71,9 @@ class PeerMonitor:
 
     async def watch(self) -> None:
         """Runs until cancelled."""
+        targets: Collection[str] = ()
         while True:
-            await asyncio.sleep(PING_INTERVAL_S)
+            await asyncio.sleep(PING_INTERVAL_S if targets else until_tick_s(PING_INTERVAL_S))
             targets = self._liveness.next_round(self._peers)
             if not targets and not self._silent:
                 continue
