@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from orch_manager.ca.roots import start_rotation
 from orch_manager.ca.rotation import CertificateRotation
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_proto.objects_pb2 import Cluster, Node, RootCa, Task
+from orch_proto.objects_pb2 import ISSUANCE_STATE_ROTATE, Cluster, Node, NodeCertificate, RootCa, Task
 from orch_rpc.certificates import new_authority
+from simulation.costs import assert_no_growth, lines_run
 
 
 def test_certificates_are_checked_only_after_a_change() -> None:
@@ -53,3 +56,28 @@ def test_a_root_rotation_ends_the_sessions_of_local_users() -> None:
     rotation.reset(state)
     rotation.step(transaction := Transaction(PendingState(state), 0))
     assert [each.user for each in (transaction.get(Cluster, "c") or cluster).page_sessions] == ["ann"]
+
+
+def change_during_a_rotation(nodes: int) -> Counter[str]:
+    state, rotation, authority = State(), CertificateRotation(), new_authority("c", now_unix_ms=1_700_000_000_000)
+    root_ca = RootCa(certificate_pem=authority.certificate_pem, key_pem=authority.key_pem)
+    root_ca.rotation.CopyFrom(start_rotation(root_ca, "c", 1_700_000_000_000))
+    state.put(Cluster(id="c", root_ca=root_ca))
+    for number in range(nodes):
+        state.put(Node(id=str(number), certificate=NodeCertificate(state=ISSUANCE_STATE_ROTATE)))
+    rotation.reset(state)
+    rotation.step(Transaction(PendingState(state), 0))
+
+    def remove(number: int) -> bool:
+        rotation.observe(Node, str(number), state.remove(Node, str(number)), None)
+        rotation.step(transaction := Transaction(PendingState(state), 0))
+        return (Cluster, "c") in transaction.staged
+
+    with lines_run() as counts:
+        assert not remove(0)
+    assert [remove(number) for number in range(1, nodes)] == [False] * (nodes - 2) + [True]
+    return counts
+
+
+def test_a_rotation_looks_at_all_nodes_only_when_the_last_one_is_done() -> None:
+    assert_no_growth(change_during_a_rotation(3), change_during_a_rotation(40))
