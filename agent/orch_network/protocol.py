@@ -17,6 +17,7 @@ import re
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, is_dataclass, replace
+from itertools import filterfalse
 from typing import Any, TypeVar
 
 from orch_network import limits
@@ -294,7 +295,7 @@ def difference(old: Sequence[T], new: Sequence[T]) -> tuple[list[T], list[T]]:
     """Returns the items that were removed and those that were added. Objects that are in both cost very little."""
     before, after = (dict(zip(map(id, items), items, strict=True)) for items in (old, new))
     removed = dict.fromkeys(before[key] for key in before.keys() - after.keys())
-    added = dict.fromkeys(item for key, item in after.items() if key not in before)
+    added = dict.fromkeys(map(after.__getitem__, filterfalse(before.__contains__, after)))
     return [item for item in removed if item not in added], [item for item in added if item not in removed]
 
 

@@ -68,12 +68,13 @@ class Cluster:
     def _task(self, service: dispatcher.ServiceEndpoints, slot: int) -> dispatcher.TaskEndpoint:
         number = next(self._tasks)
         node = 1 + number % (self._nodes - 1)  # without a local task, a published port has most to do
+        task_id = f"{number:025}"[::-1]  # its beginning is the task's hostname
         return dispatcher.TaskEndpoint(
-            task_id=f"{number:025}",
+            task_id=task_id,
             slot=slot,
             address=f"10.{65 + (number >> 16)}.{number >> 8 & 255}.{number & 255}",
             node_id=f"node{node}",
-            hostname=f"{service.name}.{slot}.{number:025}",
+            hostname=f"{service.name}.{slot}.{task_id}",
             data_path_address=_host(node),
         )
 

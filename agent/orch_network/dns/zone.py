@@ -17,7 +17,7 @@ a service on a network that is only shared with it, answers other stacks last an
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import Final, NamedTuple, TypeVar
 
@@ -146,37 +146,43 @@ class Zone:
         tasks = [task.service_id for task in self._tasks.get(key, ())]
         return dict.fromkeys((*self._named(key), *self._named(key.removeprefix("tasks.")), *tasks))
 
-    def _find(self, owners: Callable[[str], Collection[str]], name: str, scope: str) -> list[tuple[str, _Records]]:
-        """Returns the services that answer for a name, each with the form of the name that it has."""
+    def _find(self, owners: Callable[[str], Collection[str]], name: str, scope: str) -> tuple[str, list[_Records]]:
+        """Returns the first form of a name for which any services answer, and those services."""
         for key in (name, name.removesuffix(self._suffix)):
-            records = map(self._records.__getitem__, owners(key))
-            if found := [(key, each) for each in records if _answers(each, name, scope)]:
-                return found
-        return []
+            if found := [each for each in map(self._records.__getitem__, owners(key)) if _answers(each, name, scope)]:
+                return key, found
+        return name, []
 
-    def _addresses(self, key: str, records: _Records) -> Addresses:
-        # Services often use their own name as the hostname, and it must still resolve to the service.
-        if key in records.names:
-            return records.balanced
-        if key.removeprefix("tasks.") in records.names:
-            return records.healthy
-        return _merge(map(_addresses_of, self._endpoints(key, records.service.id)))
+    def _addresses(self, key: str, found: list[_Records]) -> Iterator[Addresses]:
+        endpoints = self._endpoints(key)
+        for records in found:
+            # Services often use their own name as the hostname, and it must still resolve to the service.
+            if key in records.names:
+                yield records.balanced
+            elif key.removeprefix("tasks.") in records.names:
+                yield records.healthy
+            else:
+                yield from map(_addresses_of, endpoints[records.service.id])
 
-    def _endpoints(self, key: str | bytes, service_id: str) -> list[Endpoint]:
-        """Returns a service's healthy tasks with a name or address, or else its starting ones."""
-        tasks = [task for task in self._tasks[key] if task.service_id == service_id]
-        return [task.endpoint for task in tasks if not task.is_starting] or [task.endpoint for task in tasks]
+    def _endpoints(self, key: str | bytes) -> dict[str, list[Endpoint]]:
+        """Returns each service's healthy tasks with a name or address, or else its starting ones."""
+        healthy: dict[str, list[Endpoint]] = {}
+        starting: dict[str, list[Endpoint]] = {}
+        for task in self._tasks.get(key, ()):
+            (starting if task.is_starting else healthy).setdefault(task.service_id, []).append(task.endpoint)
+        return starting | healthy
 
     def belongs_to(self, name: str, scope: str) -> bool:
         """Returns whether a name belongs to a scope. This includes any ``SLOT.NAME`` of its services, even if empty."""
         slot, _, service_name = name.partition(".")
         return bool(
-            self._find(self._owners, name, scope) or (slot.isdecimal() and self._find(self._named, service_name, scope))
+            self._find(self._owners, name, scope)[1]
+            or (slot.isdecimal() and self._find(self._named, service_name, scope)[1])
         )
 
     def lookup(self, name: str, scope: str = _MEMBERS) -> Addresses | None:
         """Returns the addresses of a lower-case name in a scope, or None."""
-        matches = [self._addresses(*found) for found in self._find(self._owners, name, scope)]
+        matches = list(self._addresses(*self._find(self._owners, name, scope)))
         if not matches:
             # A slot that has no task yet is not looked up outside, where the negative answer may be valid for a day.
             return Addresses((), ()) if scope != _GUESTS and self.belongs_to(name, scope) else None
@@ -185,7 +191,7 @@ class Zone:
     def srv_targets(self, name: str, scope: str = _MEMBERS) -> tuple[SrvTarget, ...] | None:
         """Returns the targets of ``_PORT._PROTOCOL.SERVICE`` in a scope, or None."""
         port, protocol, service_name = (*name.split(".", 2), "", "")[:3]
-        services = [records.service for _, records in self._find(self._named, service_name, scope)]
+        services = [records.service for records in self._find(self._named, service_name, scope)[1]]
         if not services or port[:1] != "_" or protocol[:1] != "_":
             return None
         return tuple(
@@ -197,10 +203,8 @@ class Zone:
 
     def reverse(self, address: bytes) -> tuple[str, ...]:
         """Returns the names of an address, if it is in this network."""
-        names = {
-            key: _task_name(self._endpoints(address, key)[-1], self._records[key].service)
-            for key in [task.service_id for task in self._tasks.get(address, ())]
-        }
+        endpoints = self._endpoints(address)
+        names = {key: _task_name(tasks[-1], self._records[key].service) for key, tasks in endpoints.items()}
         names |= {key: self._records[key].service.name.lower() for key in self._services.get(address, ())}
         return tuple(name + self._suffix for name in names.values())
 

@@ -374,6 +374,18 @@ async def test_backends_are_not_reused_early(rig: Rig) -> None:
 
 
 @with_rig()
+async def test_a_new_task_rewrites_only_its_own_backend(rig: Rig) -> None:
+    """The cost of a change does not grow with the number of routes."""
+    await rig.assign("a", SHOP, tasks=["a"])
+    await rig.assign("b", route("next.test"), tasks=["b"])
+    before = {path: path.stat().st_ino for path in rig.directory.rglob("*.cfg")}
+    await rig.assign("a", SHOP, tasks=["a", "c"])
+    (text,) = [path.read_text() for path, inode in before.items() if path.stat().st_ino != inode]
+    assert "server a.c." in text
+    assert "server b." not in text
+
+
+@with_rig()
 async def test_route_moves_to_another_service(rig: Rig) -> None:
     """The service that gives a route up does not take it from the one that has it now."""
     await rig.assign("a", SHOP, tasks=["a"])
