@@ -98,7 +98,11 @@ class Encryption:
         """Removes some WireGuard peers and adds others. The device gets them once an encrypted network exists."""
         self._peers.difference_update(removed)
         self._peers.update(added)
-        if self._port and (link := rt.links_by_name(self._link).get(_DEVICE)) is not None:
+        if not self._port:
+            return
+        if (link := rt.links_by_name(self._link).get(_DEVICE)) is None or not link.is_up:
+            self.repair()
+        else:
             self._generic.execute(wireguard.change_peers(self._family, _DEVICE, self._port, added, removed))
             self._link.execute([rt.delete_route(_route(peer, link.index)) for peer in removed])
             self._link.execute([rt.replace_route(_route(peer, link.index)) for peer in added])
