@@ -78,5 +78,6 @@ def _task_results(context: ServiceContext, decisions: Decisions) -> tuple[int, b
                 has_failed = True
     if monitored_ms:
         # After an update, the first task that lasts can decide the outcome. Otherwise it takes all of them.
-        decisions.wake_at((min if service.update_status.state else max)(monitored_ms))
+        is_updated = service.update_status.state and service.update_status.state not in ROLLING
+        decisions.wake_at(min(monitored_ms) if is_updated else max(monitored_ms))
     return len(good) + context.resting_done, has_failed
