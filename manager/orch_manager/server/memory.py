@@ -1,20 +1,28 @@
-"""Keeps the pauses of Python's garbage collector short.
+"""Keeps the heap small, and the pauses of Python's garbage collector short.
 
 Reference counting frees nearly everything, and collections of the young generations free the cycles that a request
 leaves. A full collection visits every session and task, so it runs only if the process has grown.
 """
 
 import asyncio
+import ctypes
 import gc
 from pathlib import Path
 from typing import Final
 
 #: The net allocations between collections of the youngest generation, and how many of those precede one of the next.
-_YOUNG_THRESHOLDS: Final = (2000, 1)
+_YOUNG_THRESHOLDS: Final = (1000, 1)
 _NEVER: Final = 2**31 - 1
 _CHECK_PERIOD_S: Final = 600.0
 #: Old cycles can add this much to the resident memory.
 _GROWTH: Final = 1.25
+_M_ARENA_MAX: Final = -8  # glibc's malloc.h
+
+
+def share_heap() -> None:
+    """Lets every thread reuse the memory that another one has freed (mallopt(3)). Call it before threads start."""
+    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
+        mallopt(_M_ARENA_MAX, 1)
 
 
 def limit_collections() -> None:
