@@ -121,7 +121,7 @@ class Node:
             first = wire.ManagerMessage.FromString(await call.read() or b"")
         if not first.HasField("opened"):
             self.leader = first.end.leader_address
-            self.timing.set_size(first.end.nodes)
+            self.timing.guess_size(first.end.nodes)
             return "" if self.leader else "refused"
         self.is_cut_off = False
         self.outgoing, self.give_up_s = asyncio.Queue(), math.inf

@@ -95,11 +95,26 @@ def test_attempts_are_spread_only_in_large_clusters() -> None:
     for _ in range(3):
         timing.attach_timed_out()
     assert 3 < longest_s() <= 4
-    timing.set_size(25)
+    timing.update(5_000, 25, 0.0)
+    timing.guess_size(3_000)
     timing.attach_timed_out()
     assert longest_s() <= 0.1
-    timing.set_size(500)
+    timing.update(5_000, 500, 0.0)
     assert 1.5 < longest_s() <= 2
+    timing.attach_timed_out()
+    assert 3 < longest_s() <= 4
+    assert timing.attach_wait_s(is_connected=True) > 30
+
+
+def test_a_slow_leader_waits_while_nodes_are_still_arriving() -> None:
+    """Each node extends the wait only once, so a dead one is found in the end."""
+    liveness = Liveness(IdSource())
+    liveness.expect_first_heartbeats(names(100), 0.0)
+    for second in range(99):
+        for name in names(second + 1):
+            liveness.record_heartbeat(name, second)
+        assert liveness.overdue(second) == []
+    assert "node99" in liveness.overdue(113.0)
 
 
 def test_a_closed_connection_shortens_only_a_lengthened_grace() -> None:

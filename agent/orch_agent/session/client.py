@@ -259,7 +259,7 @@ class SessionClient:
         self._handler.session_opened(first.opened)
 
     def _handle_end(self, end: dispatcher.SessionEnd) -> None:
-        self._timing.set_size(end.nodes)
+        self._timing.guess_size(end.nodes)
         self._handler.managers_changed(end.managers)
         raise _SessionBroken(end.reason or "the manager ended the session", end.leader_address)
 

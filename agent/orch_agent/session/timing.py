@@ -18,25 +18,27 @@ class SessionTiming:
         self._random = random_source or random.Random()  # noqa: S311 -- only used for jitter
         self.heartbeat_due_s = 0.0
         self._period_s = defaults.HEARTBEAT_PERIOD_MS / 1000
-        self._nodes, self._spread_s = 0, 0.0
+        self._nodes, self._spread_s, self._has_timed_out = 0, 0.0, False
         self._backoff_ms = defaults.AGENT_BACKOFF_FIRST_MS
 
     def update(self, period_ms: int, nodes: int, now_s: float, *, is_answer: bool = True) -> None:
         """Records what the leader has said. Only an answer may put the next heartbeat off: it has a new deadline."""
         self._period_s = max(period_ms / 1000, 0.1) if period_ms else self._period_s
-        self.set_size(nodes)
+        self._nodes, self._spread_s, self._has_timed_out = nodes, reconnect_spread_s(nodes), False
         due_s = now_s + self._period_s
         self.heartbeat_due_s = due_s if is_answer else min(due_s, self.heartbeat_due_s)
 
-    def set_size(self, nodes: int) -> None:
-        """Records the number of nodes. 0 carries no information."""
-        if nodes:
+    def guess_size(self, nodes: int) -> None:
+        """Takes a follower's count of nodes, which includes those that are down, until a leader gives its own."""
+        if nodes and not self._nodes:
             self._nodes, self._spread_s = nodes, reconnect_spread_s(nodes)
 
     def attach_timed_out(self) -> None:
-        """Assumes an ever larger cluster until a manager tells its size: after a power cut, all nodes come at once."""
-        if not self._nodes:
-            self._spread_s = min(2 * self._spread_s or 1.0, defaults.AGENT_BACKOFF_LAST_MS / 1000)
+        """Backs off further, unless the cluster is known to be small: the manager may be in a storm of attempts."""
+        if self._spread_s or not self._nodes:
+            self._has_timed_out = True
+            doubled_s = min(2 * self._spread_s or 1.0, defaults.AGENT_BACKOFF_LAST_MS / 1000)
+            self._spread_s = max(self._spread_s, doubled_s)
 
     def heartbeat_sent(self, now_s: float) -> float:
         """Schedules the next heartbeat, and returns when to look for another leader if this one stays silent."""
@@ -45,7 +47,10 @@ class SessionTiming:
 
     def attach_wait_s(self, *, is_connected: bool) -> float:
         """Returns how long a manager has to open a session. One that has completed the handshake is only busy."""
-        return (defaults.RPC_TIMEOUT_MS if is_connected else defaults.AGENT_CONNECT_WAIT_MS) / 1000 + self._spread_s
+        if not is_connected:
+            return defaults.AGENT_CONNECT_WAIT_MS / 1000 + self._spread_s
+        # Calls are served in order, so an agent that gives up loses its place and still costs the manager a turn.
+        return defaults.RPC_TIMEOUT_MS / 1000 * (3 if self._has_timed_out else 1) + self._spread_s
 
     def turn_s(self) -> float:
         """Returns a random wait that keeps the nodes of a large cluster from connecting all at once."""

@@ -29,6 +29,9 @@ class Liveness:
         #: The longest period that an agent may be waiting for.
         self._longest_ms = 0
         self._due_s: dict[str, float] = {}
+        #: The nodes that this leader has not heard yet, and until when it waits for them because others still arrive.
+        self._unheard: set[str] = set()
+        self._arriving_until_s = 0.0
         #: No deadline is earlier than this. It is exact only after `overdue`.
         self.check_at_s = math.inf
 
@@ -66,6 +69,9 @@ class Liveness:
 
     def record_heartbeat(self, node_id: str, now_s: float) -> None:
         """Sets the deadline of a node that is about to be told the current period."""
+        if node_id in self._unheard:
+            self._unheard.remove(node_id)
+            self._arriving_until_s = now_s + self.grace_ms / 1000 if self.spread_s else 0.0
         self._set(node_id, now_s + self.grace_ms / 1000)
 
     def record_message(self, node_id: str, now_s: float) -> None:
@@ -78,9 +84,10 @@ class Liveness:
             wait_ms = max(self.configured_ms * defaults.HEARTBEAT_GRACE_PERIODS, self.period_ms + self.configured_ms)
             self._set(node_id, min(self._due_s[node_id], now_s + wait_ms / 1000 + 2 * self.spread_s))
 
-    def expect_first_heartbeats(self, node_ids: Iterable[str], now_s: float) -> None:
+    def expect_first_heartbeats(self, node_ids: Iterable[str], now_s: float, *, is_new_term: bool = True) -> None:
         """Sets a longer initial deadline, after a leader change or for nodes that have just joined."""
         new = [node_id for node_id in node_ids if node_id not in self._due_s]
+        self._unheard.update(new if is_new_term else ())
         self._due_s.update(dict.fromkeys(new, now_s))  # they count towards the period
         due_s = now_s + self.period_ms * defaults.HEARTBEAT_GRACE_PERIODS_UNKNOWN / 1000 + 2 * self.spread_s
         for node_id in new:
@@ -111,10 +118,12 @@ class Liveness:
     def clear(self) -> None:
         """Discards the deadlines of an earlier term."""
         self._due_s.clear()
+        self._unheard.clear()
 
     def forget(self, node_id: str) -> None:
         """Stops tracking a node."""
         self._due_s.pop(node_id, None)
+        self._unheard.discard(node_id)
 
     def overdue(self, now_s: float) -> list[str]:
         """Removes and returns the nodes whose deadline has passed. It reads all deadlines, but only at `check_at_s`.
@@ -124,11 +133,13 @@ class Liveness:
         """
         if now_s < self.check_at_s:
             return []
+        for node_id in self._unheard:
+            self._due_s[node_id] = max(self._due_s[node_id], self._arriving_until_s)
         if now_s - min(self._due_s.values(), default=now_s) > max(self.configured_ms / 1000, _STALL_S):
             due_s = now_s + self.grace_ms / 1000
             self._due_s = {node_id: max(before_s, due_s) for node_id, before_s in self._due_s.items()}
         late = sorted(node_id for node_id, due_s in self._due_s.items() if due_s <= now_s)
         for node_id in late:
-            del self._due_s[node_id]
+            self.forget(node_id)
         self.check_at_s = min(self._due_s.values(), default=math.inf)
         return late
