@@ -43,7 +43,7 @@ def is_open(connection: socket.socket) -> bool:
 
 
 async def assert_idle_connections_are_limited(port: int) -> None:
-    limit = defaults.ANONYMOUS_CONNECTIONS_PER_ADDRESS
+    limit = defaults.ANONYMOUS_CONNECTIONS_PER_ADDRESS + 2  # one more for each node that is not connected
     with ExitStack() as stack:
         bystander = stack.enter_context(socket.create_connection(("127.0.0.1", port), source_address=("127.0.0.2", 0)))
         flood = [stack.enter_context(socket.create_connection(("127.0.0.1", port))) for _ in range(limit + 20)]
