@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import mmap
 import os
+import random
 import signal
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +13,7 @@ from pathlib import Path
 from bench import stall_probe
 from bench.stall_probe import PATIENCE, STALLS
 from free_ports import free_ports
+from orch_rpc.addresses import Address
 from orch_rpc.identity import Identity
 from simulation.many_nodes import cpu_s
 from unit.managers.manager_cluster import ManagerNode
@@ -28,7 +30,9 @@ class ProbedManager(ManagerNode):
     def __init__(self, directory: Path, name: str, identity: Identity) -> None:
         super().__init__(directory, name)
         self.install_identity(identity)
-        self._metrics_port = free_ports(1)
+        # An address of its own lets several benchmarks run at once.
+        self.address = Address("127." + ".".join(str(random.randint(1, 254)) for _ in range(3)), self.address.port)
+        self._metrics = Address(self.address.host, free_ports(1))
         self._earlier_cpu_s = 0.0
         self._earlier_log_bytes = self._log_bytes = self._peak_mib = 0
         probe = self.directory / "probe"
@@ -36,7 +40,7 @@ class ProbedManager(ManagerNode):
         with probe.open("r+b") as file:
             self._probe = mmap.mmap(file.fileno(), 0)
         self.program = [stall_probe.__file__, str(probe)]
-        self.startup_args = ["--metrics-address", f"127.0.0.1:{self._metrics_port}", "--parent-pid", str(os.getpid())]
+        self.startup_args = ["--metrics-address", str(self._metrics), "--parent-pid", str(os.getpid())]
 
     @property
     def is_running(self) -> bool:
@@ -69,7 +73,7 @@ class ProbedManager(ManagerNode):
         """Scrapes the metrics, and returns what the embedded engine has written to its log so far."""
         with suppress(OSError, TimeoutError, IndexError):
             async with asyncio.timeout(9 * PATIENCE):
-                reader, writer = await asyncio.open_connection("127.0.0.1", self._metrics_port)
+                reader, writer = await asyncio.open_connection(self._metrics.host, self._metrics.port)
                 writer.write(b"GET /metrics HTTP/1.1\r\n\r\n")
                 text = await reader.read()
                 writer.close()

@@ -44,6 +44,8 @@ class Behaviour:
     step_s: float = 0.05
     #: How long a running program takes to stop.
     stop_s: float = 0.0
+    #: How long an agent without news waits before it checks whether a heartbeat is due.
+    poll_s: float = 0.5
     #: What every image exposes, such as "80/tcp".
     exposed_ports: tuple[str, ...] = ()
 
@@ -93,10 +95,12 @@ class SimulatedAgent:
     def _undisturbed(self) -> list[str]:
         return [key for key in self.running() if self._local[key].task.desired_state == task_states.RUNNING]
 
-    def end_programs(self, state: TaskState.ValueType) -> None:
-        """Makes every running task exit with the given state."""
+    def end_programs(self, state: TaskState.ValueType, *, service_name: str = "") -> None:
+        """Makes every running task, or those of one service, exit with the given state."""
         for task_id in self.running():
             local = self._local[task_id]
+            if service_name not in ("", local.task.service_name):
+                continue
             if local.work is not None:
                 local.work.cancel()
             self._set_status(local, state)
@@ -184,7 +188,7 @@ class SimulatedAgent:
                 registry.confirmed(session, parts[-1].results_in)
             registry.broadcaster.finished(session)
             waiting = [asyncio.ensure_future(session.wake.wait()), asyncio.ensure_future(self._news.wait())]
-            await asyncio.wait(waiting, timeout=0.5, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(waiting, timeout=self.behaviour.poll_s, return_when=asyncio.FIRST_COMPLETED)
             for item in waiting:
                 item.cancel()
             self._news.clear()

@@ -136,6 +136,10 @@ class SimulatedCluster:
             agent.stop()
         await asyncio.sleep(0)
 
+    def stop_checking(self) -> None:
+        """Ends the checks of invariants, which read every task."""
+        self._tasks.pop(1).cancel()
+
     async def _check(self) -> None:
         signal = self.store.signal()
         assert self._watch is not None

@@ -61,9 +61,17 @@ class ThreadPools:
     async def run(self, owner: str, function: Callable[[], R]) -> R:
         """Runs a function after the owner's earlier ones. Cancelling the caller does not end the turn early."""
         if not owner:
-            return await asyncio.get_running_loop().run_in_executor(self._reserved, function)
+            return await asyncio.get_running_loop().run_in_executor(self._reserved, call_for_future, function)
         turn = self._turns.setdefault(owner, asyncio.Lock())
         await turn.acquire()
-        result = asyncio.get_running_loop().run_in_executor(self._pool, function)
+        result = asyncio.get_running_loop().run_in_executor(self._pool, call_for_future, function)
         result.add_done_callback(lambda _: turn.release())
         return await asyncio.shield(result)
+
+
+def call_for_future(function: Callable[[], R]) -> R:
+    """Calls a function whose outcome goes to a future. A future refuses StopIteration, and would never be done."""
+    try:
+        return function()
+    except StopIteration as error:
+        raise RuntimeError("a function raised StopIteration") from error

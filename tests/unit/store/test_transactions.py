@@ -244,6 +244,9 @@ def test_impossible_changes_are_refused(bench: StoreBench) -> None:
 
         with pytest.raises(TypeError, match="must not be async"):
             await store.update(later, reason="test")  # type: ignore[unused-coroutine]  # what is refused
+        for in_thread in (False, True):
+            with pytest.raises(RuntimeError, match="StopIteration"):
+                await store.update(lambda _tx: next(iter(())), reason="test", in_thread=in_thread)
 
     bench.run(body)
 
