@@ -182,11 +182,11 @@ class SimulatedAgent:
             # Local replacements are reported before the new assignments are applied.
             await self._report(registry, session)
             session.wake.clear()
-            if parts := [message.assignments for message in await registry.take_assignments(session)]:
+            if parts := [message.assignments for message in await registry.distributor.take_assignments(session)]:
                 self._take([change for part in parts for change in part.changes], complete=complete)
                 complete = False
-                registry.confirmed(session, parts[-1].results_in)
-            registry.broadcaster.finished(session)
+                registry.distributor.confirmed(session, parts[-1].results_in)
+            registry.distributor.broadcaster.finished(session)
             waiting = [asyncio.ensure_future(session.wake.wait()), asyncio.ensure_future(self._news.wait())]
             await asyncio.wait(waiting, timeout=self.behaviour.poll_s, return_when=asyncio.FIRST_COMPLETED)
             for item in waiting:

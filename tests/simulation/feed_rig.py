@@ -88,7 +88,7 @@ class Reader:
         if message.HasField("assignments") and (delta := self.agent.apply(message.assignments)) is not None:
             self.on_delta(delta)
             if message.assignments.confirm:
-                self.rig.registry.confirmed(self.session, message.assignments.results_in)
+                self.rig.registry.distributor.confirmed(self.session, message.assignments.results_in)
 
 
 class Rig:

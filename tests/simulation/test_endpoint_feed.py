@@ -179,8 +179,8 @@ def test_nodes_end_up_with_the_current_state(steps: list[tuple[str, int, int]], 
             await rig.settle()
             for node in rig.nodes.values():
                 check(rig, node)
-            used = {rig.registry.feed.topic_of(item.id) for item in rig.store.all(Service)} - {None}
-            assert set(rig.registry.feed._topics.values()) == used
+            used = {rig.registry.distributor.feed.topic_of(item.id) for item in rig.store.all(Service)} - {None}
+            assert set(rig.registry.distributor.feed._topics.values()) == used
 
     with pytest.MonkeyPatch.context() as patch:
         if is_cramped:

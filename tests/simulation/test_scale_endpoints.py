@@ -104,10 +104,10 @@ def test_orders_gather_while_the_control_loops_have_a_backlog() -> None:
     async def scenario() -> None:
         async with cluster(22, 2) as rig:
             for step in (100, 200, 300):
-                rig.registry.broadcaster.note_backlog(has_backlog=True)
+                rig.registry.distributor.broadcaster.note_backlog(has_backlog=True)
                 await rig.create(*(task(WEB, step + number, node_id_of(number)) for number in range(2, 22)))
                 await asyncio.sleep(0.1)
-            rig.registry.broadcaster.note_backlog(has_backlog=False)
+            rig.registry.distributor.broadcaster.note_backlog(has_backlog=False)
             assert len(await rig.settle()) == 20
 
     run(scenario())

@@ -42,6 +42,11 @@ class DrainTracker:
         #: The nodes that may send traffic to any task, until they confirm this round.
         self._doubted: dict[str, int] = {}
 
+    @property
+    def debtors(self) -> Collection[str]:
+        """The nodes that have something to confirm."""
+        return self._debts.keys()
+
     def doubt(self, node_ids: Collection[str]) -> None:
         """Makes all drains wait for these nodes, until they have confirmed what they follow now.
 

@@ -125,7 +125,7 @@ class LeaderServices:
             clock=self._clock,
             faults=faults,
             on_step=self._metrics.step_duration.observe,
-            on_backlog=self._registry.broadcaster.note_backlog,
+            on_backlog=self._registry.distributor.broadcaster.note_backlog,
         )
 
         def on_failure(stage: str) -> None:

@@ -76,8 +76,8 @@ async def receive(registry: SessionRegistry, node_id: str) -> None:
     """Waits until a node's session is woken, and then takes its assignments and confirms them."""
     session = registry.sessions[node_id]
     await until(lambda: session.assignments_dirty)
-    for message in await registry.take_assignments(session):
-        registry.confirmed(session, message.assignments.results_in)
+    for message in await registry.distributor.take_assignments(session):
+        registry.distributor.confirmed(session, message.assignments.results_in)
 
 
 def is_down(registry: SessionRegistry, node_id: str) -> bool:
@@ -86,10 +86,10 @@ def is_down(registry: SessionRegistry, node_id: str) -> bool:
 
 
 def lose_all_events(registry: SessionRegistry) -> None:
-    """Makes the registry's watch overflow at every event."""
-    (watch,) = registry.store._feed.watches
-    assert watch._queue_events
-    watch._queue_events = 0
+    """Makes the dispatcher's watches overflow at every event."""
+    for watch in registry.store._feed.watches:
+        assert watch._queue_events
+        watch._queue_events = 0
 
 
 def test_changes_survive_lost_events(tmp_path: Path) -> None:

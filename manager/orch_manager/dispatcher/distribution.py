@@ -1,0 +1,246 @@
+"""Routes changes of the store to the sessions that they concern, and tells nodes when their tasks have drained."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from orch_manager.dispatcher.assignments import concerns_agent
+from orch_manager.dispatcher.broadcast import WAVE_SESSIONS, Broadcaster
+from orch_manager.dispatcher.connection_draining import DrainTracker
+from orch_manager.dispatcher.endpoints import changes_endpoints, gets_traffic
+from orch_manager.dispatcher.feed import EVERYONE, Feed
+from orch_manager.dispatcher.routes import takes_requests
+from orch_manager.dispatcher.session import AgentSession
+from orch_manager.dispatcher.topics import Topic
+from orch_manager.state import task_states
+from orch_manager.store.changes import Event
+from orch_manager.store.schema import StoreObject
+from orch_manager.store.store import Store
+from orch_manager.store.watch import EVENTS_PER_TURN, Resync, Watch
+from orch_model.templates.placeholders import NodeFacts
+from orch_proto.dispatcher_pb2 import ManagerMessage
+from orch_proto.objects_pb2 import (
+    NODE_STATE_DOWN,
+    Cluster,
+    Config,
+    HostCertificate,
+    Network,
+    Node,
+    Secret,
+    Service,
+    Task,
+)
+from orch_proto.types_pb2 import EndpointMode
+
+
+class Distributor:
+    """Keeps the assignments of the attached nodes up to date.
+
+    Args:
+        store: the cluster state.
+        sessions: the attached sessions, by node ID.
+        tolerate: runs the dispatcher's work on one object, and returns None if it fails.
+    """
+
+    def __init__(self, store: Store, sessions: dict[str, AgentSession], tolerate: Callable[..., Any]) -> None:
+        self.store = store
+        self.sessions = sessions
+        self.feed = Feed(store, tolerate)
+        self.drains = DrainTracker()
+        self.broadcaster = Broadcaster(sessions)
+        self._watch: Watch | None = None
+        #: The nodes that the current batch of events has orders for.
+        self._concerned: set[str] = set()
+        #: The tasks whose drain starts with the next broadcast.
+        self._to_drain: list[Task] = []
+
+    async def run(self) -> None:
+        """Distributes changes during one term, until cancelled."""
+        self.drains.doubt([node.id for node in self.store.all(Node) if node.status.state != NODE_STATE_DOWN])
+        self.resync()
+        try:
+            with self.store.watch(Task, Service, Network, Node, Secret, Config, Cluster, HostCertificate) as watch:
+                self._watch = watch
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(self._follow(watch), name="dispatcher-changes")
+                    group.create_task(self.broadcaster.run(self._prepare_broadcast), name="dispatcher-broadcasts")
+        finally:
+            self.feed, self.drains = Feed(self.store, self.feed.tolerate), DrainTracker()
+            self._watch, self._to_drain = None, []
+
+    def session_started(self, session: AgentSession) -> None:
+        """Puts a new session in line for its first assignments."""
+        session.assignments.mark_everything()
+        self.drains.session_started(session.node_id)
+        self.broadcaster.enqueue([session])
+
+    def session_closed(self, session: AgentSession) -> None:
+        """Stops waiting for a session that is no longer among the attached ones."""
+        self.broadcaster.finished(session)
+        self._forget_if_gone(session.node_id)
+
+    # ---- changes -------------------------------------------------------------------------------------
+
+    async def _follow(self, watch: Watch) -> None:
+        async for event in watch:
+            self._observe_all([event, *watch.drain(EVENTS_PER_TURN)])
+            if watch.queued:
+                await asyncio.sleep(0)
+
+    def _observe_all(self, events: Iterable[Event | Resync]) -> None:
+        for event in events:
+            if isinstance(event, Resync):
+                self.resync()
+            else:
+                self.feed.tolerate(event.new or event.old, self._observe, event)
+        concerned, self._concerned = self._concerned, set()
+        # More orders follow in a large change. They wait for the broadcast, which these nodes would get anyway.
+        is_large = len(concerned) > WAVE_SESSIONS
+        self.broadcaster.request(concerned if is_large else ())
+        for node_id in () if is_large else concerned:
+            self._wake(node_id)
+
+    def resync(self) -> None:
+        """Catches up after lost events or a fault. Tasks that began to stop meanwhile get their full stop delay."""
+        self.feed.everything_changed()
+        self.broadcaster.request(self.sessions)
+        for session in self.sessions.values():
+            session.assignments.mark_everything()
+        for node_id in {*self.drains.debtors, *self.feed.audiences.of([EVERYONE])}:
+            self._forget_if_gone(node_id)
+
+    def _observe(self, event: Event) -> None:
+        old, new = event.old, event.new
+        if event.kind is Task:
+            self._task_changed(old if isinstance(old, Task) else None, new if isinstance(new, Task) else None)
+        elif event.kind is Service:
+            self.feed.service_changed(event.object_id)
+            if isinstance(new, Service) and isinstance(old, Service) and new.pending_delete > old.pending_delete:
+                tasks = () if takes_requests(new) else self.store.find(Task, service_id=new.id)
+                for draining in filter(_is_draining, tasks):
+                    self._note_drained(draining, at_once=True)
+        elif event.kind is Cluster:
+            self.feed.cluster_changed()
+        elif event.kind is Node:
+            if _as_peer(old) != _as_peer(new):
+                self.feed.node_changed(event.object_id)
+            self._forget_if_gone(event.object_id)
+            if (own := self.sessions.get(event.object_id)) is not None:
+                own.assignments.node_changed()
+                self._concerned.add(event.object_id)
+        else:
+            if isinstance(network := new or old, Network):
+                self.feed.network_changed(network)
+            node_ids = self.feed.audiences.of([key := (event.kind, event.object_id)])
+            for session in filter(None, map(self.sessions.get, node_ids)):
+                session.assignments.object_changed(key)
+            self._concerned |= node_ids
+
+    def _task_changed(self, old: Task | None, new: Task | None) -> None:
+        if (task := new or old) is None:
+            return
+        if (session := self.sessions.get(task.node_id)) is not None and concerns_agent(old, new):
+            session.assignments.task_changed(task.id)
+            self._concerned.add(task.node_id)
+            if task.restart_count and task.status.state == task_states.ASSIGNED:
+                self._wake(task.node_id)  # it replaces a failed task
+        if changes_endpoints(old, new):
+            self.feed.task_changed(task)
+        if _is_draining(new) and not _is_draining(old):
+            self._start_drain(task, had_traffic=old is not None and gets_traffic(old))
+
+    # ---- sending -------------------------------------------------------------------------------------
+
+    def _wake(self, node_id: str) -> None:
+        """Sends a node its assignments ahead of any broadcast, unless it is waiting in line for its first ones."""
+        if (session := self.sessions.get(node_id)) is not None:
+            if session.assignments.number:
+                session.mark_assignments()
+            session.wake.set()
+
+    async def _catch_up(self) -> None:
+        """Publishes everything that has been committed."""
+        while True:
+            if self._watch is not None and self._watch.queued:
+                self._observe_all(self._watch.drain(EVENTS_PER_TURN))
+            await self.feed.catch_up()
+            if self._watch is None or not self._watch.queued:
+                return
+            await asyncio.sleep(0)
+
+    async def _prepare_broadcast(self) -> set[str]:
+        await self._catch_up()
+        feed, node_ids = self.feed, self.feed.audiences.of(self.feed.news)
+        feed.news.clear()
+        self.drains.doubt([each for each in feed.moved_from if task_states.node_is_up(self.store.get(Node, each))])
+        node_ids, feed.moved_from = node_ids | feed.moved_from, set()
+        rounds: dict[Topic | None, list[str]] = {}
+        while self._to_drain:
+            task = self._to_drain.pop()
+            rounds.setdefault(feed.topic_of(task.service_id), []).append(task.id)
+        for topic, task_ids in rounds.items():
+            balancers = self.drains.start(task_ids, feed.audiences.of(topic.audience if topic else ()))
+            node_ids |= balancers
+            self._release(() if balancers else task_ids)
+        return node_ids
+
+    async def take_assignments(self, session: AgentSession) -> list[ManagerMessage]:
+        """Returns the parts of a session's next assignment set, if it has news."""
+        assignments = session.assignments
+        if assignments.needs_all_endpoints:
+            await self._catch_up()
+        session.assignments_dirty = False
+        if session.end_reason is not None:
+            return []
+        return assignments.take(confirm=self.drains.mark_sent(session.node_id, assignments.number + 1))
+
+    # ---- connection draining -------------------------------------------------------------------------
+
+    def _start_drain(self, task: Task, *, had_traffic: bool) -> None:
+        """Starts draining a stopping or unhealthy task. Its node waits until no other node sends it traffic."""
+        service = self.store.get(Service, task.service_id)
+        if service is None or (service.pending_delete and not takes_requests(service)):
+            self._note_drained(task, at_once=True)
+        elif not had_traffic:
+            self._note_drained(task)
+        # DNS clients cache addresses, so the full stop delay applies if there may be any.
+        elif service.spec.endpoint.mode != EndpointMode.ENDPOINT_MODE_DNSRR or not self.feed.topic_of(service.id):
+            self._to_drain.append(task)
+            self.broadcaster.request(is_urgent=True)
+
+    def confirmed(self, session: AgentSession, set_id: str) -> None:
+        """Records that a node has applied an assignment set to its network."""
+        if self.sessions.get(session.node_id) is session:
+            self._release(self.drains.confirmed(session.node_id, session.assignments.number_of(set_id)))
+
+    def _release(self, task_ids: Iterable[str]) -> None:
+        for task in filter(None, (self.store.get(Task, task_id) for task_id in task_ids)):
+            if _is_draining(task) and (session := self.sessions.get(task.node_id)) is not None:
+                session.note_drained(task.id, at_once=False)
+                session.wake.set()
+
+    def _note_drained(self, task: Task, *, at_once: bool = False) -> None:
+        if (session := self.sessions.get(task.node_id)) is not None:
+            session.note_drained(task.id, at_once=at_once)
+            self._concerned.add(task.node_id)
+
+    def _forget_if_gone(self, node_id: str) -> None:
+        """Stops waiting for a node's confirmations once it is both detached and down."""
+        if node_id not in self.sessions and not task_states.node_is_up(self.store.get(Node, node_id)):
+            self.feed.audiences.forget(node_id)
+            self._release(self.drains.node_gone(node_id))
+
+
+def _is_draining(task: Task | None) -> bool:
+    """Returns whether a running task should no longer receive traffic."""
+    return task is not None and task.status.state == task_states.RUNNING and not gets_traffic(task)
+
+
+def _as_peer(node: StoreObject | None) -> object:
+    """Returns what other nodes are told about a node and its tasks."""
+    if not isinstance(node, Node):
+        return None
+    description = node.description
+    return task_states.node_is_up(node), description.data_path_address, description.data_path_key, NodeFacts.of(node)

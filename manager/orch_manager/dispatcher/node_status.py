@@ -1,0 +1,71 @@
+"""Writes what the leader knows of a node from its session: its description, and whether it is ready or down."""
+
+from __future__ import annotations
+
+from orch_manager.dispatcher.data_paths import conflict_reason
+from orch_manager.dispatcher.descriptions import accepted_description
+from orch_manager.state.node_names import check_node_name, rename_notice
+from orch_manager.store.transaction import Transaction
+from orch_proto.objects_pb2 import (
+    NODE_STATE_DOWN,
+    Node,
+    NodeDescription,
+    NodeState,
+    NodeStopReason,
+)
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
+from orch_rpc.actions import node_action
+from orch_rpc.audit import record_refusal
+from orch_rpc.callers import Caller, CallerKind
+from orch_rpc.errors import Denial
+
+
+def write_ready(transaction: Transaction, node_id: str, description: NodeDescription, address: str) -> str:
+    """Stores a node's description. If its data-path address is taken, marks it down and returns the reason."""
+    description = accepted_description(node_id, description)
+    node = transaction.edit(Node, node_id)
+    before = node.SerializeToString(deterministic=True)
+    reason = conflict_reason(transaction, node_id, description.data_path_address, address or node.status.address)
+    if reason:
+        if reason != node.status.message:
+            _record_refusal(node, "connect {}", Denial.ADDRESS)
+        node.status.state = NodeState.NODE_STATE_DOWN
+        node.status.message = reason
+        if node.SerializeToString(deterministic=True) != before:
+            transaction.update(node)
+        return reason
+    reported = description.hostname
+    if node.description.hostname:
+        description.hostname = node.description.hostname
+    elif reported:
+        check_node_name(transaction, node_id, reported, f"cannot attach node {node_id}")
+    node.description.CopyFrom(description)
+    node.status.restored = False
+    if address:
+        node.status.address = address
+    if node.status.state != NodeState.NODE_STATE_READY:
+        node.status.state = NodeState.NODE_STATE_READY
+        node.status.since_unix_ms = transaction.now_unix_ms
+    notice = rename_notice(node, reported)
+    if notice and notice != node.status.message:
+        _record_refusal(node, "rename {}", Denial.HOST_NAME)
+    node.status.message = notice
+    if node.SerializeToString(deterministic=True) != before:
+        transaction.update(node)
+    return ""
+
+
+def write_down(transaction: Transaction, node_id: str, why: str, stop_reason: NodeStopReason.ValueType) -> None:
+    """Marks a node down. Without a `stop_reason`, it keeps the one that the node has reported."""
+    node = transaction.edit(Node, node_id)
+    node.status.state = NODE_STATE_DOWN
+    node.description.stop_reason = stop_reason or node.description.stop_reason
+    node.status.message = why
+    node.status.since_unix_ms = transaction.now_unix_ms
+    transaction.update(node)
+
+
+def _record_refusal(node: Node, text: str, denial: Denial) -> None:
+    kind = CallerKind.MANAGER if node.role == NODE_ROLE_MANAGER else CallerKind.WORKER
+    caller = Caller(kind, node.id, address=node.status.address)
+    record_refusal("Dispatcher/Attach", caller, node_action(text, node), denial)
