@@ -12,12 +12,13 @@ from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final
+from weakref import WeakValueDictionary
 
 #: A node that never confirms forgets older rounds, whose tasks have long stopped.
 _ROUNDS_KEPT: Final = 256
 
 
-@dataclass(slots=True)
+@dataclass
 class _Round:
     number: int
     task_ids: Collection[str]
@@ -41,6 +42,8 @@ class DrainTracker:
         self._debts: dict[str, _Debt] = {}
         #: The nodes that may send traffic to any task, until they confirm this round.
         self._doubted: dict[str, int] = {}
+        #: The round that releases each task. It lasts only while some node owes it.
+        self._round_of: WeakValueDictionary[str, _Round] = WeakValueDictionary()
 
     @property
     def debtors(self) -> Collection[str]:
@@ -61,9 +64,14 @@ class DrainTracker:
         self._add_round(task_ids, node_ids := followers | self._doubted.keys())
         return node_ids
 
+    def cancel(self, task_id: str) -> None:
+        """Keeps the confirmations of a task's earlier removal from releasing it, because it has had traffic since."""
+        self._round_of.pop(task_id, None)
+
     def _add_round(self, task_ids: Collection[str], node_ids: Collection[str]) -> None:
         self._number += 1
         added = _Round(self._number, task_ids, len(node_ids))
+        self._round_of.update(dict.fromkeys(task_ids, added))
         for node_id in node_ids:
             (self._debts.get(node_id) or self._debts.setdefault(node_id, _Debt())).rounds.append(added)
 
@@ -98,7 +106,7 @@ class DrainTracker:
         while debt.rounds and debt.rounds[0].number <= latest:
             (settled := debt.rounds.popleft()).waiting -= 1
             if not settled.waiting:
-                free += settled.task_ids
+                free += (task_id for task_id in settled.task_ids if self._round_of.get(task_id) is settled)
         if self._doubted.get(node_id, 0) <= latest:
             self._doubted.pop(node_id, None)
         if not debt.rounds:

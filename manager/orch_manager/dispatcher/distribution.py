@@ -200,6 +200,7 @@ class Distributor:
 
     def _start_drain(self, task: Task, *, had_traffic: bool) -> None:
         """Starts draining a stopping or unhealthy task. Its node waits until no other node sends it traffic."""
+        self.drains.cancel(task.id)
         service = self.store.get(Service, task.service_id)
         if service is None or (service.pending_delete and not takes_requests(service)):
             self._note_drained(task, at_once=True)

@@ -42,3 +42,15 @@ def test_a_doubted_node_holds_up_every_task() -> None:
     assert drains.confirmed("a", 1) == []
     assert drains.node_gone("b") == ["t"]
     assert drains.start(["u"], set()) == set()
+
+
+def test_only_the_latest_removal_of_a_task_counts() -> None:
+    """A task that was unhealthy, recovered and now stops is not released by the confirmation of its first removal."""
+    drains = DrainTracker()
+    drains.start(["t", "u"], {"slow"})
+    drains.mark_sent("slow", 1)
+    drains.start(["t"], {"slow"})
+    assert drains.confirmed("slow", 1) == ["u"]
+    drains.mark_sent("slow", 2)
+    drains.cancel("t")
+    assert drains.confirmed("slow", 2) == []
