@@ -349,7 +349,7 @@ def read_peer(value: object, where: str = "peer") -> Peer:
 
 
 def checksum(items: Iterable[object]) -> int:
-    """Returns a checksum of protocol values that does not depend on their order."""
+    """Returns a checksum of protocol values that does not depend on their order. It is 0 if there are none."""
     return zlib.crc32("".join(sorted(map(repr, items))).encode())
 
 

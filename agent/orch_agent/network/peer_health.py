@@ -20,10 +20,8 @@ PING_INTERVAL_S: Final = 1.0
 #: A node counts as unresponsive after this many consecutive failed rounds of several packets each.
 MAX_MISSES: Final = 2
 _TRIES: Final = 3
-#: Up to this many peers are all pinged in every round. No round pings more.
+#: This many peers have their turn in each round. At most as many of those that have missed replies are added.
 MAX_PEERS: Final = 256
-#: Of more peers, this many have their turn in each round. Those that have missed replies are added.
-PEERS_PER_TURN: Final = 32
 
 
 class PeerLiveness:
@@ -40,11 +38,8 @@ class PeerLiveness:
             self._waiting = list(current := set(peers()))
             self._has_replied &= current
             self._missed = Counter({address: count for address, count in self._missed.items() if address in current})
-            if len(current) <= MAX_PEERS:
-                self._waiting = []
-                return list(current)
-        turn, self._waiting[-PEERS_PER_TURN:] = self._waiting[-PEERS_PER_TURN:], []
-        return list(dict.fromkeys(turn + sorted(self._missed, key=self._missed.__getitem__)))[:MAX_PEERS]
+        turn, self._waiting = self._waiting[:MAX_PEERS], self._waiting[MAX_PEERS:]
+        return list(dict.fromkeys(turn + sorted(self._missed, key=self._missed.__getitem__)[:MAX_PEERS]))
 
     def record_round(self, targets: Collection[str], answered: Collection[str]) -> frozenset[str]:
         """Records a round of pings and returns the unresponsive peers."""

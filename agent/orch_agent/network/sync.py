@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 
 from orch_agent.assignments import AssignedObjects, AssignmentDelta
 from orch_agent.errors import LinkLost, LinkRefused
@@ -39,6 +40,8 @@ from orch_support import loggers
 #: The minimum interval between service updates. During a deploy, every task that becomes healthy changes its service.
 #: The first change after a quiet period is sent immediately.
 SEND_INTERVAL_S = 0.02
+#: The most peers that one request adds. Each may need several kernel entries, and DNS queries wait meanwhile.
+_PEERS_PER_REQUEST = 100
 _SETTLE_INTERVAL_S = 0.005
 _ATTACH_TIMEOUT_S = 15.0
 #: The interval between address checks for interfaces that have published ports.
@@ -121,9 +124,9 @@ class NetworkSync:
             if (network := self._desired_network(network_id)) is not None:
                 await self._send_about(network_id, protocol.OP_NETWORK_SET, network=protocol.to_json(network))
         present = await self._send(protocol.OP_DIGEST)
-        self._dirty_peers.clear()
-        peers = self._desired_peers(self._assigned_objects.peers)
-        if protocol.checksum(peers.items()) != present.get("peers"):
+        peers, has_peers = self._desired_peers(self._assigned_objects.peers), present.get("peers")
+        self._dirty_peers = set() if has_peers else set(peers)
+        if has_peers and protocol.checksum(peers.items()) != present["peers"]:
             await self._send_peers(peers)
         for network_id, versions in present.get("networks", {}).items():
             self._services.compare(network_id, versions)
@@ -158,15 +161,19 @@ class NetworkSync:
         return {each: peers[each].hex() for each in addresses if each in peers and is_peer_address(each, node)}
 
     async def _send_peers(self, keys: dict[str, str], **fields: object) -> None:
-        """Sends peers. Their keys must arrive before the routes that need them."""
         await self._send(protocol.OP_PEERS_SET, peers=[{"node": node, "key": keys[node]} for node in keys], **fields)
 
+    async def _send_some_peers(self) -> None:
+        keys = self._desired_peers(self._dirty_peers)
+        gone = [each for each in self._dirty_peers - keys.keys() if is_peer_address(each, self._local_node)]
+        self._dirty_peers = set(islice(keys, _PEERS_PER_REQUEST, None))
+        await self._send_peers(dict(islice(keys.items(), _PEERS_PER_REQUEST)), removed=gone)
+
     async def _send_services(self) -> None:
+        # Keys arrive before the routes that need them. Only if there are many do the rest follow, because a meshed
+        # service would add the entries of all of them in one request.
         if self._dirty_peers:
-            addresses, self._dirty_peers = self._dirty_peers, set()
-            keys = self._desired_peers(addresses)
-            gone = [each for each in addresses - keys.keys() if is_peer_address(each, self._local_node)]
-            await self._send_peers(keys, removed=gone)
+            await self._send_some_peers()
         for service_id in list(self._dirty_services):
             rows, assigned = self._dirty_services.pop(service_id, None), self._assigned_objects
             service = assigned.services.get(service_id)
@@ -180,6 +187,8 @@ class NetworkSync:
                 self._services.doubt(service_id)
                 raise
             await asyncio.sleep(0)  # there may have been no request
+        while self._dirty_peers:
+            await self._send_some_peers()
 
     async def _send_service(
         self, service_id: str, service: dispatcher.ServiceEndpoints | None, rows: Rows | None
@@ -304,7 +313,7 @@ class NetworkSync:
             network = self._desired_network(network_id)
             if network is not None:
                 requests.append(self._start(protocol.OP_NETWORK_SET, {"network": protocol.to_json(network)}))
-        self._mark_dirty(delta.services)
+        self._dirty_services.update(dict.fromkeys(delta.services))
         for service_id, rows in delta.endpoints.items():
             if (pending := self._dirty_services.setdefault(service_id, {})) is not None:
                 pending.update(rows)
@@ -334,6 +343,7 @@ class NetworkSync:
             self._start(protocol.OP_NETWORK_REMOVE, {"id": network_id})
             for network_id in {*delta.networks_removed, *(kept_for_ports - assigned.networks.keys())}
         )
+        self._wake.set()
         return requests
 
     async def run(self) -> None:

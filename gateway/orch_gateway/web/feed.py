@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import math
 import time
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
@@ -34,15 +33,8 @@ _RETRY_S: Final = 0.5
 _CPU_SHARE: Final = 0.06
 _SHORTEST_PAUSE_S: Final = 0.05
 _LONGEST_PAUSE_S: Final = 0.3
-_NODES_PER_ROUND: Final = 200
-_MOST_SLOWDOWN: Final = 5  # `SharedReads` forgets a result after a minute
 _GATEWAY_FAILED: Final = "the gateway has failed; see the node's log"
 _KINDS: Final = ("node", "stack", "service", "task")
-
-
-def slowdown(snapshot: Snapshot) -> int:
-    """Returns how many times less often a page asks all nodes than it would in a small cluster."""
-    return min(max(math.ceil(len(snapshot.nodes) / _NODES_PER_ROUND), 1), _MOST_SLOWDOWN)
 
 
 def encode(value: object) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any, Final
@@ -24,6 +25,13 @@ from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse, EventLevel
 from orch_proto.objects_pb2 import Node, ReleaseOutcome, Service, Stack, Task
 
 _FAILED: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
+_NODES_PER_ROUND: Final = 200
+_MOST_SLOWDOWN: Final = 5  # `SharedReads` forgets a result after a minute
+
+
+def slowdown(snapshot: Snapshot) -> int:
+    """Returns how many times less often a page asks all nodes than it would in a small cluster."""
+    return min(max(math.ceil(len(snapshot.nodes) / _NODES_PER_ROUND), 1), _MOST_SLOWDOWN)
 
 
 class RowTables:
@@ -73,7 +81,7 @@ class RowTables:
         values = {
             "now": new.now_unix_ms,
             "stale": failure,
-            "cluster": _cluster_row(new.info),
+            "cluster": _cluster_row(new.info) | {"slowdown": slowdown(new)},
             "problems": [asdict(problem) for problem in problems],
         }
         tables = {

@@ -12,7 +12,8 @@ from typing import Final
 from orch import InvalidArgument, NotFound, OrchError, Usage, UsageCurve
 from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route
-from orch_gateway.web.feed import Feed, encode, slowdown
+from orch_gateway.web.feed import Feed, encode
+from orch_gateway.web.rows import slowdown
 from orch_model.enums import enum_word
 from orch_model.services.task_counts import is_on_node
 from orch_proto import defaults

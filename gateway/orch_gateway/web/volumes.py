@@ -10,7 +10,7 @@ from typing import Final
 from orch import Client, Unavailable
 from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route, metered
-from orch_gateway.web.feed import slowdown
+from orch_gateway.web.rows import slowdown
 from orch_model.status.snapshot import Snapshot
 from orch_model.volumes.copies import copy_state
 from orch_proto import defaults

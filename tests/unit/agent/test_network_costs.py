@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections import Counter
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Any, cast
 
 import pytest
@@ -30,6 +31,8 @@ class NetworkProcess:
 
     def __init__(self) -> None:
         self.received_bytes = 0
+        #: The number of peers that the network reaches before each request.
+        self.reached: list[int] = []
         self._services: dict[str, protocol.Service] = {}
         self._peers: dict[str, str] = {}
         self._ports: dict[object, protocol.PublishedPort] = {}
@@ -37,6 +40,7 @@ class NetworkProcess:
 
     async def call(self, operation: str, fields: dict[str, Any]) -> dict[str, Any]:
         self.received_bytes += len(json.dumps(fields))
+        self.reached.append(len(self._peers) if self._services else 0)
         if operation == protocol.OP_SERVICE_PATCH:
             service = protocol.read_service(fields["service"])
             if fields["base"]:
@@ -126,3 +130,22 @@ def test_a_change_costs_the_same_in_a_larger_cluster(change: Callable[[AssignedO
 def test_unchanged_tasks_are_not_sent_again(change: Callable[[AssignedObjects], AssignmentDelta]) -> None:
     """That holds for the other tasks of a service, and for a COMPLETE set."""
     assert cost(cluster(4, 250), change)[0] <= cost(cluster(4, 10), change)[0] + 10
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+def test_many_peers_arrive_in_small_steps(*, is_complete: bool) -> None:
+    """No request makes a network reach all of them at once, because DNS queries wait during a request."""
+    assigned, process = cluster(2, 1), NetworkProcess()
+    assigned.peers = {f"198.19.{number // 250}.{1 + number % 250}": b"k" for number in range(1000)}
+    delta = AssignmentDelta(complete=is_complete, services={"s0"}, peers=set(assigned.peers))
+
+    async def scenario() -> None:
+        sync = NetworkSync(cast("PacketLink", process), LocalNode("local", "198.18.0.1"), list)
+        running = asyncio.create_task(sync.run())
+        await asyncio.gather(*sync.apply(assigned, delta, confirm="first"))
+        await sync.applied()
+        running.cancel()
+
+    asyncio.run(asyncio.wait_for(scenario(), 20))
+    assert process.reached[-1] == 1000
+    assert max(after - before for before, after in pairwise([0, *process.reached])) <= 100

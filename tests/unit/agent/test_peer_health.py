@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_agent.network.peer_health import MAX_MISSES, MAX_PEERS, PEERS_PER_TURN, PeerLiveness
+from orch_agent.network.peer_health import MAX_MISSES, MAX_PEERS, PeerLiveness
 
 BOTH = ("192.0.2.1", "192.0.2.2")
 
@@ -29,7 +29,7 @@ def test_node_that_never_replied_is_ignored() -> None:
         assert answers.record_round(BOTH, ()) == frozenset()
 
 
-@pytest.mark.parametrize(("count", "turns"), [(3, 1), (MAX_PEERS, 1), (2000, 2000 // PEERS_PER_TURN + 1)])
+@pytest.mark.parametrize(("count", "turns"), [(3, 1), (MAX_PEERS, 1), (MAX_PEERS + 1, 2), (1000, 4)])
 def test_any_peer_is_noticed_with_few_pings(count: int, turns: int) -> None:
     """A small cluster pings every peer in every round. In a large one, a missed reply is followed up at once."""
     peers, answers, sizes = {f"peer{number}" for number in range(count)}, PeerLiveness(), set[int]()
@@ -42,9 +42,9 @@ def test_any_peer_is_noticed_with_few_pings(count: int, turns: int) -> None:
         return silent
 
     assert not run(turns, set())
-    assert max(sizes) == (count if turns == 1 else PEERS_PER_TURN)
+    assert max(sizes) == min(count, MAX_PEERS)
     down = {min(peers), max(peers)}
     assert run(turns + MAX_MISSES - 1, down) == down
     assert not run(1, set())
     assert run(MAX_MISSES * turns + 1, peers) == peers
-    assert max(sizes) <= MAX_PEERS
+    assert max(sizes) <= 2 * MAX_PEERS

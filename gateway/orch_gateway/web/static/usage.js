@@ -2,12 +2,12 @@
 import { bytes, clock, cores, plural } from "./format.js";
 import { Choice, Empty, Failure, Loading } from "./parts.js";
 import { CallError, useStream } from "./socket.js";
-import { hasEnded, nodeName, nodes, services, shortName, sorted, stacks } from "./state.js";
+import { cluster, hasEnded, nodeName, nodes, services, shortName, sorted, stacks } from "./state.js";
 import { Timeline } from "./timeline.js";
 import { html, signal, useEffect, useMemo, useState } from "./vendor/preact.js";
 
-/** Figures arrive every 10 s, times `slowdown` in feed.py. After this long without any, they are no longer shown. */
-const expiryMs = () => 25_000 * Math.min(Math.ceil(nodes.peek().size / 200) || 1, 5);
+/** Figures arrive every 10 s, times the cluster's `slowdown`. After this long without any, they are no longer shown. */
+const expiryMs = () => 25_000 * (cluster.peek()?.slowdown ?? 1);
 const NOTHING = { nodes: {}, services: {}, tasks: {} };
 const PERIODS = [1, 6, 24].map((hours) => [hours, `${hours} h`]);
 const TITLES = { service: "Tasks and their usage", stack: "Usage of its services", node: "Usage" };
