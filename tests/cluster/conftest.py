@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,7 +12,7 @@ import pytest
 import leaks
 from cluster.playground_driver import Playground, unique_subnet
 from cluster.route_lab import Lab, route_lab
-from cluster.shared_playgrounds import build_test_image, running_playground
+from cluster.shared_playgrounds import build_talker_image, build_test_image, running_playground
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -64,16 +63,7 @@ def healthy_cluster(cluster: Playground) -> Iterator[Playground]:
 @pytest.fixture(scope="session")
 def talker(trio: Playground) -> str:
     """The name of an image on `trio` whose server replies with its host name and the client's address."""
-    compiler = shutil.which("cc")
-    if compiler is None:
-        pytest.skip("a C compiler is missing (Debian: gcc, libc6-dev)")
-    context = trio.folder / "talker"
-    context.mkdir()
-    source = Path(__file__).with_name("talker.c")
-    subprocess.run([compiler, "-O1", "-static", "-o", context / "talker", source], check=True)
-    (context / "Dockerfile").write_text('FROM test:1\nCOPY talker /bin/talker\nCMD ["talker"]\n')
-    trio.orch("image", "build", "--tag", "talker:1", str(context))
-    return "talker:1"
+    return build_talker_image(trio)
 
 
 @pytest.fixture(scope="module")

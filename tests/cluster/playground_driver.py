@@ -147,7 +147,8 @@ class Playground:
         env = {"ORCHD_ALLOW": self.allow, "ORCHD_GENERIC_RESOURCES": "gpu=a gpu=b licence=4"}
         env["ORCHD_DOCKER_TLS"] = "0.0.0.0"
         env["ETCD_QUOTA_BACKEND_BYTES"] = str(self.etcd_quota_bytes)
-        return self.orch("playground", verb, "--name", self.name, *args, ok=ok, env=env)
+        limit_s = COMMAND_TIMEOUT_S * max(1, len(self.nodes) / 5)
+        return self.orch("playground", verb, "--name", self.name, *args, ok=ok, env=env, limit_s=limit_s)
 
     def up(self, *options: str) -> None:
         size = ("--managers", str(self.managers), "--workers", str(self.workers))

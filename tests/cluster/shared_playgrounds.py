@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -60,6 +62,20 @@ def build_test_image(playground: Playground, busybox: Path) -> None:
         'ENV PATH=/bin\nCMD ["sleep", "infinity"]\n'
     )
     playground.orch("image", "build", "--tag", "test:1", str(context))
+
+
+def build_talker_image(playground: Playground) -> str:
+    """Builds `test:1` with the server of talker.c, and returns its name."""
+    compiler = shutil.which("cc")
+    if compiler is None:
+        pytest.skip("a C compiler is missing (Debian: gcc, libc6-dev)")
+    context = playground.folder / "talker"
+    context.mkdir()
+    source = Path(__file__).with_name("talker.c")
+    subprocess.run([compiler, "-O1", "-static", "-o", context / "talker", source], check=True)
+    (context / "Dockerfile").write_text('FROM test:1\nCOPY talker /bin/talker\nCMD ["talker"]\n')
+    playground.orch("image", "build", "--tag", "talker:1", str(context))
+    return "talker:1"
 
 
 @pytest.fixture

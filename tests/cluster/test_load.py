@@ -6,13 +6,18 @@ persistent connections and UDP.
 
 from __future__ import annotations
 
+import os
+import re
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
 from cluster.load import Load, Tally
-from cluster.playground_driver import Playground, wait_for
+from cluster.playground_driver import Playground, unique_subnet, wait_for
+from cluster.shared_playgrounds import build_talker_image, build_test_image, running_playground
 from orch_proto import objects_pb2, types_pb2
 
 PORT = 8090
@@ -54,7 +59,7 @@ class Loads:
 
     def __init__(self, web: Playground, nodes: tuple[int, ...] = (1, 2, 3)) -> None:
         (self.client,) = web.wait_running("load_client", 1)
-        (netns,) = web.node_layout(1).run_dir.glob(f"**/netns/task-{self.client.id}")
+        (netns,) = (path for node in web.nodes for path in node.run_dir.glob(f"**/netns/task-{self.client.id}"))
         (vip,) = web.services()["load_web"].endpoint.virtual_ips
         # Every other request opens a new connection.
         kinds = ("new", "kept", "new", "udp")
@@ -72,6 +77,16 @@ class Loads:
         for load in (self._outside, self._inside):
             load.end()
         return self._outside.tally(), self._inside.tally()
+
+
+def drains(web: Playground) -> Counter[str]:
+    """Counts the tasks that stopped after all nodes had confirmed, and those whose stop delay expired first.
+
+    Requests that are lost while none has expired point to a defect, not to a busy machine.
+    """
+    logs = "".join(node.log_file.read_text(errors="replace") for node in web.nodes)
+    found = re.findall(r"task\.stop_delay_ended.*confirmed\W+(\w+)", logs)
+    return Counter("confirmed" if value.lower() == "true" else "expired" for value in found)
 
 
 def update(order: str) -> Callable[[Playground], None]:
@@ -116,7 +131,11 @@ def test_no_request_is_lost(web: Playground, change: Callable[[Playground], None
 
     One datagram in several hundred may be lost. Connections to the remaining tasks stay open.
     """
-    loads = Loads(web)
+    assert_nothing_lost(web, Loads(web), change, requests)
+
+
+def assert_nothing_lost(web: Playground, loads: Loads, change: Callable[[Playground], None], requests: int) -> None:
+    """Repeats a change until each generator has completed that many requests, and stops them."""
     survivors = {task.id for task in web.running("load_web")}
     try:
         wait_for(loads.completed, "the first requests", 60)
@@ -128,6 +147,7 @@ def test_no_request_is_lost(web: Playground, change: Callable[[Playground], None
         tallies = loads.stop()
     survivors &= {task.id for task in web.running("load_web")}
     assert [task.id for task in web.running("load_client")] == [loads.client.id], "the client itself was replaced"
+    print("from outside: {}\nfrom a task: {}\nstopped tasks so far: {}".format(*tallies, dict(drains(web))))
     for tally in tallies:
         datagrams = [failure for failure in tally.failures if " udp:" in failure]
         assert len(datagrams) == len(tally.failures), str(tally)
@@ -137,6 +157,32 @@ def test_no_request_is_lost(web: Playground, change: Callable[[Playground], None
         assert tally.ended.keys().isdisjoint(task_id[:12] for task_id in survivors), (
             "a persistent connection was broken"
         )
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_twenty_nodes_lose_no_request(tmp_path: Path, busybox: str) -> None:
+    """Rolling updates lose no request to any of twenty nodes. A node that is down does not hold up the draining."""
+    web = Playground(f"twenty-{os.getpid()}", unique_subnet(4), tmp_path, managers=3, workers=17)
+
+    def update_in_both_orders(web: Playground) -> None:
+        update("stop-first")(web)
+        update("start-first")(web)
+
+    with running_playground(web):
+        build_test_image(web, Path(busybox))
+        build_talker_image(web)
+        web.deploy("load", STACK % ("1", "stop-first"))
+        web.prioritize_containers()
+        assert_nothing_lost(web, Loads(web, tuple(range(1, 21))), update_in_both_orders, 3000)
+
+        web.power_off(20)
+        wait_for(lambda: web.info().nodes_by_state["down"], "the node to be down", 60)
+        web.wait_running("load_web", 3)
+        before = drains(web)
+        assert_nothing_lost(web, Loads(web, tuple(range(1, 20))), update_in_both_orders, 3000)
+        since = drains(web) - before
+        assert since["confirmed"] > since["expired"]
 
 
 @pytest.mark.long

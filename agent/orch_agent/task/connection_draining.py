@@ -34,6 +34,11 @@ class ConnectionDrain:
         self._drained = asyncio.Event()
         self._at_once = False
 
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the task is known to get no new connections."""
+        return self._drained.is_set()
+
     def mark_drained(self, *, at_once: bool) -> None:
         """Records that the task gets no new connections. With ``at_once``, existing ones need not finish."""
         self._at_once = self._at_once or at_once

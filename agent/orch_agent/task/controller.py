@@ -461,6 +461,7 @@ class TaskController:
             await asyncio.wait(waiting, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
             draining.cancel()
+        self._log.info("task.stop_delay_ended", confirmed=self.drain.is_confirmed)
         return await self._has_exited()
 
     async def _has_exited(self) -> bool:
