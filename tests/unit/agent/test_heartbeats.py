@@ -21,6 +21,35 @@ from orch_rpc.channels import unix_channel
 LONGEST_MS = defaults.HEARTBEAT_PERIOD_MAX_MS
 
 
+async def run_until_heard(tmp_path: Path, leader: Any) -> None:
+    server, applied = grpc.aio.server(), asyncio.Queue[str]()
+    add_DispatcherServicer_to_server(leader, server)
+    server.add_insecure_port(f"unix:{tmp_path}/s")
+    await server.start()
+    applied.put_nowait("first")
+    async with unix_channel(tmp_path / "s") as channel:
+        client = SessionClient(
+            node_id="n",
+            managers=ManagerQueue(["leader"]),
+            dial=lambda _: channel,
+            describe=NodeDescription,
+            reporter=Mock(next_batch=asyncio.Event().wait),
+            worker=Mock(running_task_ids=list),
+            calls=Mock(),
+            relay=Mock(),
+            handler=Mock(),
+            applied=applied.get,
+            version="test",
+        )
+        running = asyncio.create_task(client.run())
+        try:
+            await asyncio.wait_for(leader.heard.wait(), 30)
+        finally:
+            running.cancel()
+            await asyncio.gather(running, return_exceptions=True)
+            await server.stop(None)
+
+
 class ChangingLeader(DispatcherServicer):
     """Opens a session with one period, and then changes to another."""
 
@@ -46,33 +75,27 @@ class ChangingLeader(DispatcherServicer):
 )
 def test_the_heartbeat_after_a_change_meets_both_periods(tmp_path: Path, old_ms: int, new_ms: int) -> None:
     """The leader's deadline may come from either period, so waiting for the longer one would miss it."""
+    asyncio.run(run_until_heard(tmp_path, ChangingLeader(old_ms, new_ms)))
 
-    async def scenario() -> None:
-        leader, server, applied = ChangingLeader(old_ms, new_ms), grpc.aio.server(), asyncio.Queue[str]()
-        add_DispatcherServicer_to_server(leader, server)
-        server.add_insecure_port(f"unix:{tmp_path}/s")
-        await server.start()
-        applied.put_nowait("first")
-        async with unix_channel(tmp_path / "s") as channel:
-            client = SessionClient(
-                node_id="n",
-                managers=ManagerQueue(["leader"]),
-                dial=lambda _: channel,
-                describe=NodeDescription,
-                reporter=Mock(next_batch=asyncio.Event().wait),
-                worker=Mock(running_task_ids=list),
-                calls=Mock(),
-                relay=Mock(),
-                handler=Mock(),
-                applied=applied.get,
-                version="test",
-            )
-            running = asyncio.create_task(client.run())
-            try:
-                await asyncio.wait_for(leader.heard.wait(), 30)
-            finally:
-                running.cancel()
-                await asyncio.gather(running, return_exceptions=True)
-                await server.stop(None)
 
-    asyncio.run(scenario())
+class FrozenLeader(DispatcherServicer):
+    """Opens sessions, and then says nothing."""
+
+    def __init__(self) -> None:
+        self.detached_for_ms: list[int] = []
+        self.heard = asyncio.Event()
+
+    async def Attach(self, _requests: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802 - named by gRPC
+        self.detached_for_ms.append((await context.read()).open.detached_for_ms)
+        if len(self.detached_for_ms) == 2:
+            self.heard.set()
+        await context.write(ManagerMessage(opened={"heartbeat_period_ms": 100}))
+        await asyncio.Event().wait()
+
+
+def test_the_agent_leaves_a_leader_that_does_not_answer(tmp_path: Path) -> None:
+    """It tells the next one for how long it has been without a leader, which includes the silence."""
+    leader = FrozenLeader()
+    asyncio.run(run_until_heard(tmp_path, leader))
+    assert leader.detached_for_ms[0] == 0
+    assert leader.detached_for_ms[1] >= 250
