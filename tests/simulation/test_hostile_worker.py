@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 from functools import partial
 
 import pytest
 from google.protobuf import text_format
 
+from orch_agent.network.desired_state import LocalNode, is_peer_address
 from orch_manager.dispatcher import statuses
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_model.ids import ID_LENGTH
+from orch_network.protocol import read_peer
 from orch_proto.dispatcher_pb2 import Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.objects_pb2 import Node, NodeDescription, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
+from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, HEALTH_STATE_UNHEALTHY
 from orch_rpc.errors import FailedPrecondition
+from simulation import feed_rig
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import LoopClock, run
 
@@ -138,5 +143,101 @@ def test_replacement_needs_an_ascii_id() -> None:
         taken = await cluster.store.update(take, reason="statuses")
         await cluster.finish()
         assert taken.refused == [forged.task_id]
+
+    run(scenario())
+
+
+WEB = feed_rig.service("web", "front", is_published=True)
+FRONT = feed_rig.network("front")
+KEY = b"k" * 32
+
+
+@pytest.mark.parametrize(
+    ("address", "key"),
+    [
+        ("192.0.2.1", b"short"),
+        ("192.0.2.1", KEY),
+        ("192.0.2.1%\0", b""),
+        ("0.0.0.0", b""),
+        ("224.0.0.1", b""),
+    ],
+    ids=["bad key", "another's key", "null byte", "any address", "multicast"],
+)
+def test_a_worker_cannot_spoil_the_table_of_peers(address: str, key: bytes) -> None:
+    """The network process refuses a table with one bad entry, and WireGuard has one address for each key."""
+
+    async def scenario() -> None:
+        async with feed_rig.attached(3, FRONT, WEB) as rig:
+            for number, where, given in ((1, "192.0.2.2", KEY), (0, address, key)):
+                description = NodeDescription(data_path_address=where, data_path_key=given)
+                await rig.registry.describe(rig.node(number).session, description)
+            await rig.settle()
+            peers = rig.node(2).agent.assigned.peers
+            usable = {each: peers[each] for each in peers if is_peer_address(each, LocalNode("", "192.0.2.3"))}
+            assert all(read_peer({"node": each, "key": usable[each].hex()}) for each in usable)
+            assert usable.pop("192.0.2.2") == KEY
+            assert usable in ({}, {"192.0.2.1": b""})
+
+    run(scenario())
+
+
+def test_a_worker_cannot_confuse_its_task_with_its_node() -> None:
+    """It chooses both the ID of a replacement and its own address."""
+
+    async def scenario() -> None:
+        async with feed_rig.attached(2, FRONT, WEB) as rig:
+            worker, forged = rig.node(0), feed_rig.task(WEB, 1, feed_rig.node_id_of(0))
+            await rig.registry.describe(worker.session, NodeDescription(data_path_address=FRONT.id))
+            forged.id = worker.node_id
+            await rig.create(forged)
+            await rig.settle()
+            assert rig.node(1).agent.assigned.services[WEB.id].networks[0].endpoints
+            await rig.edit(Task, forged.id, lambda task: setattr(task.status, "state", task_states.FAILED))
+            await rig.settle()
+            assert not rig.node(1).agent.assigned.services[WEB.id].networks[0].endpoints
+
+    run(scenario())
+
+
+def test_a_removed_worker_cannot_keep_its_session_by_not_reading() -> None:
+    """It could go on reporting, and every drain would wait for it."""
+
+    async def scenario() -> None:
+        async with feed_rig.attached(1) as rig:
+            worker = rig.node(0)
+            worker.sender.cancel()  # type: ignore[union-attr]  # it is attached
+
+            async def read() -> None:
+                worker.is_reading.clear()
+                await asyncio.Event().wait()
+
+            vars(worker).update(read=read, locate=lambda: None)
+            serving = asyncio.create_task(worker.stream.run("cluster", "1"))
+            await asyncio.sleep(1)
+            await rig.store.update(lambda transaction: transaction.delete(Node, worker.node_id), reason="test")
+            await asyncio.sleep(10)
+            worker.sender = None
+            assert not serving.cancel()
+            serving.result()
+
+    run(scenario())
+
+
+def test_flapping_health_does_not_cut_the_pauses_between_broadcasts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without them, one worker could keep the leader broadcasting for half of its time."""
+
+    async def scenario() -> None:
+        task, urgent = feed_rig.task(WEB, 1, feed_rig.node_id_of(0)), list[bool]()
+        async with feed_rig.attached(2, FRONT, WEB, copy.deepcopy(task)) as rig:
+            broadcaster = rig.registry.distributor.broadcaster
+            monkeypatch.setattr(broadcaster, "request", lambda *_, is_urgent=0: urgent.append(is_urgent))
+            for state in (HEALTH_STATE_UNHEALTHY, HEALTH_STATE_HEALTHY) * 40:
+                task.status.health.state = state
+                await rig.edit(Task, task.id, lambda stored: stored.status.CopyFrom(task.status))
+                await asyncio.sleep(0.05)
+            assert 0 < (count := sum(urgent)) < 10
+            await rig.edit(Task, task.id, lambda stored: setattr(stored, "desired_state", task_states.SHUTDOWN))
+            await asyncio.sleep(0.05)
+            assert sum(urgent) == count + 1
 
     run(scenario())

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import ipaddress
+from typing import Final
+
+from orch_manager.store.schema import canonical_address
 from orch_proto import defaults
 from orch_proto.objects_pb2 import NodeDescription
 from orch_rpc.errors import FailedPrecondition
+
+_KEY_BYTES: Final = 32
 
 
 def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescription:
@@ -25,6 +31,12 @@ def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescrip
     # orchd has no engine labels, so a node that reports any must be trying to attract constrained services.
     if accepted.engine.labels:
         accepted.engine.labels.clear()
+    # These go into the table of peers, which the other nodes apply as a whole.
+    if len(accepted.data_path_key) != _KEY_BYTES:
+        accepted.ClearField("data_path_key")
+    parsed = ipaddress.ip_address(canonical_address(accepted.data_path_address) or "::1")
+    if not accepted.data_path_address.isprintable() or parsed.is_multicast or parsed.is_unspecified:
+        accepted.ClearField("data_path_address")
     accepted.problems[:] = [
         "".join(character if character.isprintable() else "?" for character in problem[:limit])
         for problem in reported.problems[: defaults.NODE_PROBLEMS]

@@ -33,6 +33,7 @@ from orch_proto.objects_pb2 import (
     Task,
 )
 from orch_proto.types_pb2 import EndpointMode
+from orch_rpc.rate_limit import RateLimit
 
 
 class Distributor:
@@ -55,6 +56,8 @@ class Distributor:
         self._concerned: set[str] = set()
         #: The tasks whose drain starts with the next broadcast.
         self._to_drain: list[Task] = []
+        #: How often the unhealthy tasks of one node may cut the pause between broadcasts short.
+        self._urgency = RateLimit(per_second=0.1, burst=5)
 
     async def run(self) -> None:
         """Distributes changes during one term, until cancelled."""
@@ -209,7 +212,13 @@ class Distributor:
         # DNS clients cache addresses, so the full stop delay applies if there may be any.
         elif service.spec.endpoint.mode != EndpointMode.ENDPOINT_MODE_DNSRR or not self.feed.topic_of(service.id):
             self._to_drain.append(task)
-            self.broadcaster.request(is_urgent=True)
+            self.broadcaster.request(is_urgent=not task_states.should_run(task) or self._may_hurry(task.node_id))
+
+    def _may_hurry(self, node_id: str) -> bool:
+        if self._urgency.delay_s(node_id, now_s := _loop_time_s()):
+            return False
+        self._urgency.charge(node_id, now_s)
+        return True
 
     def confirmed(self, session: AgentSession, set_id: str) -> None:
         """Records that a node has applied an assignment set to its network."""
@@ -232,6 +241,10 @@ class Distributor:
         if node_id not in self.sessions and not task_states.node_is_up(self.store.get(Node, node_id)):
             self.feed.audiences.forget(node_id)
             self._release(self.drains.node_gone(node_id))
+
+
+def _loop_time_s() -> float:
+    return asyncio.get_running_loop().time()
 
 
 def _is_draining(task: Task | None) -> bool:

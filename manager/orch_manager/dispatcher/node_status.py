@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_manager.dispatcher.data_paths import conflict_reason
+from orch_manager.dispatcher.data_paths import conflict_reason, drop_taken_key
 from orch_manager.dispatcher.descriptions import accepted_description
 from orch_manager.state.node_names import check_node_name, rename_notice
 from orch_manager.store.transaction import Transaction
@@ -39,6 +39,7 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
         description.hostname = node.description.hostname
     elif reported:
         check_node_name(transaction, node_id, reported, f"cannot attach node {node_id}")
+    key_notice = drop_taken_key(transaction, node_id, description)
     node.description.CopyFrom(description)
     node.status.restored = False
     if address:
@@ -46,9 +47,9 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
     if node.status.state != NodeState.NODE_STATE_READY:
         node.status.state = NodeState.NODE_STATE_READY
         node.status.since_unix_ms = transaction.now_unix_ms
-    notice = rename_notice(node, reported)
+    notice = key_notice or rename_notice(node, reported)
     if notice and notice != node.status.message:
-        _record_refusal(node, "rename {}", Denial.HOST_NAME)
+        _record_refusal(node, *(("connect {}", Denial.ADDRESS) if key_notice else ("rename {}", Denial.HOST_NAME)))
     node.status.message = notice
     if node.SerializeToString(deterministic=True) != before:
         transaction.update(node)

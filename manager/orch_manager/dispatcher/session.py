@@ -47,9 +47,10 @@ class AgentSession:
         self.unwritten: tuple[NodeDescription, str] | None = None
         self.end_reason: SessionEnd | None = None
         self._outbox: deque[ManagerMessage] = deque()
+        self.has_ended = asyncio.Event()
         self.is_closed = asyncio.Event()
         #: The drained tasks that the agent has yet to hear of, by `TrafficDrained.at_once`.
-        self._drained: dict[bool, list[str]] = {}
+        self._drained: dict[bool, dict[str, None]] = {}
         self._calls: dict[str, asyncio.Future[NodeCallResult]] = {}
 
     def send(self, message: ManagerMessage) -> None:
@@ -64,6 +65,7 @@ class AgentSession:
         """Closes the stream after sending the reason to the agent."""
         if self.end_reason is None:
             self.end_reason = SessionEnd(reason=reason, reconnect=reconnect)
+        self.has_ended.set()
         self.wake.set()
 
     def mark_assignments(self) -> None:
@@ -88,7 +90,7 @@ class AgentSession:
 
     def note_drained(self, task_id: str, *, at_once: bool) -> None:
         """Tells the agent that a task may stop, when the sender next wakes."""
-        self._drained.setdefault(at_once, []).append(task_id)
+        self._drained.setdefault(at_once, {})[task_id] = None
 
     def take_outbox(self) -> list[ManagerMessage]:
         """Removes and returns the queued messages."""

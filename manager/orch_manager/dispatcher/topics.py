@@ -65,8 +65,9 @@ class Topic:
         self.need_peers: set[str] = set()
         #: Each entry is an encoded `EndpointBatch`. Protobuf merges concatenated messages, so together they are one.
         self._entries: dict[Hashable, bytes] = {}
-        #: The handles of rows by task and network, and of nodes by ID and address.
+        #: The handles of rows by task and network, and of nodes by ID and address. A worker can make the two equal.
         self._handles: dict[tuple[str, str], int] = {}
+        self._node_handles: dict[tuple[str, str], int] = {}
         self._next_handle = count(1)
         self._rows_on: Counter[tuple[str, str]] = Counter()
         #: The changes for the next version: new entries, and the rest.
@@ -101,8 +102,8 @@ class Topic:
             return
         if new:
             self._rows_on[new.node] += 1
-            if new.node not in self._handles:
-                handle = self._handles[new.node] = next(self._next_handle)
+            if new.node not in self._node_handles:
+                handle = self._node_handles[new.node] = next(self._next_handle)
                 node_id, address = new.node
                 self._add(handle, EndpointBatch(nodes=[RowNode(handle=handle, id=node_id, address=address)]))
         if old:
@@ -120,7 +121,7 @@ class Topic:
             self._add(address, entry)
 
     def _row_entry(self, handle: int, row: Row) -> EndpointBatch:
-        entry, node = EndpointBatch(), self._handles[row.node]
+        entry, node = EndpointBatch(), self._node_handles[row.node]
         entry.rows.add(
             handle=handle, node=node, state=row.state, service_id=row.service_id, network_id=row.network_id
         ).endpoint.MergeFromString(row.endpoint)
@@ -133,7 +134,7 @@ class Topic:
     def _remove_row(self, row: Row) -> int:
         self._rows_on[row.node] -= 1
         if not self._rows_on[row.node]:
-            self._changes.removed.append(handle := self._handles.pop(row.node))
+            self._changes.removed.append(handle := self._node_handles.pop(row.node))
             del self._rows_on[row.node], self._entries[handle]
         del self._entries[handle := self._handles.pop((row.task_id, row.network_id))]
         return handle
