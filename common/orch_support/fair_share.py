@@ -15,14 +15,14 @@ class FairSlots:
     """
 
     def __init__(self, limit: int) -> None:
-        self._limit = limit
+        self.limit = limit
         self._held: Counter[str] = Counter()
 
     @contextmanager
     def hold(self, client: str, refusal: Exception) -> Iterator[None]:
         """Holds one slot, or raises `refusal` if the client may not have another."""
-        must_stay_free = self._limit // 4 + self._held[client] if client else 0
-        if self._limit - self._held.total() <= must_stay_free:
+        must_stay_free = self.limit // 4 + self._held[client] if client else 0
+        if self.limit - self._held.total() <= must_stay_free:
             raise refusal
         self._held[client] += 1
         try:

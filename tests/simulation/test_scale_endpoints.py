@@ -236,3 +236,21 @@ def test_tasks_that_stop_together_share_one_confirmation() -> None:
             ]
 
     run(scenario())
+
+
+def test_a_node_that_never_confirms_holds_up_the_drains_of_others_only_for_a_while() -> None:
+    """It goes on holding up those of the services that it follows."""
+
+    async def scenario() -> None:
+        async with cluster(4, 4) as rig:
+            await rig.new_term()
+            rig.node(3).is_reading.clear()
+            await asyncio.gather(*(node.attach() for node in rig.nodes.values()))
+            await stop(rig, DB, 1)
+            await asyncio.sleep(60)
+            stopped = await stop(rig, DB, 3)
+            await stop(rig, WEB, 2)
+            await rig.settle()
+            assert (rig.node(0).drained, rig.node(2).drained) == ([stopped], [])
+
+    run(scenario())

@@ -210,3 +210,24 @@ def test_leaving_out_slots_changes_no_decision(seed: int, monkeypatch: pytest.Mo
     assert len(results) > 10
     for narrowed, whole in results:
         assert narrowed == whole
+
+
+def test_a_retry_stops_at_the_first_tasks_of_a_service_that_still_find_no_node() -> None:
+    """A crash loop beside many pending tasks must not filter all nodes for each. New room is still used in full."""
+
+    async def filtered(replicas: int) -> int:
+        async with bare_loops(4) as loops:
+            await loops.deploy(stack(service("small", 1), service("large", replicas, memory_mib=30_000)))
+            await loops.settle()
+            placed = len(loops.serving("shop_large"))
+            with lines_run("orch_manager.control_loops.scheduler.filters") as lines:
+                await loops.fail(loops.serving("shop_small")[0])
+                await loops.settle()
+            await loops.create(node(4))
+            await loops.settle()
+            assert len(loops.serving("shop_large")) == placed * 5 // 4
+            pending = [task for task in loops.store.all(Task) if not task.node_id]
+            assert {task.status.message for task in pending} == {"no suitable node (insufficient memory on 5 nodes)"}
+            return lines.total()
+
+    assert run(filtered(170)) <= 1.3 * run(filtered(60))

@@ -201,3 +201,15 @@ def test_calls_to_all_nodes_start_a_few_at_a_time() -> None:
             assert loop.time() - started_s < defaults.NODE_CALL_TIMEOUT_MS / 1000 + 1
 
     run(scenario())
+
+
+def test_a_node_that_is_down_says_how_long_it_was_silent() -> None:
+    """The wait for its first heartbeat is longer than the configured grace."""
+
+    async def scenario() -> None:
+        async with leading(0) as registry:
+            await registry.store.update(lambda tx: tx.create(Node(id="late")), reason="test")
+            await asyncio.sleep(60)
+            assert (registry.store.get(Node, "late") or Node()).status.message == "no heartbeat for 30 s"
+
+    run(scenario())

@@ -8,14 +8,17 @@ node waits longer than the task's stop delay.
 
 from __future__ import annotations
 
+import time
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Final
 from weakref import WeakValueDictionary
 
 #: A node that never confirms forgets older rounds, whose tasks have long stopped.
 _ROUNDS_KEPT: Final = 256
+#: How long a node that has been told what it follows, but does not confirm it, holds up the drains of other services.
+_DOUBT_S: Final = 30.0
 
 
 @dataclass
@@ -37,11 +40,14 @@ class _Debt:
 class DrainTracker:
     """The draining tasks and the confirmations that they are waiting for."""
 
-    def __init__(self) -> None:
+    def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
+        self._now_s = now_s
         self._number = 0
         self._debts: dict[str, _Debt] = {}
         #: The nodes that may send traffic to any task, until they confirm this round.
         self._doubted: dict[str, int] = {}
+        #: When each of them was first asked to.
+        self._asked_s: dict[str, float] = {}
         #: The round that releases each task. It lasts only while some node owes it.
         self._round_of: WeakValueDictionary[str, _Round] = WeakValueDictionary()
 
@@ -57,10 +63,14 @@ class DrainTracker:
         followers of the old one still have its tasks.
         """
         self._add_round((), node_ids)
-        self._doubted.update(dict.fromkeys(node_ids, self._number))
+        for node_id in node_ids:
+            self._doubted[node_id] = self._number
+            self._asked_s.pop(node_id, None)
 
     def start(self, task_ids: Collection[str], followers: set[str]) -> set[str]:
         """Starts a round for tasks whose removal has been published. Returns the nodes that must confirm it."""
+        for node_id in [key for key, at_s in self._asked_s.items() if self._now_s() > at_s + _DOUBT_S]:
+            del self._doubted[node_id], self._asked_s[node_id]
         self._add_round(task_ids, node_ids := followers | self._doubted.keys())
         return node_ids
 
@@ -81,6 +91,8 @@ class DrainTracker:
         if debt is None or (debt.asked and debt.asked[-1][1] == debt.rounds[-1].number):
             return False
         debt.asked.append((number, debt.rounds[-1].number))
+        if node_id in self._doubted:
+            self._asked_s.setdefault(node_id, self._now_s())
         return True
 
     def confirmed(self, node_id: str, number: int) -> list[str]:
@@ -109,6 +121,7 @@ class DrainTracker:
                 free += (task_id for task_id in settled.task_ids if self._round_of.get(task_id) is settled)
         if self._doubted.get(node_id, 0) <= latest:
             self._doubted.pop(node_id, None)
+            self._asked_s.pop(node_id, None)
         if not debt.rounds:
             del self._debts[node_id]
         return free

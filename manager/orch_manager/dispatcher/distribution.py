@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from orch_manager.clock import Clock
 from orch_manager.dispatcher.assignments import concerns_agent
 from orch_manager.dispatcher.broadcast import WAVE_SESSIONS, Broadcaster
 from orch_manager.dispatcher.connection_draining import DrainTracker
@@ -41,15 +42,19 @@ class Distributor:
 
     Args:
         store: the cluster state.
+        clock: the time source.
         sessions: the attached sessions, by node ID.
         tolerate: runs the dispatcher's work on one object, and returns None if it fails.
     """
 
-    def __init__(self, store: Store, sessions: dict[str, AgentSession], tolerate: Callable[..., Any]) -> None:
+    def __init__(
+        self, store: Store, clock: Clock, sessions: dict[str, AgentSession], tolerate: Callable[..., Any]
+    ) -> None:
         self.store = store
+        self._clock = clock
         self.sessions = sessions
         self.feed = Feed(store, tolerate)
-        self.drains = DrainTracker()
+        self.drains = DrainTracker(clock.monotonic_s)
         self.broadcaster = Broadcaster(sessions)
         self._watch: Watch | None = None
         #: The nodes that the current batch of events has orders for.
@@ -70,7 +75,7 @@ class Distributor:
                     group.create_task(self._follow(watch), name="dispatcher-changes")
                     group.create_task(self.broadcaster.run(self._prepare_broadcast), name="dispatcher-broadcasts")
         finally:
-            self.feed, self.drains = Feed(self.store, self.feed.tolerate), DrainTracker()
+            self.feed, self.drains = Feed(self.store, self.feed.tolerate), DrainTracker(self._clock.monotonic_s)
             self._watch, self._to_drain = None, []
 
     def session_started(self, session: AgentSession) -> None:
@@ -215,7 +220,7 @@ class Distributor:
             self.broadcaster.request(is_urgent=not task_states.should_run(task) or self._may_hurry(task.node_id))
 
     def _may_hurry(self, node_id: str) -> bool:
-        if self._urgency.delay_s(node_id, now_s := _loop_time_s()):
+        if self._urgency.delay_s(node_id, now_s := self._clock.monotonic_s()):
             return False
         self._urgency.charge(node_id, now_s)
         return True
@@ -241,10 +246,6 @@ class Distributor:
         if node_id not in self.sessions and not task_states.node_is_up(self.store.get(Node, node_id)):
             self.feed.audiences.forget(node_id)
             self._release(self.drains.node_gone(node_id))
-
-
-def _loop_time_s() -> float:
-    return asyncio.get_running_loop().time()
 
 
 def _is_draining(task: Task | None) -> bool:

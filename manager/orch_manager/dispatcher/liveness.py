@@ -29,6 +29,7 @@ class Liveness:
         #: The longest period that an agent may be waiting for.
         self._longest_ms = 0
         self._due_s: dict[str, float] = {}
+        self._heard_s: dict[str, float] = {}
         #: The nodes that this leader has not heard yet, and until when it waits for them because others still arrive.
         self._unheard: set[str] = set()
         self._arriving_until_s = 0.0
@@ -72,10 +73,12 @@ class Liveness:
         if node_id in self._unheard:
             self._unheard.remove(node_id)
             self._arriving_until_s = now_s + self.grace_ms / 1000 if self.spread_s else 0.0
+        self._heard_s[node_id] = now_s
         self._set(node_id, now_s + self.grace_ms / 1000)
 
     def record_message(self, node_id: str, now_s: float) -> None:
         """Extends a deadline. It never shortens one, because the node may still keep an earlier, longer period."""
+        self._heard_s[node_id] = now_s
         self._set(node_id, max(self._due_s.get(node_id, now_s), now_s + self.grace_ms / 1000))
 
     def record_disconnect(self, node_id: str, now_s: float) -> None:
@@ -91,6 +94,7 @@ class Liveness:
         self._due_s.update(dict.fromkeys(new, now_s))  # they count towards the period
         due_s = now_s + self.period_ms * defaults.HEARTBEAT_GRACE_PERIODS_UNKNOWN / 1000 + 2 * self.spread_s
         for node_id in new:
+            self._heard_s[node_id] = now_s
             self._set(node_id, due_s)
 
     def try_again(self, node_id: str, now_s: float) -> None:
@@ -105,6 +109,10 @@ class Liveness:
         """Returns whether a node has a deadline, which means that it has not been reported overdue."""
         return node_id in self._due_s
 
+    def silence_s(self, node_id: str, now_s: float) -> int:
+        """Returns the whole seconds for which this leader has waited for a node."""
+        return int(now_s - self._heard_s.get(node_id, now_s) + 0.001)
+
     @property
     def awaited(self) -> Collection[str]:
         """The IDs of the nodes with a deadline."""
@@ -118,11 +126,13 @@ class Liveness:
     def clear(self) -> None:
         """Discards the deadlines of an earlier term."""
         self._due_s.clear()
+        self._heard_s.clear()
         self._unheard.clear()
 
     def forget(self, node_id: str) -> None:
         """Stops tracking a node."""
         self._due_s.pop(node_id, None)
+        self._heard_s.pop(node_id, None)
         self._unheard.discard(node_id)
 
     def overdue(self, now_s: float) -> list[str]:
@@ -140,6 +150,7 @@ class Liveness:
             self._due_s = {node_id: max(before_s, due_s) for node_id, before_s in self._due_s.items()}
         late = sorted(node_id for node_id, due_s in self._due_s.items() if due_s <= now_s)
         for node_id in late:
-            self.forget(node_id)
+            del self._due_s[node_id]
+            self._unheard.discard(node_id)
         self.check_at_s = min(self._due_s.values(), default=math.inf)
         return late

@@ -25,8 +25,9 @@ from orch_support.fair_share import FairSlots
 _log = loggers.get("relay")
 #: The frames buffered in each direction. A full queue applies backpressure.
 _QUEUE_FRAMES: Final = 16
-#: The limit on concurrent relays.
+#: The limit on concurrent relays. It grows with the cluster, because the logs of a service take one for each node.
 _MAX_RELAYS: Final = 500
+_RELAYS_PER_NODE: Final = 4
 _OPEN_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
 _Context = Any
 _Frame = TypeVar("_Frame")
@@ -46,7 +47,8 @@ class Relay:
         #: Whether the command is killed when the caller is gone, even if it was meant to outlive the caller.
         self.kills_command = False
         self._down: asyncio.Queue[RelayDown] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
-        self._up: asyncio.Queue[RelayOutput | None] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
+        # Logs come from many nodes at once, and their reader has a queue of its own.
+        self._up: asyncio.Queue[RelayOutput | None] = asyncio.Queue(1 if call.HasField("logs") else _QUEUE_FRAMES)
 
     async def send(self, message: RelayInput) -> None:
         """Sends a frame to the node, or drops it if the stream has closed."""
@@ -128,6 +130,7 @@ class RelayBroker:
         caller = current_call().caller
         call.client = caller.share
         refusal = ResourceExhausted(f"cannot reach node {node_id}", "too many streams are open", "close some")
+        self._slots.limit = _MAX_RELAYS + _RELAYS_PER_NODE * len(self._registry.sessions)
         with self._slots.hold(call.client, refusal):
             relay = Relay(self._registry.ids.new(), node_id, call, session.is_closed)
             self._relays[relay.relay_id] = relay

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
 from typing import Final
+from weakref import WeakValueDictionary
 
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.broker import RelayBroker
@@ -25,6 +28,8 @@ from orch_support import loggers
 _log = loggers.get("images")
 #: A pinned image: an ID, or a registry reference with a digest.
 _PINNED: Final = re.compile(r"(?:[^@\s]{1,300}@)?sha256:[0-9a-f]{64}")
+#: How many nodes receive one image at a time. Each transfer takes a process on the source, and buffers here.
+_TRANSFERS_PER_IMAGE: Final = 16
 
 
 class ImageDelivery:
@@ -42,6 +47,8 @@ class ImageDelivery:
         self._broker = broker
         self._calls = calls
         self._permits = permits
+        #: By image ID, and by image and node, so that no node can take all turns.
+        self._turns: WeakValueDictionary[tuple[str, ...], asyncio.Semaphore] = WeakValueDictionary()
 
     async def fetch(self, request: FetchImageRequest) -> AsyncIterator[FetchImagePart]:
         """Streams an image archive from the first node that can supply it.
@@ -54,6 +61,15 @@ class ImageDelivery:
         what = f"cannot fetch the image {request.reference[:255]}"
         current_call().require_node(request.node_id)
         self._check(what, request)
+        async with (
+            self._turns.setdefault((request.image_id, request.node_id), asyncio.Semaphore(1)),
+            self._turns.setdefault((request.image_id,), asyncio.Semaphore(_TRANSFERS_PER_IMAGE)),
+            aclosing(self._transfer(what, request)) as parts,
+        ):
+            async for part in parts:
+                yield part
+
+    async def _transfer(self, what: str, request: FetchImageRequest) -> AsyncGenerator[FetchImagePart]:
         reasons: list[OrchError] = []
         tagged_at_unix_ms = await self._tag_time(request)
         current = set(request.chains_here)

@@ -14,6 +14,7 @@ from orch_manager.store.transaction import PendingState, Transaction
 from orch_proto.dispatcher_pb2 import AssignmentChange, StatusBatch, TaskStatusUpdate
 from orch_proto.objects_pb2 import Config, Network, Node, NodeState, Secret, Service, Stack, Task
 from orch_proto.types_pb2 import PublishMode
+from simulation.costs import lines_run
 
 
 def world() -> State:
@@ -381,6 +382,12 @@ def test_invalid_replacements_are_rejected() -> None:
     rival = running("web", "front", "b")
     rival.id, rival.status.state = "rival", task_states.STARTING
     replaced.put(rival)
+    with lines_run() as lines:  # a task that is only now reported as ended has kept its address
+        taken(transaction_on(replaced), batch, "a")
+    assert not [name for name in lines if name.endswith(".all")]
+    old = running("web", "front", "a")
+    old.desired_state, old.status.state = task_states.SHUTDOWN, task_states.FAILED
+    replaced.put(old)
     assert "address was given" in refused(batch, replaced)
     transaction = transaction_on(world())
     outcome = taken(transaction, batch, "b")

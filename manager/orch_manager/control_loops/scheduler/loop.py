@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -9,7 +10,7 @@ from itertools import islice
 
 from orch_manager.control_loops.scheduler.filters import depends_only_on_nodes
 from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.control_loops.scheduler.placement import Placement, place
+from orch_manager.control_loops.scheduler.placement import Placement, PlacementResult, place
 from orch_manager.control_loops.scheduler.quotas import QuotaLedger
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, replay
@@ -27,6 +28,16 @@ def _ignore(_seconds: float, _filtered: Counter[str]) -> None:
     """Discards the measurements of a round."""
 
 
+def _likeness(placement: Placement) -> bytes:
+    """Returns a digest of what decides a task's node, and of why it has none."""
+    task = placement.task
+    facts = Task(service_id=task.service_id, spec_version=task.spec_version, node_id=task.node_id)
+    facts.spec.placement.CopyFrom(task.spec.placement)
+    facts.status.message, facts.status.unschedulable = placement.reason, not placement.awaits_stop
+    facts.refusals.extend(placement.refusals)
+    return hashlib.sha256(facts.SerializeToString(deterministic=True)).digest()
+
+
 class Scheduler:
     """The control loop that assigns tasks to nodes.
 
@@ -38,8 +49,9 @@ class Scheduler:
         self._on_round = on_round
         self._nodes = NodeSet()
         self._quotas = QuotaLedger()
-        self._pending: dict[str, None] = {}
-        self._unplaced: dict[str, None] = {}
+        #: Tasks with the same value are identical and have found no node for the same reasons.
+        self._pending: dict[str, bytes | None] = {}
+        self._unplaced: dict[str, bytes | None] = {}
         #: The unplaced tasks that may get a node when another task ends.
         self._crowded_out: dict[str, None] = {}
         self._now_ms = 0
@@ -83,6 +95,8 @@ class Scheduler:
         if task is not None and task.status.state == task_states.PENDING and task_states.should_run(task):
             if task_id not in self._unplaced:
                 self._pending[task_id] = None
+            elif isinstance(old, Task) and old.spec != task.spec:
+                self._unplaced[task_id] = None
             return
         self._pending.pop(task_id, None)
         self._unplaced.pop(task_id, None)
@@ -118,6 +132,7 @@ class Scheduler:
         """Places as many queued tasks as fit into the transaction."""
         self._now_ms = transaction.now_unix_ms
         chosen: list[Task] = []
+        before: dict[str, bytes | None] = {}
         added = added_bytes = 0
         for task_id in list(islice(self._pending, STAGED_OBJECTS)):
             is_touched = (Task, task_id) in transaction.staged
@@ -125,7 +140,7 @@ class Scheduler:
                 break
             if not is_touched and not transaction.has_room(added + 1):
                 continue
-            del self._pending[task_id]
+            before[task_id] = self._pending.pop(task_id)
             task = transaction.get(Task, task_id)
             if task is not None:
                 chosen.append(task)
@@ -138,8 +153,25 @@ class Scheduler:
         outcome = place(admitted, self._nodes, transaction.now_unix_ms)
         for placement in [*outcome.placements, *over_quota]:
             attempt(placement.task, self._apply, transaction, placement)
+        self._skip_identical(outcome, before)
         self._on_round(time.perf_counter() - started, outcome.filtered)
         return None
+
+    def _skip_identical(self, outcome: PlacementResult, before: dict[str, bytes | None]) -> None:
+        """If a retry has changed nothing for a task, takes those that are like it out of the queue."""
+        hopeless: dict[bytes | None, bool] = {}
+        for placement in outcome.placements:
+            task = placement.task
+            if task.id in self._unplaced and not (
+                task.spec.container.mounts or task.service_id in outcome.handing_over
+            ):
+                likeness = self._unplaced[task.id] = _likeness(placement)
+                if likeness == before[task.id]:
+                    hopeless[likeness] = task.id in self._crowded_out
+        for task_id in [key for key, each in self._pending.items() if each in hopeless] if hopeless else ():
+            self._unplaced[task_id] = self._pending.pop(task_id)
+            if hopeless[self._unplaced[task_id]]:
+                self._crowded_out[task_id] = None
 
     def _apply(self, transaction: Transaction, placement: Placement) -> None:
         if placement.node_id:
