@@ -1,13 +1,14 @@
 """A node of `many_nodes.py`: it speaks the agent's protocol, but runs no containers."""
 
-# ruff: noqa: ANN001
 from __future__ import annotations
 
 import asyncio
 import math
 import time
+from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, field
 
 import grpc.aio
 
@@ -15,6 +16,7 @@ from orch_agent.assignments import Assignments
 from orch_agent.session.managers import ManagerQueue
 from orch_agent.session.timing import SessionTiming
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
+from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as wire
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -24,19 +26,42 @@ from orch_rpc.channels import SESSION_OPTIONS
 from orch_rpc.identity import Identity
 from orch_support.clock import now_unix_ms
 
-if TYPE_CHECKING:
-    from bench.many_nodes import Bench
-
-PREPARING, READY, RUNNING, SHUTDOWN, FAILED = 320, 384, 512, 640, 704
+PREPARING, RUNNING = types.TASK_STATE_PREPARING, types.TASK_STATE_RUNNING
+SHUTDOWN, FAILED = types.TASK_STATE_SHUTDOWN, types.TASK_STATE_FAILED
 #: Real nodes have processors of their own. These take turns to dial, so that their timeouts measure the manager.
 DIALLING = asyncio.Lock()
+
+
+@dataclass(slots=True)
+class HeldTask:
+    """What a node keeps of a task."""
+
+    service: str
+    slot: int
+    state: int
+    desired_state: int = 0
+
+
+@dataclass
+class Observations:
+    """What all nodes have seen. Times are in seconds of the monotonic clock."""
+
+    counts: Counter[str] = field(default_factory=Counter)
+    #: Why sessions have ended, other than on purpose.
+    broken: Counter[str] = field(default_factory=Counter)
+    #: The tasks whose RUNNING the manager has acknowledged.
+    running: dict[str, HeldTask] = field(default_factory=dict)
+    #: When the latest task of each service and slot reached a node.
+    arrived_s: dict[tuple[str, int], float] = field(default_factory=dict)
+    #: When a manager last sent anything but the answer to a heartbeat.
+    active_s: float = 0.0
 
 
 class Node:
     """One node's side of the protocol."""
 
-    def __init__(self, bench: Bench, number: int, identity: Identity) -> None:
-        self.bench, self.id, self.identity = bench, identity.name, identity
+    def __init__(self, seen: Observations, number: int, identity: Identity) -> None:
+        self.seen, self.id, self.identity = seen, identity.name, identity
         self.description = objects.NodeDescription(
             hostname=f"host-{number}",
             platform=types.Platform(os="linux", architecture="amd64"),
@@ -45,8 +70,7 @@ class Node:
             data_path_address=f"198.18.{number // 250}.{number % 250 + 1}",  # only a label: nothing is sent to it
         )
         self.witness: Assignments | None = None
-        #: For each task: its service name, slot, spec version, desired state and own state.
-        self.tasks: dict[str, list] = {}
+        self.tasks: dict[str, HeldTask] = {}
         self.queued: dict[str, int] = {}
         self.in_flight: dict[str, int] = {}
         self.ack_may_wait = False
@@ -56,8 +80,8 @@ class Node:
         self.timing, self.rescheduled = SessionTiming(), asyncio.Event()
         self.running: asyncio.Task[None] | None = None
 
-    def start(self) -> None:
-        self.managers = ManagerQueue(str(manager.address) for manager in (self.bench.manager, *self.bench.managers))
+    def start(self, managers: Sequence[str]) -> None:
+        self.managers, self.has_one_manager = ManagerQueue(managers), len(set(managers)) == 1
         self.running = asyncio.create_task(self.run())
 
     async def stop(self) -> None:
@@ -107,13 +131,13 @@ class Node:
             call.cancel()
             for worker in workers:
                 worker.cancel()
-        if why and not (self.is_cut_off and (workers or len(self.bench.managers) > 1)):
-            self.bench.broken[why] += 1
+        if why and not (self.is_cut_off and (workers or not self.has_one_manager)):
+            self.seen.broken[why] += 1
         return bool(workers)
 
-    async def session(self, call, workers: list) -> str:
+    async def session(self, call: grpc.aio.StreamStreamCall, workers: list[asyncio.Task[None]]) -> str:
         """Serves one session and returns why it ended."""
-        counts = self.bench.counts
+        counts = self.seen.counts
         opening = wire.SessionOpen(node_id=self.id, description=self.description, holds_assignments=self.holds)
         async with asyncio.timeout(self.timing.attach_wait_s(is_connected=False)):
             await call.write(wire.AgentMessage(open=opening))
@@ -141,7 +165,7 @@ class Node:
                 self.timing.update(ack.period_ms, ack.nodes, self.heard_s, is_answer=ack.sequence > 0)
                 self.rescheduled.set()
             else:
-                self.bench.active_s = self.heard_s
+                self.seen.active_s = self.heard_s
             if kind == "assignments":
                 if message.assignments.acknowledged_batch == self.batch:
                     self.acknowledged()
@@ -162,12 +186,12 @@ class Node:
             self.flush()
         return "closed"
 
-    async def send(self, call) -> None:
+    async def send(self, call: grpc.aio.StreamStreamCall) -> None:
         with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
             while True:
                 await call.write(await self.outgoing.get())
 
-    async def beat(self, call) -> None:
+    async def beat(self, call: grpc.aio.StreamStreamCall) -> None:
         while (now_s := time.monotonic()) < self.give_up_s:
             if now_s >= self.timing.heartbeat_due_s:
                 self.give_up_s = min(self.give_up_s, self.timing.heartbeat_sent(now_s))
@@ -187,12 +211,12 @@ class Node:
             task = change.assignment.task
             if change.action == wire.ASSIGNMENT_ACTION_REMOVE:
                 self.tasks.pop(task.id, None)
-                self.bench.running.pop(task.id, None)
+                self.seen.running.pop(task.id, None)
                 continue
             if task.id not in self.tasks:
-                self.tasks[task.id] = [task.service_name, task.slot, task.spec_version, 0, task.status.state]
-                self.bench.arrived[task.service_name, task.slot] = time.monotonic()
-            self.tasks[task.id][3] = task.desired_state
+                self.tasks[task.id] = HeldTask(task.service_name, task.slot, task.status.state)
+                self.seen.arrived_s[task.service_name, task.slot] = time.monotonic()
+            self.tasks[task.id].desired_state = task.desired_state
             self.advance(task.id)
         if not assignments.more:
             self.is_complete, self.holds = True, assignments.results_in
@@ -202,11 +226,11 @@ class Node:
     def advance(self, task_id: str) -> None:
         """Moves a task one step towards its desired state."""
         task = self.tasks.get(task_id)
-        if task is None or task[4] > RUNNING or task_id in self.queued or task_id in self.in_flight:
+        if task is None or task.state > RUNNING or task_id in self.queued or task_id in self.in_flight:
             return
-        desired, state = task[3:]
+        desired, state = task.desired_state, task.state
         if desired > RUNNING and state == RUNNING and task_id not in self.drained:
-            asyncio.get_running_loop().call_later(self.bench.stop_delay_s, self.stop_delay_over, task_id)
+            asyncio.get_running_loop().call_later(defaults.STOP_DELAY_MS / 1000, self.stop_delay_over, task_id)
             return
         after = SHUTDOWN if desired > RUNNING else PREPARING if state < PREPARING else desired
         if after > state:
@@ -214,13 +238,13 @@ class Node:
 
     def stop_delay_over(self, task_id: str) -> None:
         if task_id not in self.drained:
-            self.bench.counts["drains_timed_out"] += 1
+            self.seen.counts["drains_timed_out"] += 1
             self.drained.add(task_id)
             self.advance(task_id)
             self.flush()
 
     def report(self, task_id: str, state: int) -> None:
-        self.tasks[task_id][4] = self.queued[task_id] = state
+        self.tasks[task_id].state = self.queued[task_id] = state
 
     def flush(self) -> None:
         if not self.queued or (self.in_flight and not self.ack_may_wait):
@@ -238,7 +262,7 @@ class Node:
         done, self.in_flight = self.in_flight, {}
         for task_id, state in done.items():
             if state == RUNNING and task_id in self.tasks:
-                self.bench.running[task_id] = self.tasks[task_id]
+                self.seen.running[task_id] = self.tasks[task_id]
             else:
-                self.bench.running.pop(task_id, None)
+                self.seen.running.pop(task_id, None)
             self.advance(task_id)
