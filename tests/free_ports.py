@@ -20,7 +20,7 @@ def free_ports(number: int = 1) -> int:
         try:
             for port in ports:
                 with socket.socket() as probe:
-                    probe.bind(("127.0.0.1", port))
+                    probe.bind(("", port))  # some programs listen on all addresses
         except OSError:
             continue
         return ports[0]

@@ -190,15 +190,15 @@ def test_calls_to_all_nodes_start_a_few_at_a_time() -> None:
 
     async def scenario() -> None:
         async with leading(100) as registry:
-            calls, loop = NodeCallClient(registry), asyncio.get_running_loop()
-            started_s, nodes = loop.time(), calls.ready_nodes()
+            calls = NodeCallClient(registry)
+            nodes = calls.ready_nodes()
             asking = asyncio.gather(*(calls.call_all(nodes, NodeCall(image_list={})) for _ in range(2)))
             await asyncio.sleep(0.01)
             queued = (message for session in registry.sessions.values() for message in session.take_outbox())
             assert sum(message.HasField("call") for message in queued) == 16
-            for responses in await asking:
+            await asyncio.sleep(defaults.NODE_CALL_TIMEOUT_MS / 1000 + 1)
+            for responses in asking.result():
                 assert [response.node_id for response in responses] == [node.id for node in nodes]
-            assert loop.time() - started_s < defaults.NODE_CALL_TIMEOUT_MS / 1000 + 1
 
     run(scenario())
 

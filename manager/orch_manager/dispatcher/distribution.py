@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, Final
 
 from orch_manager.clock import Clock
 from orch_manager.dispatcher.assignments import concerns_agent
@@ -15,6 +15,7 @@ from orch_manager.dispatcher.feed import EVERYONE, Feed
 from orch_manager.dispatcher.routes import takes_requests
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.dispatcher.topics import Topic
+from orch_manager.dispatcher.turns import TurnQuota
 from orch_manager.state import task_states
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import StoreObject
@@ -36,6 +37,9 @@ from orch_proto.objects_pb2 import (
 from orch_proto.types_pb2 import EndpointMode
 from orch_rpc.rate_limit import RateLimit
 
+#: How many assignment sets with tasks are built in one turn of the event loop.
+_SETS_PER_TURN: Final = 8
+
 
 class Distributor:
     """Keeps the assignments of the attached nodes up to date.
@@ -56,6 +60,7 @@ class Distributor:
         self.feed = Feed(store, tolerate)
         self.drains = DrainTracker(clock.monotonic_s)
         self.broadcaster = Broadcaster(sessions)
+        self._building = TurnQuota(_SETS_PER_TURN)
         self._watch: Watch | None = None
         #: The nodes that the current batch of events has orders for.
         self._concerned: set[str] = set()
@@ -198,7 +203,8 @@ class Distributor:
         """Returns the parts of a session's next assignment set, if it has news."""
         assignments = session.assignments
         if assignments.needs_all_endpoints:
-            await self._catch_up()
+            async with self._building:
+                await self._catch_up()
         session.assignments_dirty = False
         if session.end_reason is not None:
             return []

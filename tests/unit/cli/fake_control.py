@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import io
 import socket
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, field
@@ -19,6 +20,7 @@ from orch_cli import main
 from orch_cli.dispatch import dispatch
 from orch_model.builds import session as build_session
 from orch_model.builds.session import BuildSession
+from orch_model.services.task_counts import count_tasks
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer, add_ControlServicer_to_server
 from orch_proto.node_pb2 import LogLine, LogLines, NodeCallResult, RelayOutput, RelayResult
@@ -165,9 +167,13 @@ class FakeControl(ControlServicer):
         raise NotFound(f"cannot find {word} {request.reference!r}", "no such name", "list them")
 
     async def List(self, request: Any, context: Any) -> Any:
-        return control.ListResponse(
-            objects=[wrap(request.kind, item) for item in self.objects.get(request.kind, {}).values()]
-        )
+        items = self.objects.get(request.kind, {})
+        if request.task_counts:
+            tasks = self.objects[OBJECT_KIND_TASK].values()
+            own = {key: [task for task in tasks if task.service_id == key] for key in items}
+            return control.ListResponse(task_counts={key: count_tasks(items[key], own[key], ()) for key in items})
+        objects = [wrap(request.kind, item) for item in items.values()]
+        return control.ListResponse(objects=objects, ids=items, revision=str(time.monotonic_ns()))
 
     async def Watch(self, request: Any, context: Any) -> AsyncIterator[Any]:
         queue: asyncio.Queue[control.WatchEvent] = asyncio.Queue()

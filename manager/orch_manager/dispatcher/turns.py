@@ -1,0 +1,18 @@
+"""Spreads work that many sessions start at the same moment over several turns of the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+
+
+class TurnQuota:
+    """Admits `limit` tasks at a time, in order. A place becomes free only in the turn after its task has left."""
+
+    def __init__(self, limit: int) -> None:
+        self._places = asyncio.Semaphore(limit)
+
+    async def __aenter__(self) -> None:
+        await self._places.acquire()
+
+    async def __aexit__(self, *_error: object) -> None:
+        asyncio.get_running_loop().call_soon(self._places.release)
