@@ -133,7 +133,8 @@ class NetworkSync:
             ids = [key for key in versions if network_id in _network_ids(self._assigned_objects.services.get(key))]
             if len(ids) < len(versions):
                 await self._send_about(network_id, protocol.OP_SERVICES_KEEP, network_id=network_id, ids=ids)
-        self._dirty_services = dict.fromkeys(self._services.ids() | self._assigned_objects.services.keys())
+        known = (*self._services.ids(), *self.routes.endpoints, *self._assigned_objects.services)
+        self._dirty_services = dict.fromkeys(known)
         await self._send_services()
         self._knows_routes = True
         await self._send(protocol.OP_TARGETS_KEEP, ids=self.routes.check_targets())

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 from itertools import pairwise
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 
@@ -19,7 +20,7 @@ from orch_network import protocol
 from orch_network.datapath.remotes import Remotes
 from orch_network.dns.zone import Zone
 from orch_proto import types_pb2 as types
-from orch_proto.dispatcher_pb2 import ServiceEndpoints, TaskEndpoint
+from orch_proto.dispatcher_pb2 import AssignedIngress, ServiceEndpoints, TaskEndpoint
 from orch_proto.objects_pb2 import Network
 from simulation.costs import assert_no_growth, lines_run
 
@@ -149,3 +150,26 @@ def test_many_peers_arrive_in_small_steps(*, is_complete: bool) -> None:
     asyncio.run(asyncio.wait_for(scenario(), 20))
     assert process.reached[-1] == 1000
     assert max(after - before for before, after in pairwise([0, *process.reached])) <= 100
+
+
+def test_a_service_that_is_removed_while_it_is_sent_leaves_no_routes() -> None:
+    """The node would otherwise keep its tasks as targets until the agent restarts."""
+    assigned, process = cluster(2, 1), NetworkProcess()
+    assigned.ingress = AssignedIngress()
+    assigned.services["s0"].routes.add(host="shop.test", port=80)
+    sync = NetworkSync(cast("PacketLink", process), LocalNode("local", "198.18.0.1"), list)
+
+    async def remove_during_patch(operation: str, fields: dict[str, Any]) -> dict[str, Any]:
+        if operation == protocol.OP_SERVICE_PATCH:
+            sync.apply(assigned, AssignmentDelta(services_removed={"s0": assigned.services.pop("s0")}), confirm="gone")
+        return await process.call(operation, fields)
+
+    async def scenario() -> None:
+        running = asyncio.create_task(sync.run())
+        await asyncio.gather(*sync.apply(assigned, reconnect(assigned)))
+        await sync.applied()
+        running.cancel()
+
+    with mock.patch.object(process, "call_now", remove_during_patch):
+        asyncio.run(asyncio.wait_for(scenario(), 20))
+    assert not sync.is_forwarding
