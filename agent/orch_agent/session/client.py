@@ -38,7 +38,7 @@ log = loggers.get("session")
 MAX_OUTGOING = 256
 MAX_REDIRECTS = 3  # Breaks the loop if two managers each consider the other the leader.
 CLOSE_TIMEOUT_S = 2.0
-TRAFFIC_WAIT_S = 0.2  # How long a heartbeat waits for the counters of routes. Late ones go with the next.
+TRAFFIC_WAIT_S = 0.2  # How long a heartbeat waits for the counters of routes. Late ones get an extra heartbeat.
 _Stream = grpc.aio.StreamStreamCall[dispatcher.AgentMessage, dispatcher.ManagerMessage]
 
 
@@ -106,7 +106,8 @@ class SessionClient:
         self._timing = SessionTiming(random_source)
         self._description_changed = asyncio.Event()
         self._heard_at_s = 0.0
-        self._period_received = asyncio.Event()
+        #: Set when the next heartbeat may be due at another time.
+        self._heartbeat_news = asyncio.Event()
         #: When the session ended, or when the leader was last heard if it fell silent. None before the first session.
         self._lost_at_s: float | None = None
         self._reconnect_requested = asyncio.Event()
@@ -305,7 +306,7 @@ class SessionClient:
                     case "heartbeat":
                         ack = message.heartbeat
                         self._timing.update(ack.period_ms, ack.nodes, self._heard_at_s, is_answer=ack.sequence > 0)
-                        self._period_received.set()
+                        self._heartbeat_news.set()
                         self._worker.leader_reports(cannot_write=ack.cannot_write)
                         self._handler.managers_changed(ack.managers)
                     case "call":
@@ -340,15 +341,17 @@ class SessionClient:
         async with asyncio.TaskGroup() as group:
             for sequence in itertools.count(1):
                 with suppress(TimeoutError):
-                    while True:
-                        self._period_received.clear()
+                    while not (counting and counting.done()):
+                        self._heartbeat_news.clear()
                         async with asyncio.timeout_at(self._timing.heartbeat_due_s):
-                            await self._period_received.wait()
+                            await self._heartbeat_news.wait()
                 counting, report = counting or group.create_task(self._count_traffic()), None
                 await asyncio.wait([counting], timeout=TRAFFIC_WAIT_S)
                 if counting.done():
                     report = counting.result()
                     counting = None
+                else:
+                    counting.add_done_callback(lambda _: self._heartbeat_news.set())
                 give_up_s = self._timing.heartbeat_sent(loop.time())
                 if silence.when() is None:
                     silence.reschedule(give_up_s)

@@ -13,7 +13,7 @@ import pytest
 from orch_agent.session.client import SessionClient
 from orch_agent.session.managers import ManagerQueue
 from orch_proto import defaults
-from orch_proto.dispatcher_pb2 import ManagerMessage
+from orch_proto.dispatcher_pb2 import ManagerMessage, TrafficReport
 from orch_proto.dispatcher_pb2_grpc import DispatcherServicer, add_DispatcherServicer_to_server
 from orch_proto.objects_pb2 import NodeDescription
 from orch_rpc.channels import unix_channel
@@ -21,7 +21,7 @@ from orch_rpc.channels import unix_channel
 LONGEST_MS = defaults.HEARTBEAT_PERIOD_MAX_MS
 
 
-async def run_until_heard(tmp_path: Path, leader: Any) -> None:
+async def run_until_heard(tmp_path: Path, leader: Any, traffic: Any = None) -> None:
     server, applied = grpc.aio.server(), asyncio.Queue[str]()
     add_DispatcherServicer_to_server(leader, server)
     server.add_insecure_port(f"unix:{tmp_path}/s")
@@ -40,6 +40,7 @@ async def run_until_heard(tmp_path: Path, leader: Any) -> None:
             handler=Mock(),
             applied=applied.get,
             version="test",
+            traffic=traffic,
         )
         running = asyncio.create_task(client.run())
         try:
@@ -99,3 +100,29 @@ def test_the_agent_leaves_a_leader_that_does_not_answer(tmp_path: Path) -> None:
     asyncio.run(run_until_heard(tmp_path, leader))
     assert leader.detached_for_ms[0] == 0
     assert leader.detached_for_ms[1] >= 250
+
+
+class CountingLeader(DispatcherServicer):
+    """Puts the second heartbeat off for long. It is also a proxy whose counters come after the first."""
+
+    def __init__(self) -> None:
+        self.heard, self._has_answered = asyncio.Event(), asyncio.Event()
+
+    async def report(self) -> TrafficReport:
+        await self._has_answered.wait()
+        return TrafficReport(period_ms=1)
+
+    async def Attach(self, _requests: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802 - named by gRPC
+        await context.read()
+        await context.write(ManagerMessage(opened={"heartbeat_period_ms": 100}))
+        while not (message := await context.read()).heartbeat.HasField("traffic"):
+            if message.HasField("heartbeat"):
+                await context.write(ManagerMessage(heartbeat={"sequence": 1, "period_ms": LONGEST_MS}))
+                self._has_answered.set()
+        self.heard.set()
+
+
+def test_late_counts_of_requests_do_not_wait_for_the_next_period(tmp_path: Path) -> None:
+    """The leader takes a report to cover the time until it arrives, and might scale a busy service to zero."""
+    leader = CountingLeader()
+    asyncio.run(run_until_heard(tmp_path, leader, Mock(report=leader.report, next_held=asyncio.Event().wait)))
