@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+from collections import Counter
 from functools import partial
 
 import pytest
@@ -12,7 +13,7 @@ from google.protobuf import text_format
 from orch_agent.network.desired_state import LocalNode, is_peer_address
 from orch_manager.dispatcher import statuses
 from orch_manager.state import task_states
-from orch_manager.store.transaction import Transaction
+from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.ids import ID_LENGTH
 from orch_network.protocol import read_peer
 from orch_proto.dispatcher_pb2 import Replacement, StatusBatch, TaskStatusUpdate
@@ -22,6 +23,7 @@ from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, HEALTH_STATE_UNHEALTHY
 from orch_rpc.errors import FailedPrecondition
 from simulation import feed_rig
 from simulation.cluster import SimulatedCluster, service, stack
+from simulation.costs import assert_no_growth, lines_run
 from simulation.virtual_time import LoopClock, run
 
 EARLIEST = -(2**63)
@@ -129,6 +131,31 @@ def test_an_evicted_worker_cannot_take_a_slot_back(eviction: str) -> None:
         assert taken.refused == [forged.task_id]
 
     run(scenario())
+
+
+def test_a_late_replacement_costs_no_look_at_other_tasks() -> None:
+    """A worker can send thousands. Its address must still be free."""
+
+    async def scenario(others: int) -> Counter[str]:
+        cluster = await running_cluster()
+        (old,) = cluster.store.all(Task)
+        await cluster.apply(stack(service("web", others, stack="other"), name="other"))
+        await cluster.converge()
+        await cluster.finish()
+        transaction = Transaction(PendingState(cluster.store), 0)
+        ended, rival = transaction.edit(Task, old.id), Task(id="rival", service_id=old.service_id, slot=old.slot)
+        ended.desired_state, ended.status.state = task_states.SHUTDOWN, task_states.FAILED
+        rival.desired_state, rival.spec_version = task_states.RUNNING, old.spec_version
+        transaction.update(ended)
+        transaction.create(rival)
+        late = Replacement(task_id="n" * ID_LENGTH, replaces=old.id)
+        with lines_run() as lines:
+            assert not statuses.adoption_problem(transaction, "node0", late, has_just_ended=False)
+        transaction.create(Task(id="heir", networks=old.networks))
+        assert "address" in statuses.adoption_problem(transaction, "node0", late, has_just_ended=False)
+        return lines
+
+    assert_no_growth(run(scenario(1)), run(scenario(20)))
 
 
 def test_replacement_needs_an_ascii_id() -> None:

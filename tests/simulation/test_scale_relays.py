@@ -8,14 +8,17 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 
 from orch_manager.clock import IdSource
 from orch_manager.relay import delivery
 from orch_manager.relay.broker import RelayBroker
+from orch_manager.relay.service import RelayService
+from orch_manager.store.store import Store
 from orch_proto.control_pb2 import NodeResponse
-from orch_proto.dispatcher_pb2 import FetchImageRequest
+from orch_proto.dispatcher_pb2 import FetchImageRequest, WantedImagesRequest
 from orch_proto.node_pb2 import RelayCall, RelayOutput
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL
@@ -38,6 +41,18 @@ def test_every_node_can_have_a_stream_open() -> None:
         async with AsyncExitStack() as relays:
             for node_id in [*sessions, "node0"]:
                 await relays.enter_async_context(broker.open(node_id, RelayCall()))
+
+    run(scenario())
+
+
+def test_the_images_in_use_are_found_beside_the_event_loop() -> None:
+    """That reads every task, and any worker may ask."""
+
+    async def scenario() -> None:
+        calling_as(LOCAL)
+        store = mock.create_autospec(Store, instance=True)
+        await RelayService(store, *[mock.Mock()] * 3).WantedImages(WantedImagesRequest(), None)
+        assert [call[0] for call in store.method_calls] == ["read_in_thread"]
 
     run(scenario())
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
@@ -105,8 +104,8 @@ class VolumeCalls:
                 pruned = [response for response in responses if response.result.HasField("volume_prune")]
                 await self._record_removals({each.node_id: [*each.result.volume_prune.deleted] for each in pruned})
                 # An interrupted prune may have deleted volumes without recording it.
-                is_pruned = partial(_would_prune, call.volume_prune)
-                await asyncio.gather(*(self._inventory.check(each.node_id, is_pruned=is_pruned) for each in pruned))
+                check = partial(self._inventory.check, is_pruned=partial(_would_prune, call.volume_prune))
+                await self._calls.paced([partial(check, each.node_id) for each in pruned])
 
     def _check_not_held(self, name: str, nodes: Sequence[Node]) -> None:
         for copy in held_copies(self._store):

@@ -60,7 +60,7 @@ class RelayService(RelayServicer):
     async def WantedImages(self, request: WantedImagesRequest, context: Any) -> WantedImagesResponse:
         """Returns which of a node's images the cluster still uses."""
         del context
-        return images_in_use(self._store, request)
+        return await self._store.read_in_thread(str(current_call().caller), lambda: images_in_use(self._store, request))
 
     async def BuildLogin(self, request: BuildLoginRequest, context: Any) -> RegistryLogin:
         """Returns registry credentials for a build."""
