@@ -16,8 +16,9 @@ from pathlib import Path
 
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
-from orch_proto.objects_pb2 import Config, Node
-from orch_proto.specs_pb2 import NODE_ROLE_WORKER, StackSpec
+from orch_proto.objects_pb2 import Cluster, Config, Node
+from orch_proto.specs_pb2 import NODE_ROLE_WORKER, ServiceSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from simulation import virtual_time
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.costs import assert_no_growth, lines_run
@@ -27,12 +28,19 @@ BENCHMARK = Path(__file__).parents[1] / "bench/many_nodes.py"
 WINDOW_S = 2.0
 
 
-def small_stack() -> StackSpec:
-    """Returns a stack with one task on a network of its own."""
-    return stack(service("web", 1, stack="small"), name="small")
+def site(name: str, stack_name: str = "shop") -> ServiceSpec:
+    """Returns a service with one task, a route and a volume."""
+    spec = service(name, 1, stack=stack_name)
+    spec.endpoint.routes.add(host=f"{name}.test", port=80)
+    spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=name, target="/data")
+    return spec
 
 
-def make_workers(transaction: Transaction) -> None:
+def assign_roles(transaction: Transaction) -> None:
+    """Leaves one manager, which is also the only ingress node."""
+    cluster = transaction.edit(Cluster, "cluster")
+    cluster.spec.ingress.constraints.append("node.id==node0")
+    transaction.update(cluster)
     for stored in transaction.all(Node):
         if (node := transaction.edit(Node, stored.id)).id != "node0":
             node.role = node.spec.desired_role = NODE_ROLE_WORKER
@@ -52,13 +60,13 @@ def create_config(transaction: Transaction) -> None:
 
 
 async def costs_of_changes(nodes: int) -> dict[str, Counter[str]]:
-    """Returns the manager's lines for each change, without heartbeats and beside unrelated services."""
+    """Returns the manager's lines for each change and its events, without heartbeats and beside unrelated services."""
     cluster = SimulatedCluster(1, nodes=nodes)
     await cluster.start()
-    await cluster.store.update(make_workers, reason="roles")
+    await cluster.store.update(assign_roles, reason="roles")
     await asyncio.sleep(1)  # all nodes attach, so that each gets two tasks
-    await cluster.apply(stack(*(service(f"other{number}", 1) for number in range(2 * nodes))))
-    await cluster.apply(small_stack())
+    await cluster.apply(stack(*(site(f"other{number}") for number in range(2 * nodes))))
+    await cluster.apply(stack(site("web", "small"), name="small"))
     await cluster.converge()
     cluster.stop_checking()
     cluster.manager.registry.liveness.set_period(3_600_000)
@@ -78,10 +86,12 @@ async def costs_of_changes(nodes: int) -> dict[str, Counter[str]]:
         "scaling down": lambda: cluster.scale("small_web", 1),
     }
     costs = {}
+    await cluster.manager.events._save()
     for name, change in changes.items():
         with lines_run("orch_manager") as costs[name]:
             await change()
             await asyncio.sleep(WINDOW_S)
+            await cluster.manager.events._save()
         assert not cluster.divergence_reason()
     await cluster.finish()
     return costs
