@@ -16,10 +16,16 @@ from orch_rpc.addresses import Address
 MANAGER_SERVER_NAME: Final = "manager.orch"
 #: The metadata of a call that a manager may serve from its own state, without a quorum.
 STALE_METADATA: Final = (("orch-stale", "1"),)
+#: What a stream may have in flight: 40 MiB a second with a round trip of 100 ms.
+_WINDOW_BYTES: Final = 4 << 20
 #: Options for both clients and servers. Keepalive detects a frozen peer, whose socket stays open.
 COMMON_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     ("grpc.keepalive_time_ms", defaults.RPC_TIMEOUT_MS),
     ("grpc.keepalive_timeout_ms", defaults.NODE_CALL_TIMEOUT_MS),
+    # A fixed flow-control window. To adapt it, gRPC would follow each heartbeat and its answer with a ping.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", _WINDOW_BYTES),
+    ("grpc.http2.max_frame_size", _WINDOW_BYTES),
 )
 #: Options for all clients.
 CLIENT_OPTIONS: Final[tuple[tuple[str, int | str], ...]] = (
