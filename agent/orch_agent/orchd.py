@@ -49,6 +49,7 @@ from orch_rpc.authorization import Authorization, ServerPolicy
 from orch_rpc.certificates import CertificateRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from orch_rpc.identity import IdentityStore
+from orch_rpc.wakeups import merge_wakeups
 from orch_support import loggers
 from orch_support.state_files import remove_file, write_file
 from orch_support.waiting import wait_for_event
@@ -103,6 +104,7 @@ class Orchd:
 
     async def run(self) -> None:
         """Runs until a signal or the API stops the daemon."""
+        merge_wakeups()
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)

@@ -54,6 +54,7 @@ from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as wire
 from orch_proto.datastore_pb2 import DatastoreSpec
+from orch_rpc.wakeups import merge_wakeups
 from simulation.many_nodes import cpu_s as cpu_of
 from unit.managers.manager_cluster import ManagerCluster
 
@@ -251,6 +252,7 @@ class Bench(ProtocolCluster):
         return await self.settled(lambda: not any(node.tasks for node in self.nodes))
 
     async def run(self, datastore: DatastoreSpec | None) -> Result:
+        merge_wakeups()
         await self.start_managers(datastore)
         gc.freeze()
         gc.set_threshold(100_000)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from contextlib import suppress
 from typing import Final
 
 from orch_manager.dispatcher.session import AgentSession
 from orch_proto import defaults
+from orch_support.waiting import wait_for_event
 
 #: The sessions that are woken in one turn of the event loop, and the most that build or write a message at a time.
 WAVE_SESSIONS: Final = 16
@@ -85,7 +85,7 @@ class Broadcaster:
                 await self._is_wanted.wait()
                 await asyncio.sleep(_LINGER_S * len(self._sessions))
                 if self._node_ids:
-                    await _wait(self._is_ripe, _LONGEST_PAUSE_S / 2)
+                    await wait_for_event(self._is_ripe, _LONGEST_PAUSE_S / 2)
                 self._orders = 0
                 self._is_wanted.clear()
                 self._is_urgent.clear()
@@ -98,14 +98,15 @@ class Broadcaster:
                 took_s = loop.time() - started_s
                 await asyncio.sleep(paused_s := min(took_s, _LONGEST_DRAIN_PAUSE_S))
                 pause_s = min(max(_PAUSE_FACTOR * took_s, _SHORTEST_PAUSE_S), _LONGEST_PAUSE_S)
-                await _wait(self._is_urgent, pause_s - paused_s)
+                await wait_for_event(self._is_urgent, pause_s - paused_s)
 
     async def _wake_queued(self) -> None:
         while True:
             await self._has_queue.wait()
             if len(self._sending) > _SENDING_SESSIONS - WAVE_SESSIONS:
                 self._has_room.clear()
-                if not await _wait(self._has_room, _STUCK_S):
+                await wait_for_event(self._has_room, _STUCK_S)
+                if not self._has_room.is_set():
                     self._sending.clear()
             for _ in range(min(WAVE_SESSIONS, len(self._queue))):
                 # One that is still marked from an earlier broadcast is stuck, and sends everything when it can.
@@ -116,10 +117,3 @@ class Broadcaster:
                 self._has_queue.clear()
                 self._is_through.set()
             await asyncio.sleep(0)
-
-
-async def _wait(event: asyncio.Event, timeout_s: float) -> bool:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
-    return event.is_set()
