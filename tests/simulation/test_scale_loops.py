@@ -10,13 +10,20 @@ from dataclasses import replace
 
 import pytest
 
-from orch_manager.control_loops.orchestrator import focus, handover, outcomes, rolling_update, slots
+from orch_manager.control_loops.orchestrator import focus, handover, jobs, loop, outcomes, rolling_update, slots
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
-from orch_manager.control_loops.orchestrator.loop import Orchestrator, _Nodes
+from orch_manager.control_loops.orchestrator.loop import Orchestrator, _global_nodes, _Nodes
+from orch_manager.state import task_states
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
+from orch_model.services.modes import is_global, is_job
 from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN, ServiceSpec, StackSpec
-from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, UPDATE_ORDER_START_FIRST, UPDATE_ORDER_STOP_FIRST
+from orch_proto.types_pb2 import (
+    DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY,
+    MOUNT_TYPE_VOLUME,
+    UPDATE_ORDER_START_FIRST,
+    UPDATE_ORDER_STOP_FIRST,
+)
 from simulation.bare_loops import BareLoops, bare_loops, node
 from simulation.cluster import service, stack
 from simulation.costs import assert_no_growth, lines_run
@@ -108,6 +115,70 @@ def test_a_large_service_costs_the_same_per_task() -> None:
         assert_no_growth(small, large, factor=factor)
 
 
+async def complete(loops: BareLoops, tasks: list[Task]) -> None:
+    await loops.edit(
+        Task, [task.id for task in tasks], lambda item: setattr(item.status, "state", task_states.COMPLETE)
+    )
+
+
+@pytest.mark.parametrize("shape", ["job", "global job", "canary", "paused", "dependency"])
+def test_the_end_of_a_task_costs_the_same_among_more_tasks(shape: str) -> None:
+    async def cost(size: int) -> Counter[str]:
+        spec, waiting = service("web", size), everywhere("waiting")
+        waiting.depends_on.add(service="shop_web", required=True, condition=DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY)
+        if shape == "job":
+            spec.mode.replicated_job.total_completions, spec.mode.replicated_job.max_concurrent = 2 * size, size
+        elif shape == "global job":
+            spec.mode.global_job.SetInParent()
+        async with bare_loops(size) as loops:
+            await loops.deploy(stack(spec, *[waiting] * (shape == "dependency")))
+            await loops.settle()
+            if shape in ("canary", "paused"):
+                spec.canary.replicas, spec.update.max_failure_ratio = 1, 0
+                spec.task.container.env.append("A=1")
+                await loops.deploy(stack(spec))
+                await loops.settle()
+            if shape == "paused":
+                await loops.fail(max(loops.serving("shop_web"), key=lambda task: task.spec_version))
+            for _ in range(2):  # the first finds the slots that have come to rest
+                task = min(loops.serving("shop_web"), key=lambda task: (task.spec_version, -task.slot))
+                with lines_run("orch_manager.control_loops.orchestrator") as lines:
+                    await (loops.fail(task) if shape in ("canary", "paused") else complete(loops, [task]))
+                    await loops.settle()
+        return lines
+
+    assert_no_growth(run(cost(12)), run(cost(36)), factor=1.15)
+
+
+@pytest.mark.parametrize(
+    "shape",
+    ["scale down", "removal", *(pytest.param(shape, marks=pytest.mark.long) for shape in ("placement", "global"))],
+)
+def test_a_change_to_many_slots_costs_the_same_per_slot(shape: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("orch_manager.store.transaction.STAGED_OBJECTS", 16)
+    monkeypatch.setattr(loop, "_LONGEST_REDECIDED", 0)
+
+    async def cost(size: int) -> Counter[str]:
+        spec = service("web", size)
+        async with bare_loops(size if shape == "global" else 2) as loops:
+            await loops.deploy(stack(spec))
+            await loops.settle()
+            spec.mode.replicated.replicas = 2 if shape == "scale down" else size
+            spec.task.placement.constraints.extend(["node.hostname != node0000"] * (shape == "placement"))
+            with lines_run("orch_manager.control_loops.orchestrator") as lines:
+                if shape == "removal":
+                    ids = [loops.store.all(Service)[0].id]
+                    await loops.edit(Service, ids, lambda item: setattr(item, "pending_delete", True))
+                else:
+                    await loops.deploy(stack(spec, *[everywhere("agent")] * (shape == "global")))
+                await loops.settle()
+            live = list(filter(task_states.should_run, loops.store.all(Task)))
+            assert len(live) == {"scale down": 2, "placement": size, "global": 2 * size, "removal": 0}[shape]
+        return lines
+
+    assert_no_growth(run(cost(32)), run(cost(128)), factor=4.6)
+
+
 def test_admission_reads_the_cluster_once_for_all_services() -> None:
     """A further service in a deploy costs the same, however many nodes and services there are."""
 
@@ -161,49 +232,78 @@ def compare_with_all_tasks(monkeypatch: pytest.MonkeyPatch) -> list[tuple[object
     original, results = Orchestrator._context, list[tuple[object, object]]()
 
     def decide(context: ServiceContext) -> tuple[object, ...]:
+        nodes = is_global(context.service) and len(_global_nodes(context)) + len(context.resting)
+        if is_job(context.service):
+            decisions = jobs.decide(context)
+            return sorted(map(repr, decisions.actions)), decisions.wake_ms, nodes, outcomes.decide(context, Decisions())
         first, (second, change) = slots.decide(context), rolling_update.decide(context)
         for decisions in (first, second):
             handover.delay_for_proxy(context, decisions)
         actions = sorted(map(repr, (*first.actions, *second.actions)))
-        return actions, first.wake_ms, change, outcomes.decide(context, Decisions())
+        return actions, first.wake_ms, change, nodes, outcomes.decide(context, Decisions())
 
     def checked(self: Orchestrator, transaction: Transaction, service_id: str) -> ServiceContext:
         context = original(self, transaction, service_id)
         if context.resting:
             tasks, nodes = transaction.find(Task, service_id=service_id), _Nodes(transaction)
-            whole = replace(context, tasks=tasks, nodes=nodes, resting=set(), resting_done=0)
+            whole = replace(context, tasks=tasks, nodes=nodes, resting=set(), resting_done=0, resting_active=0)
             results.append((decide(context), decide(whole)))
         return context
 
+    def dependency(self: Orchestrator, transaction: Transaction, name: str) -> object:
+        found = [kept(orchestrator, transaction, name) for orchestrator in (self, Orchestrator())]
+        groups = [(slots.failed, slots.ready, slots.available) for _, slots in filter(None, found)]
+        states = [(set(failed), *({*by[key]} for by in rest for key in range(4))) for failed, *rest in groups]
+        results.append((states[:1], states[1:]))
+        return found[0]
+
+    kept = Orchestrator._dependency
+    monkeypatch.setattr(Orchestrator, "_dependency", dependency)
     monkeypatch.setattr(Orchestrator, "_context", checked)
     return results
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
 def test_leaving_out_slots_changes_no_decision(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Updates, scaling, failures, drains and lost nodes overlap at random."""
+    """Updates, canaries, pauses, jobs, scaling, placements, failures, drains and lost nodes overlap at random."""
     rng, results = random.Random(seed), compare_with_all_tasks(monkeypatch)
     monkeypatch.setattr(focus, "_QUEUED_SHOWN", 2)
+    monkeypatch.setattr(loop, "_LONGEST_REDECIDED", 0)
+    monkeypatch.setattr("orch_manager.store.transaction.STAGED_OBJECTS", 20)
 
     async def scenario() -> None:
-        specs = [service("web", 9), everywhere("agent")]
+        specs = [service("web", 9), everywhere("agent"), service("job", 0), service("sweep", 0), service("last", 1)]
+        specs[2].mode.replicated_job.max_concurrent, specs[2].task.restart.max_attempts = 4, 2
+        specs[3].mode.global_job.SetInParent()
         async with bare_loops(7) as loops:
-            for turn in range(40 if seed else 15):
-                spec, node_id, roll = rng.choice(specs), f"node{rng.randrange(7):04}", rng.random()
+            for turn in range(60 if seed else 15):
+                spec, node_id, roll = rng.choice(specs[:2] * 2 + specs[2:4]), f"node{rng.randrange(7):04}", rng.random()
                 if roll < 0.3 or not turn:
                     spec.task.container.env[:] = [f"A={rng.randrange(3)}"]
                     spec.update.order = rng.choice((UPDATE_ORDER_START_FIRST, UPDATE_ORDER_STOP_FIRST))
                     spec.update.delay_ms, specs[0].mode.replicated.replicas = rng.choice((0, 50)), rng.randint(6, 12)
+                    specs[2].mode.replicated_job.total_completions = rng.randint(6, 12)
+                    if rng.random() < 0.4:
+                        spec.task.placement.constraints[:] = [f"node.hostname != {node_id}"]
+                    if spec in specs[:2]:
+                        spec.update.max_failure_ratio, spec.update.monitor_ms = rng.choice(((1, 100), (0, 3000)))
+                        spec.ClearField("canary")
+                        if rng.random() < 0.4:
+                            spec.canary.replicas = rng.randint(1, 2)
+                    specs[4].task.container.env[:] = [f"A={turn}"]
+                    del specs[4].depends_on[:]
+                    specs[4].depends_on.add(service=rng.choice(specs[:4]).annotations.name, required=True)
                     await loops.deploy(stack(*specs))
                 elif roll < 0.65 and (tasks := loops.serving(spec.annotations.name)):
-                    await loops.fail(rng.choice(tasks))
+                    await loops.fail(max(rng.choices(tasks, k=3), key=lambda task: task.spec_version))
                 elif roll < 0.7:
                     await loops.lose([node_id])
                 else:
                     fresh = node(int(node_id[4:]))
                     fresh.spec.availability = NODE_AVAILABILITY_DRAIN if roll < 0.8 else NODE_AVAILABILITY_ACTIVE
                     await loops.edit(Node, [node_id], lambda item, fresh=fresh: item.MergeFrom(fresh))  # type: ignore[misc]
-                await asyncio.sleep(rng.choice((0.01, 0.1, 2)))
+                await complete(loops, [*loops.serving("shop_job")[:1], *loops.serving("shop_sweep")[: turn % 2]])
+                await asyncio.sleep(rng.choice((0.01, 0.1, 2, 4)))
             await loops.settle()
 
     run(scenario())

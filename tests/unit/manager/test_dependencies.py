@@ -10,8 +10,9 @@ from orch_manager.control.stacks.specs import in_dependency_order
 from orch_manager.control.stacks.versions import with_new_spec
 from orch_manager.control_loops.orchestrator import rolling_update, slots
 from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext
-from orch_manager.control_loops.orchestrator.dependencies import restarts_with, start_waiting, waiting_reason
+from orch_manager.control_loops.orchestrator.dependencies import Readiness, restarts_with, start_waiting, waiting_reason
 from orch_manager.state import task_states
+from orch_model.services.modes import slot_of
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import Dependency, DependencyCondition, RestartCondition, UpdateState
@@ -40,10 +41,17 @@ def on(condition: DependencyCondition.ValueType, *, required: bool = True) -> De
     return Dependency(service="db", condition=condition, required=required)
 
 
+def found(dependency: Service, tasks: Iterable[Task]) -> tuple[Service, Readiness]:
+    readiness, tasks = Readiness(), list(tasks)
+    for slot in set(map(slot_of, tasks)):
+        readiness.record(dependency, slot, [item for item in tasks if slot_of(item) == slot])
+    return dependency, readiness
+
+
 def wait(dependency: Dependency, tasks: Iterable[Task], *, replicas: int = 1, waits_for: str = "") -> str:
     db = service("db", replicas)
     db.waits_for = waits_for
-    return waiting_reason(service("web", 1, dependency), lambda name: (db, tasks) if name == "db" else None)
+    return waiting_reason(service("web", 1, dependency), lambda name: found(db, tasks) if name == "db" else None)
 
 
 @pytest.mark.parametrize(
@@ -111,7 +119,7 @@ def test_rolled_back_dependency_blocks() -> None:
     db.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED
     for rolled_back_ms, reason in ((20, "waits for db, whose update was rolled back"), (5, "")):
         db.update_status.started_at_unix_ms = rolled_back_ms
-        assert waiting_reason(web, lambda _name: (db, [task(1, task_states.RUNNING)])) == reason
+        assert waiting_reason(web, lambda _name: found(db, [task(1, task_states.RUNNING)])) == reason
 
 
 def test_paused_dependency_is_not_called_failed() -> None:
@@ -119,7 +127,7 @@ def test_paused_dependency_is_not_called_failed() -> None:
     db, web = service("db"), service("web", 1, on(HEALTHY))
     start_waiting(web, 10)
     db.update_status.state, db.update_status.started_at_unix_ms = UpdateState.UPDATE_STATE_PAUSED, 10
-    assert waiting_reason(web, lambda _name: (db, [])) == "waits for db, whose update is paused"
+    assert waiting_reason(web, lambda _name: found(db, [])) == "waits for db, whose update is paused"
 
 
 def test_paused_node_does_not_block_dependents() -> None:
@@ -130,9 +138,9 @@ def test_paused_node_does_not_block_dependents() -> None:
     tasks = [task(0, task_states.RUNNING), task(0, task_states.RUNNING, version=1)]
     tasks[0].node_id, tasks[1].node_id = "a", "b"
     waiting = service("web", 1, on(STARTED))
-    assert waiting_reason(waiting, lambda _name: (agent, tasks)) == "waits for db to start (1 of 2)"
+    assert waiting_reason(waiting, lambda _name: found(agent, tasks)) == "waits for db to start (1 of 2)"
     agent.update_status.state = UpdateState.UPDATE_STATE_COMPLETED
-    assert waiting_reason(waiting, lambda _name: (agent, tasks)) == ""
+    assert waiting_reason(waiting, lambda _name: found(agent, tasks)) == ""
 
 
 def test_waiting_service_only_replaces_tasks() -> None:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from orch_manager.state import task_states
-from orch_model.services.modes import Slot
+from orch_model.services.modes import Slot, slot_of
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import TaskState
 
@@ -61,6 +61,11 @@ class SetPlacement:
 Action = Create | SetDesired | SetHandover | SetLimits | SetPlacement
 
 
+def slot_of_action(action: Action) -> Slot:
+    """Returns the slot that an action changes."""
+    return action.slot if isinstance(action, Create) else slot_of(action.task)
+
+
 @dataclass(slots=True)
 class Decisions:
     """The actions to apply now, and when to reconcile again if nothing changes."""
@@ -87,7 +92,9 @@ class ServiceContext:
     has_memory_quota: bool = False
     #: The slots that need no decision, and that `tasks` and a global service's `nodes` leave out (see `focus`).
     resting: set[Slot] = field(default_factory=set)
-    #: How many of them have a task of the current version that is known to work.
+    #: How many of them have a task of the current version that is known to work, or has completed a job.
     resting_done: int = 0
+    #: How many of them have an unfinished task of a job.
+    resting_active: int = 0
     #: How many empty slots to fill at most. The next round fills more.
     most_created: int = sys.maxsize

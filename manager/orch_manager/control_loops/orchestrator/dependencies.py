@@ -6,23 +6,49 @@ version are created. A dependency that fails later blocks nothing.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
 from orch_manager.state import task_states
 from orch_model.services.canary import PROMOTION_WAIT, has_canary, promotion_wait
-from orch_model.services.modes import Slot, desired_tasks, is_global, slot_of
+from orch_model.services.modes import Slot, desired_tasks, is_global
 from orch_model.services.releases import ROLLBACK_STATES
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import Dependency, DependencyCondition, UpdateState
-
-#: Looks up a service and its tasks by name. Returns None if it does not exist.
-ServiceLookup = Callable[[str], tuple[Service, Iterable[Task]] | None]
 
 _CONDITION_TEXT = {
     DependencyCondition.DEPENDENCY_CONDITION_HEALTHY: "to be healthy",
     DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY: "to complete",
 }
+
+
+class Readiness:
+    """The slots of a dependency that have met each condition, that meet it now, and that have a failed task."""
+
+    def __init__(self, slots: Iterable[Slot] = ()) -> None:
+        #: The slots to record again before the next check.
+        self.changed = set(slots)
+        self.ready: defaultdict[int, set[Slot]] = defaultdict(set)
+        self.available: defaultdict[int, set[Slot]] = defaultdict(set)
+        self.failed: set[Slot] = set()
+
+    def record(self, service: Service, slot: Slot, tasks: Iterable[Task]) -> None:
+        """Replaces what is known about a slot."""
+        for group in (self.changed, self.failed, *self.ready.values(), *self.available.values()):
+            group.discard(slot)
+        for task in (task for task in _current_run(service, tasks) if _is_current(task, service)):
+            if task_states.has_failed(task):
+                self.failed.add(slot)
+            for condition in DependencyCondition.values():
+                if _has_met_condition(task, condition):
+                    self.ready[condition].add(slot)
+                if _meets_condition(task, condition):
+                    self.available[condition].add(slot)
+
+
+#: Looks up a service and the state of its slots by name. Returns None if it does not exist.
+ServiceLookup = Callable[[str], tuple[Service, Readiness] | None]
 
 
 def waiting_reason(service: Service, find: ServiceLookup) -> str:
@@ -31,7 +57,7 @@ def waiting_reason(service: Service, find: ServiceLookup) -> str:
         found = find(dependency.service)
         if found is None:
             continue  # a removed dependency no longer blocks
-        other, condition = found[0], dependency.condition
+        (other, slots), condition = found, dependency.condition
         if other.update_status.state in (*PAUSED, *ROLLBACK_STATES) and _updated_since_deploy(other, service):
             if not dependency.required:
                 continue
@@ -43,13 +69,11 @@ def waiting_reason(service: Service, find: ServiceLookup) -> str:
             return promotion_wait(dependency.service)
         if dependency.required and other.waits_for.startswith(PROMOTION_WAIT):
             return other.waits_for
-        tasks = [task for task in _current_run(*found) if _is_current(task, other)]
-        desired = desired_tasks(other)
-        ready = {slot_of(task) for task in tasks if _has_met_condition(task, condition)}
-        is_available = not desired or any(_meets_condition(task, condition) for task in tasks)
+        desired, ready = desired_tasks(other), slots.ready[condition]
+        is_available = not desired or slots.available[condition]
         if desired is not None and len(ready) >= desired and is_available and not other.waits_for:
             continue
-        if not dependency.required and any(task_states.has_failed(task) for task in tasks):
+        if not dependency.required and slots.failed:
             continue
         progress = f" ({len(ready)} of {desired})" if desired is not None and desired > 1 else ""
         return f"waits for {dependency.service} {_CONDITION_TEXT.get(dependency.condition, 'to start')}{progress}"
@@ -62,18 +86,10 @@ def _updated_since_deploy(other: Service, service: Service) -> bool:
 
 
 def _current_run(service: Service, tasks: Iterable[Task]) -> list[Task]:
-    """Filters out tasks that finished before another version ran. A restored version must run again."""
+    """Filters out a slot's tasks that finished before another version ran. A restored version must run again."""
     current = list(tasks)
-    others: dict[Slot, int] = {}
-    for task in current:
-        if not _is_current(task, service):
-            slot = slot_of(task)
-            others[slot] = max(others.get(slot, 0), task.meta.created_at_unix_ms)
-    return [
-        task
-        for task in current
-        if not task_states.is_terminal(task) or task.meta.created_at_unix_ms >= others.get(slot_of(task), 0)
-    ]
+    other_ms = max((task.meta.created_at_unix_ms for task in current if not _is_current(task, service)), default=0)
+    return [task for task in current if not task_states.is_terminal(task) or task.meta.created_at_unix_ms >= other_ms]
 
 
 def _is_current(task: Task, service: Service) -> bool:

@@ -4,6 +4,9 @@ A slot is at rest if it has one live task, on a node where that can stay, and `s
 it. It is left out of the context until one of its tasks or its node changes. Slots at rest are either done, or queued:
 they wait for their turn in an update, or for their task to come up and last. The context keeps the first few queued
 slots, which provide the next batch and the timers, and one that is done, which shows that the service still serves.
+
+The same goes for a job, whose slots are queued while they run and done when they have ended for good, and for an
+update that is paused or held at its canaries, whose queued slots serve the previous version.
 """
 
 from __future__ import annotations
@@ -13,30 +16,32 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final
 
-from orch_manager.control_loops.orchestrator import outcomes, rolling_update
+from orch_manager.control_loops.orchestrator import outcomes, rolling_update, stable_version
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
 from orch_manager.control_loops.orchestrator.slots import desired_replicas, is_eligible
+from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
 from orch_manager.state import task_states
 from orch_model.services.canary import has_canary
+from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, is_global, is_job, is_standalone, slot_of
 from orch_proto.objects_pb2 import Service, Task
 
 #: The queued slots that the context has in addition to an update's next batch.
 _QUEUED_SHOWN: Final = 8
 #: The fields of a service that decide whether a slot is at rest.
-_BASIS: Final = ("spec", "spec_version", "update_status", "waits_for", "idle_since_unix_ms", "pending_delete")
+_BASIS: Final = ("spec", "spec_version", "update_status", "idle_since_unix_ms", "pending_delete")
 
 
 def can_focus(service: Service) -> bool:
     """Returns whether a service's slots are independent of each other."""
-    is_held = service.waits_for or has_canary(service) or service.update_status.state in rolling_update.PAUSED
-    return not (is_held or is_job(service) or is_standalone(service))
+    return not (service.waits_for or is_standalone(service))
 
 
 def keeps_focus(old: Service, new: Service) -> bool:
     """Returns whether the slots that were at rest before a change to their service still are."""
-    return all(getattr(old, name) == getattr(new, name) for name in _BASIS)
+    is_same = all(getattr(old, name) == getattr(new, name) for name in _BASIS)
+    return is_same and bool(old.waits_for) == bool(new.waits_for)
 
 
 class Focus:
@@ -46,8 +51,8 @@ class Focus:
         self._changed = set(slots)
         self._queued: set[Slot] = set()
         self._done: set[Slot] = set()
-        #: Those that are done and have a failure in their history, which the service's outcome depends on.
-        self._recovered: set[Slot] = set()
+        #: Those at rest with a failure in their history, which the service's outcome depends on.
+        self._troubled: set[Slot] = set()
 
     @property
     def changed_count(self) -> int:
@@ -56,7 +61,7 @@ class Focus:
 
     def touch(self, slot: Slot) -> None:
         """Notes that a task of a slot, or its node, has changed."""
-        for group in (self._queued, self._done, self._recovered):
+        for group in (self._queued, self._done, self._troubled):
             group.discard(slot)
         self._changed.add(slot)
 
@@ -65,27 +70,36 @@ class Focus:
         service, config = context.service, rolling_update.effective_config(context)
         is_rolling = service.update_status.state in rolling_update.ROLLING
         changed, self._changed = self._changed, set()
-        shown = {slot: tasks for slot in changed if self._sort(slot, tasks := tasks_of(slot), context)}
-        limit = len(shown) + _QUEUED_SHOWN
+        sort = self._sort_job if is_job(service) else self._sort
+        shown = {slot: tasks for slot in changed if sort(slot, tasks := tasks_of(slot), context)}
+        if is_job(service):
+            shown.update({slot: tasks_of(slot) for slot in islice(self._troubled, 1)})
+            narrowed = self._with(context, shown, done=len(self._done) - len(self._done.intersection(shown)))
+            return replace(narrowed, resting_active=len(self._queued) - len(self._queued.intersection(shown)))
+        limit = len(shown) + _QUEUED_SHOWN + (service.spec.canary.replicas if has_canary(service) else 0)
         limit += rolling_update.batch_size(config, outdated=len(self._queued), in_flight=0) if is_rolling else 0
         for slot in sorted(self._queued):
             tasks = tasks_of(slot)
-            if not is_rolling and outcomes.has_lasted(_live(tasks)[0], config, context.now_ms):
+            if not (is_rolling or _is_held(service)) and outcomes.has_lasted(_live(tasks)[0], config, context.now_ms):
                 self._queued.remove(slot)
                 self._done.add(slot)
                 continue
             shown[slot] = tasks
             if len(shown) == limit:
                 break
-        shown.update({slot: tasks_of(slot) for slot in islice(self._recovered or self._done, 1)})
-        tasks = [task for slot in sorted(shown) for task in shown[slot]]
-        resting = (self._queued | self._done).difference(shown)
-        if not self._is_enough(service, tasks, len(resting)):
-            return None
-        nodes = context.nodes
-        if is_global(service):
+        shown.update({slot: tasks_of(slot) for slot in islice(self._troubled or self._done, 1)})
+        narrowed = self._with(context, shown, done=max(0, len(self._done) - 1))
+        if has_canary(service):
+            narrowed = replace(narrowed, resting_done=len(narrowed.resting))
+        return narrowed if self._is_enough(service, narrowed.tasks, len(narrowed.resting)) else None
+
+    def _with(self, context: ServiceContext, shown: dict[Slot, Sequence[Task]], *, done: int) -> ServiceContext:
+        tasks, nodes = [task for slot in sorted(shown) for task in shown[slot]], context.nodes
+        resting = self._queued.union(self._done, self._troubled)
+        resting.difference_update(shown)
+        if is_global(context.service):
             nodes = {key: node for key in map(str, shown) if (node := context.nodes.get(key))}
-        return replace(context, tasks=tasks, nodes=nodes, resting=resting, resting_done=max(0, len(self._done) - 1))
+        return replace(context, tasks=tasks, nodes=nodes, resting=resting, resting_done=done)
 
     def _is_enough(self, service: Service, tasks: Sequence[Task], resting: int) -> bool:
         """Returns whether these tasks, and the number of other slots, lead to the same decisions as all tasks."""
@@ -93,11 +107,16 @@ class Focus:
         occupied = resting + len({task.slot for task in tasks if task.desired_state < task_states.REMOVE})
         if not is_global(service) and occupied > desired_replicas(service):
             return False  # scaling down compares all slots
-        if any(task.spec.placement != service.spec.task.placement for task in live):
-            return False  # so does a limit on the replicas per node
-        if state in rolling_update.ROLLING:
-            return bool(self._queued)  # otherwise the update may be complete
-        if any(task.spec_version != service.spec_version or task_states.limits_error(task) for task in live):
+        is_moving = any(task.spec.placement != service.spec.task.placement for task in live)
+        if is_moving and service.spec.task.placement.max_replicas_per_node:
+            return False  # so does a new limit on the replicas per node
+        if has_canary(service):  # additional canaries split the service in two
+            return stable_version.is_held(service) and len(self._queued) > max(1, service.spec.canary.replicas)
+        if state in rolling_update.UNFINISHED:
+            return bool(self._queued) or state in rolling_update.PAUSED  # otherwise the update may be complete
+        if is_moving or any(
+            task.spec_version != service.spec_version or task_states.limits_error(task) for task in live
+        ):
             return False
         return bool(self._done) or not (self._changed or state)  # it may matter whether any queued slot serves
 
@@ -109,27 +128,68 @@ class Focus:
         elif len(live) == 1 and _can_rest(live[0], context):
             group = self._group_of(live[0], tasks, context)
         else:
-            group = self._changed if tasks or is_node else set()
+            group = self._changed if is_node or (tasks and not _is_given_up(tasks, context.service)) else set()
         group.add(slot)
         return group is self._changed
 
+    def _sort_job(self, slot: Slot, tasks: Sequence[Task], context: ServiceContext) -> bool:
+        """Does the same for a job. A slot with nothing but stopped tasks of earlier runs is as good as empty."""
+        service, live = context.service, _live(tasks)
+        run, group = current_run(service, tasks).get(slot), self._changed
+        if isinstance(slot, int) and slot > service.spec.mode.replicated_job.total_completions:
+            group = self._changed if tasks else set()
+        elif run is None:
+            is_due = (node := context.nodes.get(str(slot))) and is_eligible(service, node)
+            group = self._changed if is_due or live or not all(map(task_states.is_stopped, tasks)) else set()
+        elif run.state is SlotState.ACTIVE:
+            group = self._queued if len(live) == 1 and _can_rest(run.task, context) else self._changed
+        elif run.state is not SlotState.RETRY and not live:
+            group = self._done if run.state is SlotState.COMPLETED else self._troubled
+        group.add(slot)
+        if run and run.task.restart_count > 1 and group is not self._changed:
+            self._troubled.add(slot)
+        return group is self._changed
+
     def _group_of(self, task: Task, history: Sequence[Task], context: ServiceContext) -> set[Slot]:
-        version, config = context.service.spec_version, rolling_update.effective_config(context)
+        service, config = context.service, rolling_update.effective_config(context)
+        version, is_placed = service.spec_version, task.spec.placement == service.spec.task.placement
         has_failed = any(task_states.has_failed(other) and other.spec_version == version for other in history)
-        if context.service.update_status.state in rolling_update.ROLLING:
-            if has_failed or not task_states.is_serving(task):
-                return self._changed
-            if task.spec_version != version:
+        is_over = context.now_ms >= rolling_update.up_since_ms(task) + config.delay_ms
+        if _is_held(service):
+            return self._held_group_of(task, service) if task_states.is_serving(task) and is_over else self._changed
+        if service.update_status.state in rolling_update.ROLLING:
+            is_sound = task_states.is_serving(task) and not has_failed
+            if is_sound and (task.spec_version != version or not (is_placed or _may_stay(task, context))):
                 return self._queued
-            is_over = context.now_ms >= rolling_update.up_since_ms(task) + config.delay_ms
-            return self._done if is_over else self._changed
-        if task.spec_version != version:
+            return self._done if is_sound and is_over and is_placed else self._changed
+        if task.spec_version != version or not is_placed:
             return self._changed
         if outcomes.has_lasted(task, config, context.now_ms):
             if has_failed:
-                self._recovered.add(slot_of(task))
+                self._troubled.add(slot_of(task))
             return self._done
         return self._changed if has_failed else self._queued
+
+    def _held_group_of(self, task: Task, service: Service) -> set[Slot]:
+        is_stable = task.spec_version == service.previous_spec_version != service.spec_version
+        if is_stable and task.spec.placement == service.previous_spec.task.placement:
+            return self._queued
+        return self._changed if has_canary(service) else self._done
+
+
+def _is_held(service: Service) -> bool:
+    return has_canary(service) or service.update_status.state in rolling_update.PAUSED
+
+
+def _may_stay(task: Task, context: ServiceContext) -> bool:
+    return meets_placement(Requirements.from_task(Task(spec=context.service.spec.task)), context.nodes[task.node_id])
+
+
+def _is_given_up(tasks: Sequence[Task], service: Service) -> bool:
+    """Returns whether scaling down has removed a slot that will not be filled again, and has no say in the outcome."""
+    ends = (task_states.COMPLETE, task_states.FAILED, task_states.REJECTED)
+    is_removed = all(task.desired_state == task_states.REMOVE and task.status.state not in ends for task in tasks)
+    return is_removed and tasks[0].slot > desired_replicas(service)
 
 
 def _live(tasks: Iterable[Task]) -> list[Task]:
@@ -137,9 +197,10 @@ def _live(tasks: Iterable[Task]) -> list[Task]:
 
 
 def _can_rest(task: Task, context: ServiceContext) -> bool:
+    placement = context.service.spec.task.placement
     return (
         task.status.state <= task_states.RUNNING == task.desired_state
         and not (task.handover_since_unix_ms or task_states.awaits_limits(task) or task_states.limits_error(task))
-        and task.spec.placement == context.service.spec.task.placement
+        and (not placement.max_replicas_per_node or task.spec.placement == placement)
         and not any(eviction_reason(task, context))
     )

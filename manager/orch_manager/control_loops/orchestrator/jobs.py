@@ -10,7 +10,8 @@ The rules are Swarm's (SwarmKit: manager/orchestrator/jobs):
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import filterfalse, islice
 
 from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired
@@ -50,13 +51,14 @@ def counted_nodes(context: ServiceContext) -> set[str]:
     return started.union(slots.eligible_nodes(context.service, context.nodes))
 
 
-def due_slots(context: ServiceContext, run: Mapping[Slot, JobSlot]) -> list[Slot]:
+def due_slots(context: ServiceContext, run: Mapping[Slot, JobSlot]) -> Iterator[Slot]:
     """Returns the slots that need a first attempt or a retry, in start order."""
     service = context.service
     desired: Sequence[Slot] = range(1, service.spec.mode.replicated_job.total_completions + 1)
     if is_global(service):
         desired = slots.eligible_nodes(service, context.nodes)
-    return [slot for slot in desired if slot not in run or run[slot].state is SlotState.RETRY]
+    shown = filterfalse(context.resting.__contains__, desired)
+    return (slot for slot in shown if slot not in run or run[slot].state is SlotState.RETRY)
 
 
 def decide(context: ServiceContext) -> Decisions:
@@ -75,7 +77,8 @@ def decide(context: ServiceContext) -> Decisions:
     slots.start_ready_tasks(by_slot, decisions, set())
     due = due_slots(context, run)
     if not is_global(service):
-        due = due[: max(0, concurrent_tasks(service.spec) - len(by_slot.live))]
+        room = concurrent_tasks(service.spec) - len(by_slot.live) - context.resting_active
+        due = islice(filterfalse(by_slot.live.__contains__, islice(due, max(0, room))), context.most_created)
     decisions.actions += [_next_attempt(slot, run.get(slot), by_slot) for slot in due if slot not in by_slot.live]
     return decisions
 

@@ -48,7 +48,7 @@ def _job_results(context: ServiceContext) -> tuple[int, bool]:
     """Returns the number of completions, and whether an attempt has failed for good or repeatedly."""
     run = current_run(context.service, context.tasks).values()
     has_failed = any(slot.state is SlotState.FAILED or slot.task.restart_count > 1 for slot in run)
-    return sum(slot.state is SlotState.COMPLETED for slot in run), has_failed
+    return sum(slot.state is SlotState.COMPLETED for slot in run) + context.resting_done, has_failed
 
 
 def _task_results(context: ServiceContext, decisions: Decisions) -> tuple[int, bool]:

@@ -66,7 +66,7 @@ class Slots:
         self.updated: set[Slot] | None = None
         if stable_version.is_held(context.service):
             usable = {*self.live, *range(1, self.desired_count + 1)} if self.nodes is None else self.nodes
-            tasks = {slot: self.all.get(slot, ()) for slot in usable}
+            tasks = {slot: self.all.get(slot, ()) for slot in filterfalse(context.resting.__contains__, usable)}
             self.updated = stable_version.updated_slots(context.service, tasks, self.desired_count)
 
     def is_stable(self, slot: Slot) -> bool:
