@@ -27,6 +27,8 @@ class RemovalLoop:
         self._dirty = False
         #: The IDs of the services that may be ready for deletion.
         self._services: dict[str, None] = {}
+        #: For each service that is being removed, the ID of one task that it had at the last look.
+        self._last_tasks: dict[str, str] = {}
         #: For each marked object that the last scan has kept, the ID of one service or task that still needs it.
         self._holders: set[str] = set()
         #: The IDs of removed nodes whose copies of volumes may still be on record.
@@ -62,7 +64,7 @@ class RemovalLoop:
         """Deletes the marked objects that are no longer in use."""
         for service_id in list(self._services):
             service = transaction.get(Service, service_id)
-            if service is not None and service.pending_delete and not transaction.find(Task, service_id=service_id):
+            if service is not None and service.pending_delete and not self._has_tasks(transaction, service_id):
                 if not _leave_copies(transaction, service) or not transaction.can_stage(Service, service_id):
                     return None
                 attempt(service, transaction.stage_delete, Service, service_id)
@@ -82,6 +84,12 @@ class RemovalLoop:
             else:
                 attempt(stack, self._remove_rest, transaction, stack)
         return None
+
+    def _has_tasks(self, transaction: Transaction, service_id: str) -> bool:
+        task = transaction.get(Task, self._last_tasks.pop(service_id, ""))
+        if task := task or next(reversed(transaction.find(Task, service_id=service_id)), None):
+            self._last_tasks[service_id] = task.id
+        return task is not None
 
     def _mark_services(self, transaction: Transaction, services: list[Service]) -> None:
         """Marks the services of a removed stack that did not fit into the transaction that began the removal."""
