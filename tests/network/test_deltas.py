@@ -111,9 +111,17 @@ async def agent(lab: Lab) -> AsyncIterator[tuple[NetworkSync, PacketLink]]:
     sync = NetworkSync(link, LocalNode(Lab.NODE_ADDRESS, Lab.NODE_ADDRESS), lambda: ["asker"])
     link.on_connected = sync.connected
 
+    placed: dict[str, str] = {}
+
     async def set_targets(service_ids: set[str]) -> None:
         for key in service_ids:
-            await sync.routes.set_route_targets(key, [(each.task_id, 80) for each in sync.routes.route_endpoints(key)])
+            await asyncio.sleep(0.01)  # changes merge meanwhile
+            tasks = {each.task_id: each.address for each in sync.routes.route_endpoints(key)}
+            # A real task keeps its address, so an ID that has come back with another one is a new task.
+            await sync.routes.set_route_targets(key, [(each, 80) for each in tasks if placed.get(each) == tasks[each]])
+            tasks = {each.task_id: each.address for each in sync.routes.route_endpoints(key)}
+            await sync.routes.set_route_targets(key, [(each, 80) for each in tasks])
+            placed.update(tasks)
 
     sync.on_flushed = set_targets
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:

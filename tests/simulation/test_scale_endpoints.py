@@ -7,11 +7,13 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import pytest
+
 from orch_manager.dispatcher import broadcast
 from orch_manager.state import task_states
 from orch_proto.dispatcher_pb2 import StatusBatch
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Cluster, Node, Secret, Service, Task
-from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, HEALTH_STATE_UNHEALTHY
+from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, HEALTH_STATE_UNHEALTHY, TaskState
 from simulation.costs import assert_no_growth, lines_run
 from simulation.feed_rig import Rig, attached, network, node_id_of, service, task
 from simulation.virtual_time import run
@@ -199,6 +201,25 @@ def test_a_new_leader_waits_for_every_node_once() -> None:
             second = await stop(rig, DB, 3)
             await rig.settle()
             assert rig.node(0).drained == [first, second]
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("desired_state", [task_states.SHUTDOWN, task_states.REMOVE])
+def test_removing_a_service_ends_its_drains(desired_state: TaskState.ValueType) -> None:
+    """Whether a task was being replaced or scaled away, it no longer waits for a node that does not confirm."""
+
+    async def scenario() -> None:
+        async with cluster(3, 4) as rig:
+            rig.node(1).is_reading.clear()
+            task_id = task(DB, 1, "").id
+            await rig.edit(Task, task_id, lambda stored: setattr(stored, "desired_state", desired_state))
+            await rig.settle()
+            assert rig.node(0).drained == []
+            await rig.edit(Service, DB.id, lambda stored: setattr(stored, "pending_delete", True))
+            await rig.edit(Task, task_id, lambda stored: setattr(stored, "desired_state", task_states.REMOVE))
+            await rig.settle()
+            assert rig.node(0).drained == [task_id]
 
     run(scenario())
 

@@ -131,9 +131,9 @@ class Distributor:
         elif event.kind is Service:
             self.feed.service_changed(event.object_id)
             if isinstance(new, Service) and isinstance(old, Service) and new.pending_delete > old.pending_delete:
-                tasks = () if takes_requests(new) else self.store.find(Task, service_id=new.id)
-                for draining in filter(_is_draining, tasks):
-                    self._note_drained(draining, at_once=True)
+                # Its other tasks are still to be marked for removal.
+                for task in self.store.find(Task, service_id=new.id, desired_state=task_states.REMOVE):
+                    self._end_drain_if_removed(task)
         elif event.kind is Cluster:
             self.feed.cluster_changed()
         elif event.kind is Node:
@@ -163,6 +163,8 @@ class Distributor:
             self.feed.task_changed(task)
         if _is_draining(new) and not _is_draining(old):
             self._start_drain(task, had_traffic=old is not None and gets_traffic(old))
+        elif new is not None and old is not None and old.desired_state < new.desired_state == task_states.REMOVE:
+            self._end_drain_if_removed(new)
 
     # ---- sending -------------------------------------------------------------------------------------
 
@@ -216,7 +218,7 @@ class Distributor:
         """Starts draining a stopping or unhealthy task. Its node waits until no other node sends it traffic."""
         self.drains.cancel(task.id)
         service = self.store.get(Service, task.service_id)
-        if service is None or (service.pending_delete and not takes_requests(service)):
+        if service is None or _is_removed(service):
             self._note_drained(task, at_once=True)
         elif not had_traffic:
             self._note_drained(task)
@@ -224,6 +226,10 @@ class Distributor:
         elif service.spec.endpoint.mode != EndpointMode.ENDPOINT_MODE_DNSRR or not self.feed.topic_of(service.id):
             self._to_drain.append(task)
             self.broadcaster.request(is_urgent=not task_states.should_run(task) or self._may_hurry(task.node_id))
+
+    def _end_drain_if_removed(self, task: Task) -> None:
+        if _is_draining(task) and (service := self.store.get(Service, task.service_id)) and _is_removed(service):
+            self._note_drained(task, at_once=True)
 
     def _may_hurry(self, node_id: str) -> bool:
         if self._urgency.delay_s(node_id, now_s := self._clock.monotonic_s()):
@@ -252,6 +258,11 @@ class Distributor:
         if node_id not in self.sessions and not task_states.node_is_up(self.store.get(Node, node_id)):
             self.feed.audiences.forget(node_id)
             self._release(self.drains.node_gone(node_id))
+
+
+def _is_removed(service: Service) -> bool:
+    """Returns whether a service is being removed, and has no routes whose requests could finish."""
+    return service.pending_delete and not takes_requests(service)
 
 
 def _is_draining(task: Task | None) -> bool:

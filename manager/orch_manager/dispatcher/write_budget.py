@@ -23,7 +23,7 @@ from orch_rpc.rate_limit import RateLimit
 _WRITE_BYTES: Final = 16 * 1024
 #: A description costs more: it wakes the scheduler, is logged, and can concern every other node.
 _DESCRIPTION_BYTES: Final = 16 * _WRITE_BYTES
-_REPORTS_PER_TURN: Final = 32
+_REPORTS_PER_TURN: Final = 16
 
 
 class WriteBudget:

@@ -26,7 +26,7 @@ class Resync:
 
 
 #: One entry can change thousands of objects. A watcher lets other tasks run after this many.
-EVENTS_PER_TURN = 200
+EVENTS_PER_TURN = 100
 
 
 class Watch(AsyncIterator[Event | Resync]):
