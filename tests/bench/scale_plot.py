@@ -17,7 +17,7 @@ PANELS = {
     "Deploy: CPU seconds": lambda run: run["phases"]["deploy"]["cpu_s"],
     "Deploy: MB sent to nodes": lambda run: run["phases"]["deploy"]["sent_bytes"] / 1e6,
     "Deploy: peak memory, MiB": lambda run: run["phases"]["deploy"]["peak_mib"],
-    "Deploy: longest stall, ms": lambda run: run["phases"]["deploy"]["stall_cpu_ms"],
+    "One failed task: replaced after, ms": lambda run: run["phases"]["fail"]["replaced_ms"],
     "One failed task: CPU seconds": lambda run: run["phases"]["fail"]["cpu_s"] / 5,
     "Idle: % of a core": lambda run: 100 * run["phases"]["idle"]["cpu_s"] / run["phases"]["idle"]["wall_s"],
 }
