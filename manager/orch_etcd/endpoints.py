@@ -75,12 +75,16 @@ def read_tls_files(spec: DatastoreSpec) -> TlsFiles:
     context.minimum_version = ssl.TLSVersion.TLSv1_3  # see orch_rpc
     expiry_unix_ms = 0
     if certificate:
+        reason = f"{spec.cert_file} and {spec.key_file} are not a certificate and its key"
+        mismatch = DatastoreError(reason, "use a matching pair in PEM format, without a passphrase")
         try:
             context.load_cert_chain(spec.cert_file, spec.key_file, password="")
             expiry_unix_ms = int(x509.load_pem_x509_certificate(certificate).not_valid_after_utc.timestamp() * 1000)
         except (OSError, ValueError):
-            reason = f"{spec.cert_file} and {spec.key_file} are not a certificate and its key"
-            raise DatastoreError(reason, "use a matching pair in PEM format, without a passphrase") from None
+            raise mismatch from None
+        # That check has read the files again, and a renewal may have replaced one in between.
+        if (certificate, key) != (_read(spec.cert_file, "client certificate"), _read(spec.key_file, "client key")):
+            raise mismatch
     return TlsFiles(ca, certificate, key, expiry_unix_ms, context)
 
 

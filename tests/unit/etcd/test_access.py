@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import shutil
+import ssl
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from orch_consensus.membership import Membership
 from orch_etcd import provisioning
 from orch_etcd.client import EtcdClient
 from orch_etcd.directory import write_key, write_spec
+from orch_etcd.endpoints import read_tls_files
 from orch_etcd.provisioning import check_spec, create_state, erase_state, new_access
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.etcd_pb2 import RangeResponse
@@ -161,6 +163,20 @@ async def test_certificate_files_are_replaced_while_running(cluster: EtcdCluster
     install(renewed)
     await propose(await cluster.leader(), b"repaired")
     assert await cluster.agree() == [b"between", b"renewed", b"repaired"]
+
+
+def test_files_that_change_while_they_are_read_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The new certificate was read with the old key, and the new key arrived before the pair was checked."""
+    authority, load = Authority(tmp_path / "ca"), ssl.SSLContext.load_cert_chain
+    old, new = authority.issue("old"), authority.issue("new")
+
+    def renew_and_load(context: ssl.SSLContext, certificate: str, key: str, password: str) -> None:
+        shutil.copy(new[1], key)
+        load(context, certificate, key, password)
+
+    monkeypatch.setattr(ssl.SSLContext, "load_cert_chain", renew_and_load)
+    with pytest.raises(DatastoreError, match="not a certificate and its key"):
+        read_tls_files(DatastoreSpec(cert_file=str(new[0]), key_file=str(old[1])))
 
 
 @pytest.fixture
