@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cluster.playground_driver import Playground, task_processes, wait_for
 
 STACK = """\
@@ -20,6 +22,7 @@ def stack(word: str = "one", constraint: str = '"node.labels.watched != no"') ->
     return STACK.format(word=word, constraint=constraint)
 
 
+@pytest.mark.long
 def test_a_global_service_runs_on_every_eligible_node(trio: Playground) -> None:
     """Draining or relabelling a node stops only its task, undoing that restores it, and updates reach every node."""
     first, second, third = (trio.node_layout(number).hostname for number in (1, 2, 3))
@@ -56,6 +59,7 @@ def test_a_global_service_runs_on_every_eligible_node(trio: Playground) -> None:
         trio.orch("stack", "rm", "all")
 
 
+@pytest.mark.long
 def test_a_service_keeps_its_mode(trio: Playground) -> None:
     """A global service can be neither scaled nor changed to replicated mode."""
     trio.deploy("mode", stack())

@@ -22,6 +22,7 @@ def registry(clean: Playground) -> Iterator[RealRegistry]:
         yield server
 
 
+@pytest.mark.long
 def test_a_deploy_pulls_and_pins_missing_images(clean: Playground, registry: RealRegistry, busybox: str) -> None:
     """The tag is resolved once and three tasks share one pull. Only `pull_policy: always` follows a moved tag."""
     push = lambda note: on_node(clean.node, lambda: registry.push("app", "1", busybox_image(busybox, note)))  # noqa: E731

@@ -58,6 +58,7 @@ def restart_with_default(playground: Playground, *, userns: bool) -> None:
     )
 
 
+@pytest.mark.long
 def test_root_is_unprivileged_on_the_node_and_everything_works(clean: Playground, tmp_path: Path) -> None:
     """Files keep their owners; hooks, checks, secrets, logs, low ports, sysctls, exec and cp work."""
     deploy(clean, tmp_path)

@@ -120,6 +120,7 @@ async def unlock_key(node: ManagerNode, action: UnlockKeyAction.ValueType) -> st
     return response.unlock_key
 
 
+@pytest.mark.long
 def test_locked_manager_needs_its_key(tmp_path: Path) -> None:
     """A locked manager exits with status 4 unless it gets the current unlock key."""
 
