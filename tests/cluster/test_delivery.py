@@ -39,6 +39,7 @@ def image_ids_by_node(separate_stores: Playground, name: str) -> dict[str, str]:
     return dict(line.split() for line in listed.splitlines())
 
 
+@pytest.mark.long
 def test_images_are_fetched_from_peers(separate_stores: Playground) -> None:
     """Three nodes run an image that was built on one of them, and no temporary files remain."""
     assert len(image_ids_by_node(separate_stores, "test:1")) == 1

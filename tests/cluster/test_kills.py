@@ -77,6 +77,7 @@ def assert_each_slot_runs_once(playground: Playground, generation: int) -> None:
 @pytest.mark.parametrize(
     "part", ["orchd", *(pytest.param(part, marks=pytest.mark.long) for part in ("manager", "supervisor", "network"))]
 )
+@pytest.mark.long
 def test_deploys_survive_a_component_kill(clean: Playground, part: str, rounds: int) -> None:
     """Deploys converge with one task per slot and no leaks, even if a component is killed midway."""
     rng = random.Random(part)

@@ -29,6 +29,7 @@ def states(playground: Playground) -> dict[str, objects_pb2.NodeStatus]:
 
 
 @pytest.mark.timeout(150)
+@pytest.mark.long
 def test_a_partition_moves_only_tasks_without_a_grace_period(healthy_cluster: Playground) -> None:
     """A service with a disconnect grace is unaffected. Another is rescheduled, and its stale task is stopped."""
     with healthy_cluster.heartbeats(2):

@@ -157,6 +157,7 @@ def page() -> str:
         return ""
 
 
+@pytest.mark.long
 def test_an_ordinary_user_runs_a_stack(user: User) -> None:
     """A user can build an image and deploy, reach, inspect, restart and remove a stack without root."""
     user.orch("deploy", "--name", "web", str(user.directory / "context" / "stack.yml"))
@@ -188,6 +189,7 @@ def test_killing_orchd_stops_all_tasks_until_it_restarts(user: User) -> None:
     wait_for(lambda: not page(), "the port of the removed stack to close")
 
 
+@pytest.mark.long
 def test_unsupported_operations_are_refused(user: User) -> None:
     """Joining a cluster and starting a second orchd each fail with a clear reason."""
     joined = user.run("orch", "cluster", "join", "--token", "none", "192.0.2.1")

@@ -69,6 +69,7 @@ async def outside_of_cluster() -> AsyncIterator[Outside]:
 
 
 @pytest.mark.parametrize("changes_leader", [pytest.param(False, marks=pytest.mark.long), True])
+@pytest.mark.long
 def test_a_power_cut_and_the_return_are_two_messages(*, changes_leader: bool) -> None:
     async def scenario() -> None:
         async with outside_of_cluster() as outside:

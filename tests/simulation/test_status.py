@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import Callable
 
+import pytest
+
 from orch_model.status.problems import ClusterProblem, Severity, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
@@ -166,6 +168,7 @@ def test_an_automatic_rollback_needs_attention_until_the_next_deploy() -> None:
     run(scenario())
 
 
+@pytest.mark.long
 def test_what_is_not_restarted_is_a_problem_only_if_it_failed() -> None:
     """This holds for jobs and for services."""
 

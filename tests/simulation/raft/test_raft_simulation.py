@@ -70,6 +70,7 @@ def _settled(seed: int, voters: int) -> tuple[SimulatedManagers, Member]:
 
 
 @pytest.mark.parametrize("voters", [3, 4, 5, 7])
+@pytest.mark.long
 def test_exit_of_the_leader_is_followed_by_an_early_election(voters: int) -> None:
     """Nearly always, a successor is elected in the next term, before any election timeout could have expired."""
     early = 0

@@ -196,6 +196,7 @@ def test_truncation_recovers_exact_prefix() -> None:
             assert list(recovered.entries) == expected, f"cut at {cut}"
 
 
+@pytest.mark.long
 def test_every_bit_flip_is_detected() -> None:
     """Any bit flip is reported with its file and offset, and the file is not modified."""
     disk, path, _, ends = small_log()
