@@ -44,8 +44,8 @@ eval "$host"
 
 files=(compose-examples/hello/stack.yml compose-examples/hello/https.yml)
 url=https://hello.localhost
-# Ubuntu 22.04 has an older one.
-if ! PATH=$PATH:/usr/sbin haproxy -v | grep -Eq 'version (2\.[6-9]|[3-9]\.)'; then
+# Ubuntu 22.04 has an older one. In a pipe, grep could exit first and make HAProxy fail.
+if ! grep -Eq 'version (2\.[6-9]|[3-9]\.)' <<<"$(PATH=$PATH:/usr/sbin haproxy -v)"; then
   say "Leaving out HTTPS, which needs HAProxy 2.6 or later"
   files=("${files[0]}") url=http://172.31.250.11:8080
 fi
