@@ -14,6 +14,7 @@ from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState
 from orch_model.services.modes import JOB_MODES, concurrent_tasks, desired_tasks, is_global, is_job, monitor_ms
 from orch_model.services.releases import can_roll_back
+from orch_model.templates.placeholders import container_id
 from orch_proto import defaults
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import Network, Service, Task
@@ -157,7 +158,11 @@ def _task_status(task: Task) -> Json:
     if error := status.error or (status.notice if is_stuck else ""):
         document["Err"] = error
     if status.HasField("container"):
-        document["ContainerStatus"] = {"ContainerID": task.id, "PID": container.pid, "ExitCode": container.exit_code}
+        document["ContainerStatus"] = {
+            "ContainerID": container_id(task),
+            "PID": container.pid,
+            "ExitCode": container.exit_code,
+        }
     return document
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, TypeVar
 
 from orch_model.services.modes import is_standalone, slot_of
-from orch_model.templates.placeholders import SHORT_ID_LENGTH, container_id, slot_name, task_name
+from orch_model.templates.placeholders import SHORT_ID_LENGTH, container_id, container_key, slot_name, task_name
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
 
@@ -58,7 +58,7 @@ def best_matches(
 
 def task_names(task: Task) -> Names:
     """Returns the IDs and full names of a task and its container."""
-    return Names((task.id, container_id(task)), (slot_name(task), task_name(task)))
+    return Names((task.id, container_key(task), container_id(task)), (slot_name(task), task_name(task)))
 
 
 def current_tasks(reference: str, matches: Iterable[Task]) -> list[Task]:
@@ -67,5 +67,6 @@ def current_tasks(reference: str, matches: Iterable[Task]) -> list[Task]:
     oldest_first = sorted(matches, key=lambda task: task.meta.created_at_unix_ms)
     for task in sorted(oldest_first, key=lambda task: task.desired_state <= TASK_STATE_RUNNING):
         slot = (is_standalone(task), task.service_name, slot_of(task))
-        by_slot[task.id if task.id.startswith(reference) else slot] = task
+        is_by_id = task.id.startswith(reference) or (not slot[0] and container_id(task).startswith(reference))
+        by_slot[task.id if is_by_id else slot] = task
     return list(by_slot.values())

@@ -12,6 +12,7 @@ import pytest
 
 from cluster.playground_driver import ORCH, Playground, task_processes, wait_for
 from cluster.test_client_failover import background
+from orch_model.templates.placeholders import container_id
 from orch_proto import types_pb2
 
 pytestmark = pytest.mark.slow
@@ -99,7 +100,7 @@ configs:
   request: {content: "GET / HTTP/1.0\\r\\n\\r\\n"}
 """,
     )
-    hostnames = {task.status.container.container_id for task in clean.wait_running("names_web", 2)}
+    hostnames = {container_id(task) for task in clean.wait_running("names_web", 2)}
     assert len(hostnames) == 2
 
     def seen() -> set[str]:

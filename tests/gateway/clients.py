@@ -7,6 +7,7 @@ import json
 import os
 import socket
 import subprocess
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -19,24 +20,30 @@ from cluster.playground_driver import COMMAND_TIMEOUT_S, Playground, Result
 CACHE = Path("/var/cache/orch-tests")
 
 
-def installed_client(package: str) -> Path:
-    """Returns the program of ``docker-28``, ``docker-29`` or ``traefik-3``, or skips the test."""
-    path = CACHE / package / "bin" / package.partition("-")[0]
+def installed_client(package: str, program: str = "") -> Path:
+    """Returns a program of ``docker-28``, ``docker-29``, ``traefik-3`` or ``compose``, or skips the test."""
+    path = CACHE / package / "bin" / (program or package.partition("-")[0])
     if not path.exists():
-        pytest.skip(f"{package} is missing: put micromamba on PATH and run tests/gateway/install-clients.sh")
+        pytest.skip(f"{package} is missing: put micromamba on PATH and run tests/gateway/install-clients.sh --long")
     return path
 
 
 class DockerCli:
     """Runs ``docker`` against one node of a playground."""
 
-    def __init__(self, playground: Playground, version: int = 29, node: int = 1) -> None:
+    def __init__(self, playground: Playground, version: int = 29, node: int = 1, plugins: Sequence[str] = ()) -> None:
+        """`plugins` may name ``compose`` and ``buildx``. The test is skipped if they are missing."""
         self.playground = playground
         self.program = installed_client(f"docker-{version}")
         self.env = {name: value for name, value in os.environ.items() if not name.startswith("DOCKER_")} | {
             "DOCKER_HOST": f"unix://{playground.node_layout(node).docker_socket}",
-            "DOCKER_CONFIG": str(playground.folder / "docker-config"),
+            "DOCKER_CONFIG": str(playground.folder / "-".join(("docker-config", *plugins))),
         }
+        for name in plugins:
+            link = Path(self.env["DOCKER_CONFIG"], "cli-plugins", f"docker-{name}")
+            link.parent.mkdir(parents=True, exist_ok=True)
+            link.unlink(missing_ok=True)
+            link.symlink_to(installed_client("compose", link.name))
 
     def __call__(self, *words: str, ok: bool = True, stdin: str = "", env: dict[str, str] | None = None) -> Result:
         """Runs a command, which must succeed unless ``ok`` is False."""

@@ -17,6 +17,11 @@ done
 
 [ "${1:-}" = --long ] || exit 0
 
+prefix=/var/cache/orch-tests/compose
+if [ ! -x "$prefix/bin/docker-compose" ] && command -v micromamba >/dev/null; then
+  micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge docker-compose=5 docker-buildx
+fi
+
 # The integration tests of docker-py 7.2 are only in its repository. They import paramiko.
 prefix=/var/cache/orch-tests/docker-py
 if [ ! -d "$prefix/paramiko" ]; then

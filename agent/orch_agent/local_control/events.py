@@ -8,7 +8,7 @@ from typing import Final
 
 from orch_agent.local_control.event_history import EventHistory
 from orch_model.events import container_event
-from orch_model.templates.placeholders import container_id
+from orch_model.templates.placeholders import container_key
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
 from orch_support.clock import now_unix_ms
@@ -37,17 +37,17 @@ class ContainerEventRecorder:
             old = types.TaskStatus(container=status.container, health=status.health) if exited_now else status
         self._statuses[task.id] = status
         for action in _actions(old, status):
-            if action != "create" or container_id(task) not in self._latest_tasks:
+            if action != "create" or container_key(task) not in self._latest_tasks:
                 self.record(task, status, action)
         if status.HasField("container"):
-            self._latest_tasks[container_id(task)] = task.id
+            self._latest_tasks[container_key(task)] = task.id
         self._notify()
 
     def task_removed(self, task: Task) -> None:
         """Records that a task has been removed from the node."""
         status = self._statuses.pop(task.id, task.status)
-        if self._latest_tasks.get(container_id(task)) == task.id:
-            del self._latest_tasks[container_id(task)]
+        if self._latest_tasks.get(container_key(task)) == task.id:
+            del self._latest_tasks[container_key(task)]
             self.record(task, status, "destroy")
         self._notify()
 

@@ -12,7 +12,7 @@ from orch_agent.assignments import EndpointRow
 from orch_agent.network.mtu import encryption_bytes, overlay_mtu
 from orch_agent.network.port_conflicts import PROTOCOLS
 from orch_model.network.features import DIRECT_DRIVERS, MACVLAN, allows_cloud_metadata
-from orch_model.templates.placeholders import full_hostname, short_id
+from orch_model.templates.placeholders import docker_id, full_hostname, short_id
 from orch_network import limits, protocol
 from orch_network.direct_settings import DirectSettings
 from orch_network.fields import is_name
@@ -124,7 +124,7 @@ def is_peer_address(data_path_address: str, local_node: LocalNode) -> bool:
 
 def _task_aliases(endpoint: dispatcher.TaskEndpoint) -> tuple[str, ...]:
     """Returns a task's container name, hostname and full hostname, omitting any that is not a valid DNS name."""
-    hostname = endpoint.given_hostname or short_id(endpoint.task_id)
+    hostname = endpoint.given_hostname or short_id(docker_id(endpoint.task_id))
     names = (endpoint.hostname, hostname, full_hostname(hostname, endpoint.domainname))
     return tuple(dict.fromkeys(name for name in names if is_name(name)))
 

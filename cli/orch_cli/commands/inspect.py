@@ -25,8 +25,8 @@ from orch_docker.nodes import node_document
 from orch_docker.secrets_configs import data_document
 from orch_docker.service_to_docker import service_document, task_document
 from orch_docker.volumes import volume_document
-from orch_model.name_resolution import SHORTEST_PREFIX
-from orch_model.templates.placeholders import NodeFacts, container_id, slot_name, task_name
+from orch_model.name_resolution import SHORTEST_PREFIX, task_names
+from orch_model.templates.placeholders import NodeFacts
 from orch_model.volumes.copies import copy_state
 from orch_proto.objects_pb2 import Config, Node, Secret, Service, Task
 
@@ -176,7 +176,8 @@ class ObjectInspector:
 
 def _full_names(item: Any) -> tuple[str, ...]:
     if isinstance(item, Task):
-        return item.id, container_id(item), slot_name(item), task_name(item)
+        names = task_names(item)
+        return *names.ids, *names.full
     if isinstance(item, Node):
         return item.id, item.spec.annotations.name, item.description.hostname
     return item.id, getattr(item, "spec", item).annotations.name

@@ -6,6 +6,7 @@ is left unchanged, since it may be meant for the program itself.
 
 from __future__ import annotations
 
+import hashlib
 import re
 from typing import Final, NamedTuple
 
@@ -126,9 +127,22 @@ def short_id(task_id: str) -> str:
     return task_id[:SHORT_ID_LENGTH]
 
 
-def container_id(task: objects.Task) -> str:
-    """Returns the ID that clients see for a task's container. A standalone container keeps it across its runs."""
+def container_key(task: objects.Task) -> str:
+    """Returns the ID of the object that owns a task's container: the task, or a standalone container's service."""
     return task.service_id if is_standalone(task) else task.id
+
+
+def docker_id(key: str) -> str:
+    """Returns the container ID for a `container_key`, in Docker's form of 64 hexadecimal digits.
+
+    It must differ from the task's ID, because ``docker inspect`` looks for containers before tasks.
+    """
+    return hashlib.sha256(key.encode()).hexdigest()
+
+
+def container_id(task: objects.Task) -> str:
+    """Returns the ID of a task's container. A standalone container keeps it across its runs."""
+    return docker_id(container_key(task))
 
 
 def slot_name(task: objects.Task) -> str:

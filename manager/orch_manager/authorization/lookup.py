@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
@@ -14,7 +15,7 @@ from orch_model.access.stack_prefix import covered_stacks, prefix_covers
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.name_resolution import SHORTEST_PREFIX, Names, best_matches, current_tasks, may_be_id
 from orch_model.services.modes import is_standalone, slot_of
-from orch_model.templates.placeholders import short_id, task_name
+from orch_model.templates.placeholders import docker_id, short_id, task_name
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.authorization import current_call
@@ -24,6 +25,7 @@ from orch_rpc.errors import Denial, InvalidArgument, NotFound, OrchError
 _LIST_COMMANDS: Final = {"task": "orch ps", "stack": "orch stack ls", "cluster": "orch cluster info"}
 #: How many matches the error for an ambiguous reference names.
 _NAMED_MATCHES: Final = 5
+_HEX: Final = re.compile("[0-9a-f]+")
 _Filter = Callable[[StoreObject], bool]
 
 
@@ -57,7 +59,7 @@ def find_target(reader: StoreReader, target: str) -> tuple[str, list[Task]]:
     if isinstance(found, Service):
         return found.id, reader.find(Task, service_id=found.id)
     assert isinstance(found, Task)
-    if found.id.startswith(target) or target.startswith(f"{found.service_name}."):
+    if any(each.startswith(target) for each in _ids_of(found)) or target.startswith(f"{found.service_name}."):
         return "", [found]
     return "", reader.find(Task, slot=(found.service_id, slot_of(found)))
 
@@ -111,21 +113,29 @@ def _workloads(reader: StoreReader, reference: str, may_see: _Filter) -> Sequenc
         items.update((task.id, task) for task in reader.find(Task, service_id=service.id))
     if len(reference) >= SHORTEST_PREFIX and not dot and (may_be_id(reference) or short_names or not services):
         everything: list[Service | Task] = [*reader.all(Service), *reader.all(Task)]
-        items.update((item.id, item) for item in everything if item.id.startswith(reference) and may_see(item))
+        ids_of = _ids_of if _HEX.fullmatch(reference) else lambda item: (item.id,)
+        similar = (item for item in everything if any(each.startswith(reference) for each in ids_of(item)))
+        items.update((item.id, item) for item in similar if may_see(item))
 
     def names_of(item: Service | Task) -> Names:
         if isinstance(item, Service):
-            return Names((item.id,), (name_of(item),), (head,) if item.id in short_names else ())
+            return Names(_ids_of(item), (name_of(item),), (head,) if item.id in short_names else ())
         if is_standalone(item):
             return Names((item.id,))
         node = None if item.slot else reader.get(Node, item.node_id)
         slots = [slot_of(item), *([node.description.hostname] if node is not None else [])]
         full = (task_name(item), *(f"{item.service_name}.{slot}" for slot in slots))
-        return Names((item.id,), full, tuple(f"{head}.{slot}" for slot in slots if item.service_id in short_names))
+        return Names(_ids_of(item), full, tuple(f"{head}.{slot}" for slot in slots if item.service_id in short_names))
 
     found = best_matches(reference, items.values(), names_of, shortest_prefix=SHORTEST_PREFIX)
     tasks = current_tasks(reference, (item for item in found if isinstance(item, Task)))
     return [*(item for item in found if isinstance(item, Service)), *tasks]
+
+
+def _ids_of(item: Service | Task) -> tuple[str, ...]:
+    """Returns an object's ID, followed by the ID of the container that it owns, if any."""
+    owns_container = is_standalone(item) == isinstance(item, Service)
+    return (item.id, docker_id(item.id)) if owns_container else (item.id,)
 
 
 def _by_short_name(reader: StoreReader, name: str, may_see: _Filter) -> dict[str, Service]:

@@ -17,7 +17,7 @@ from orch_cli.output.escaping import write_control
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_cli.output.units import format_ago, format_memory, format_size
 from orch_model.name_resolution import Names, best_matches
-from orch_model.templates.placeholders import slot_name
+from orch_model.templates.placeholders import container_id, slot_name
 from orch_proto.node_pb2 import TaskStats
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
@@ -122,7 +122,9 @@ def select_tasks(tasks: Iterable[Task], targets: Iterable[str]) -> list[Task]:
     found: dict[str, Task] = {}
     for target in references:
         matching = best_matches(
-            target, all_tasks, lambda task: Names((task.id, task.service_id), (task.service_name, slot_name(task)))
+            target,
+            all_tasks,
+            lambda task: Names((task.id, task.service_id, container_id(task)), (task.service_name, slot_name(task))),
         )
         if len({task.service_id for task in matching}) > 1:
             raise UsageError(f"{target!r} is ambiguous", "it matches tasks of several services", "use the full ID")

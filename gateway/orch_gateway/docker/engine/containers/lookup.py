@@ -12,7 +12,7 @@ from orch_docker.container_state import is_running
 from orch_gateway.backend import Backend
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest
-from orch_model.name_resolution import Names, best_matches, may_be_id
+from orch_model.name_resolution import Names, best_matches, may_be_id, task_names
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.objects_pb2 import Task
@@ -46,7 +46,8 @@ async def find_container(backend: Backend, reference: str) -> Task:
         Unavailable: only a manager could tell.
     """
     reference = reference.removeprefix("/")
-    found = best_matches(reference, await local_containers(backend), _names_of)
+    names_of = _all_names_of if may_be_id(reference) else _names_of
+    found = best_matches(reference, await local_containers(backend), names_of)
     # A local container may be named like the ID, or the full name, of a task on another node.
     has_id = may_be_id(reference.rpartition(".")[2])
     if backend.is_manager and (has_id or not found) and reference not in map(container_id, found):
@@ -54,7 +55,7 @@ async def find_container(backend: Backend, reference: str) -> Task:
             task = await backend.client.tasks.get(reference)
             is_new = container_id(task) not in map(container_id, found)
             if is_new and has_container(task) and (has_id or reference == task_name(task)):
-                found = best_matches(reference, [*found, task], _names_of)
+                found = best_matches(reference, [*found, task], names_of)
     if len(found) > 1:
         raise InvalidArgument(f"several containers have the name or ID prefix {reference}", "", "use the full ID")
     if not found:
@@ -65,6 +66,11 @@ async def find_container(backend: Backend, reference: str) -> Task:
 
 def _names_of(task: Task) -> Names:
     return Names((container_id(task),), (task_name(task),))
+
+
+def _all_names_of(task: Task) -> Names:
+    """Adds the IDs that ``orch`` prints for a standalone container. The ID of a service's task must mean the task."""
+    return task_names(task) if is_standalone(task) else _names_of(task)
 
 
 async def running_container(request: ApiRequest, *, allow_paused: bool = True) -> Task:

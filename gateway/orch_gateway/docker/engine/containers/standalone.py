@@ -20,7 +20,7 @@ from orch_gateway.docker.streams import json_line, stream_bytes
 from orch_model.prune_filters import is_selected
 from orch_model.services.container_settings import signal_number
 from orch_model.services.modes import is_standalone
-from orch_model.templates.placeholders import task_name
+from orch_model.templates.placeholders import container_id, docker_id, task_name
 from orch_proto.objects_pb2 import Task
 
 #: The docker command derives its exit status from these words.
@@ -57,7 +57,9 @@ async def create(request: ApiRequest) -> web.Response:
     await _require_image(backend, node_id, body.text("Image"))
     try:
         async with backend.client.containers.create(spec, stack_prefix=prefix) as container:
-            return web.json_response({"Id": container.id, "Warnings": warnings + container.warnings}, status=201)
+            return web.json_response(
+                {"Id": docker_id(container.id), "Warnings": warnings + container.warnings}, status=201
+            )
     except NotFound as error:  # After a 404, the client would pull the image.
         raise ApiError(400, str(error)) from error
 
@@ -141,7 +143,7 @@ async def prune(request: ApiRequest) -> web.Response:
     for task in await local_containers(backend) if backend.is_manager else ():
         is_wanted = is_selected(conditions, task.spec.container.labels, task.meta.created_at_unix_ms)
         if is_standalone(task) and is_wanted and await backend.client.containers.remove_if_stopped(task):
-            removed.append(task.service_id)
+            removed.append(container_id(task))
     return web.json_response({"ContainersDeleted": removed, "SpaceReclaimed": 0})
 
 
