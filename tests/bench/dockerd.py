@@ -140,8 +140,8 @@ def unavailable_reason() -> str | None:
 
 
 @contextmanager
-def swarm() -> Iterator[Docker]:
-    """Runs a temporary dockerd in Swarm mode, with the busybox image `bench:1`."""
+def swarm(*options: str) -> Iterator[Docker]:
+    """Runs a temporary dockerd in Swarm mode, with the busybox image `bench:1`. `options` are dockerd's."""
     directory = Path(tempfile.mkdtemp(prefix="orch-bench-docker-", dir="/var/tmp"))
     peer = Docker(directory)
     log = (directory / "log").open("w")
@@ -159,6 +159,7 @@ def swarm() -> Iterator[Docker]:
                 "--cgroup-parent",
                 directory.name,
             ),
+            *options,
         ],
         stdout=log,
         stderr=log,

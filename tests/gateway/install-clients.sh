@@ -22,17 +22,25 @@ if [ ! -x "$prefix/bin/docker-compose" ] && command -v micromamba >/dev/null; th
   micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge docker-compose=5 docker-buildx
 fi
 
-# The integration tests of docker-py 7.2 are only in its repository. They import paramiko.
-prefix=/var/cache/orch-tests/docker-py
-if [ ! -d "$prefix/paramiko" ]; then
+# fetch_tests NAME REPOSITORY COMMIT: integration tests are only in a client's repository.
+fetch_tests() {
+  local prefix=/var/cache/orch-tests/$1
+  [ ! -d "$prefix/tests" ] || return 0
   git init --quiet "$prefix"
-  if timeout 30 git -C "$prefix" fetch --quiet --depth 1 \
-    "${DOCKER_PY_REPOSITORY:-https://github.com/docker/docker-py}" afc6d1ee308e78b908b96a94298c37fa8c465588; then
+  if timeout 30 git -C "$prefix" fetch --quiet --depth 1 "$2" "$3"; then
     git -C "$prefix" checkout --quiet FETCH_HEAD -- tests
-    "$(dirname "$0")/../../.venv/bin/python" -m pip install --quiet --target "$prefix" paramiko
   else
-    echo "install-clients: SKIPPED docker-py's tests: set DOCKER_PY_REPOSITORY to a clone that is reachable" >&2
+    echo "install-clients: SKIPPED the tests of $1: see $0 for how to name a clone that is reachable" >&2
   fi
+}
+fetch_tests docker-py "${DOCKER_PY_REPOSITORY:-https://github.com/docker/docker-py}" afc6d1ee308e78b908b96a94298c37fa8c465588
+fetch_tests aiodocker "${AIODOCKER_REPOSITORY:-https://github.com/aio-libs/aiodocker}" 0b05fd7f1f87df7b96b3c8748c5db3ce8980d230
+
+prefix=/var/cache/orch-tests/client-suites
+if [ ! -x "$prefix/bin/pytest" ]; then
+  "$(dirname "$0")/../../.venv/bin/python" -m venv "$prefix"
+  "$prefix/bin/pip" install --quiet docker==7.2.0 aiodocker==0.26.0 testcontainers \
+    paramiko asyncssh async-timeout websocket-client pytest pytest-asyncio pytest-timeout
 fi
 
 # Unpacked, because installing the package would start a service.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -28,7 +27,7 @@ SwarmApiMixin.leave_swarm = lambda self, force=False: True
 @pytest.mark.timeout(600)
 def test_swarm_tests_pass(tmp_path: Path, busybox: str) -> None:
     """All 96 tests pass, as they do with dockerd."""
-    if not (SOURCE / "paramiko").exists():
+    if not (SOURCE / "tests").exists():
         pytest.skip("docker-py's tests are missing: run tests/gateway/install-clients.sh --long")
     (tmp_path / "keep_swarm.py").write_text(PLUGIN)
     playground = Playground(f"dpy-{os.getpid()}", unique_subnet(5), tmp_path, allow="cap:SYSLOG")
@@ -44,7 +43,7 @@ def test_swarm_tests_pass(tmp_path: Path, busybox: str) -> None:
         }
         options = ("-p", "keep_swarm", "-p", "no:cacheprovider", "--timeout=60", "--runxfail", "--tb=line", "-q")
         files = (f"tests/integration/{name}_test.py" for name in MODULES)
-        command = [sys.executable, "-m", "pytest", *options, *files]
+        command = [str(CACHE / "client-suites/bin/python"), "-m", "pytest", *options, *files]
         result = subprocess.run(command, cwd=SOURCE, env=env, capture_output=True, text=True, check=False)
     print(result.stdout, result.stderr)
     assert result.returncode == 0

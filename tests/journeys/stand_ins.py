@@ -57,8 +57,8 @@ def archive_for(text: str, busybox: Path) -> bytes:
     """Returns an archive for `orch image load` with the stand-ins that a text names, and busybox."""
     found = _NAME.findall(f"busybox {text}")
     images = {(name, tag or "latest") for name, tag in found if tag or not STAND_INS[name].entrypoint}
-    files = {f"{name}.tar": _programs(STAND_INS[name].programs) for name in {name for name, _ in images}}
-    files["base.tar"] = _base(busybox)
+    files = {f"{name}.tar": program_layer(STAND_INS[name].programs) for name in {name for name, _ in images}}
+    files["base.tar"] = base_layer(busybox)
     manifest = []
     for name, tag in images:
         stand_in = STAND_INS[name]
@@ -75,7 +75,7 @@ def archive_for(text: str, busybox: Path) -> bytes:
     return tar(*(entry(name, content) for name, content in files.items()))
 
 
-def _base(busybox: Path) -> bytes:
+def base_layer(busybox: Path) -> bytes:
     applets = subprocess.run([busybox, "--list"], capture_output=True, text=True, check=True).stdout.split()
     return tar(
         *map(directory_entry, ("bin", "data", "etc", "usr", "usr/share", "usr/share/nginx", "usr/share/nginx/html")),
@@ -88,7 +88,7 @@ def _base(busybox: Path) -> bytes:
     )
 
 
-def _programs(programs: dict[str, str]) -> bytes:
+def program_layer(programs: dict[str, str]) -> bytes:
     """Returns a layer with programs and their libraries."""
     sources = {}
     for name, program in programs.items():
