@@ -11,6 +11,7 @@ with `--engine orch` is compared with the last run of dockerd.
 from __future__ import annotations
 
 import argparse
+import gzip
 import json
 import os
 import shutil
@@ -18,6 +19,7 @@ import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import cache, partial
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
@@ -54,12 +56,16 @@ def stand_ins() -> dict[str, Content]:
     """Returns images made of Debian's programs, by the names that the suites use."""
     base = base_layer(Path(shutil.which("busybox") or "busybox"))
 
+    compress = cache(partial(gzip.compress, compresslevel=1, mtime=0))
+
     def of(command: list[str], *layers: bytes, **settings: object) -> Content:
         config = config_of([base, *layers], Env=["PATH=/bin"], Cmd=command, **settings)
-        return image([base, *layers], config=config)
+        return image([base, *layers], config=config, compress=compress)
 
     library = next(Path("/usr/lib").glob("python3.*/os.py")).parent
-    modules = subprocess.run(["tar", "-chC", "/", str(library)[1:]], capture_output=True, check=False).stdout
+    modules = subprocess.run(
+        ["tar", "--exclude=config-*", "-cC", "/", str(library)[1:]], capture_output=True, check=True
+    ).stdout
     python = modules, program_layer({"python": f"/usr/bin/{library.name}"})
     registry = program_layer({"registry": "docker-registry"})
     shell = ("alpine:3.10", "alpine:latest", "busybox:latest")

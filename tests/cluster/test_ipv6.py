@@ -12,6 +12,7 @@ import pytest
 from cluster.playground_driver import Playground
 from cluster.talk import first_answer, talk, tasks_by_node
 from network.netlab import addresses, resolve, tool
+from orch_model.templates.placeholders import container_id
 from orch_proto.objects_pb2 import Task
 from process_state import in_network_namespace
 
@@ -68,8 +69,8 @@ def test_service_discovery_over_ipv6(dual: DualStack) -> None:
             assert addresses(resolve(str(path), "tasks.web", AAAA)) == own
             (vip,) = addresses(resolve(str(path), "web", AAAA))
             responses = [talk(vip, 7, path=path) for _ in range(24)]
-            assert {server for server, _ in responses} == {other.id[:12] for other, _ in here.values()}
-            seen_elsewhere = {seen for server, seen in responses if server != task.id[:12]}
+            assert {server for server, _ in responses} == {container_id(other)[:12] for other, _ in here.values()}
+            seen_elsewhere = {seen for server, seen in responses if server != container_id(task)[:12]}
             assert seen_elsewhere == {ipv6(task)}, "the virtual IP must preserve the client address"
             assert set(own).isdisjoint(ipv6(other) for other, _ in others.values())
 
@@ -83,7 +84,7 @@ def test_every_node_answers_at_its_ipv6_address(dual: DualStack) -> None:
             continue
         address = dual.address(node.number)
         server, seen = first_answer(address, 8111, path=client.namespace_path)
-        assert server in {task.id[:12] for task, _ in here.values()}
+        assert server in {container_id(task)[:12] for task, _ in here.values()}
         if node.number in here:
             assert seen == dual.address(client.number)
 

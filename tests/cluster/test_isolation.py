@@ -13,6 +13,7 @@ import pytest
 from cluster.playground_driver import Playground
 from cluster.talk import talk, tasks_by_node
 from network.netlab import addresses, resolve
+from orch_model.templates.placeholders import container_id
 from process_state import in_network_namespace
 
 pytestmark = pytest.mark.long  # test_overlay.py checks reachability and isolation by default
@@ -43,7 +44,7 @@ class Member:
 def members(playground: Playground, stack: str) -> list[Member]:
     """Returns a stack's tasks: one per service and node."""
     return [
-        Member(service, task.slot, task.id[:12], task.networks[0].addresses[0].partition("/")[0], path)
+        Member(service, task.slot, container_id(task)[:12], task.networks[0].addresses[0].partition("/")[0], path)
         for service in SERVICES
         for task, path in tasks_by_node(playground, f"{stack}_{service}", 3).values()
     ]

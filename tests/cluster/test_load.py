@@ -18,6 +18,7 @@ import pytest
 from cluster.load import Load, Tally
 from cluster.playground_driver import Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_talker_image, build_test_image, running_playground
+from orch_model.templates.placeholders import docker_id
 from orch_proto import objects_pb2, types_pb2
 
 PORT = 8090
@@ -154,7 +155,7 @@ def assert_nothing_lost(web: Playground, loads: Loads, change: Callable[[Playgro
         # A response that is in flight when the kernel deletes its flow cannot be delivered.
         assert len(datagrams) <= max(2, tally.answered // 500), str(tally)
         assert len(tally.by_server) >= 3, "the load was spread"
-        assert tally.ended.keys().isdisjoint(task_id[:12] for task_id in survivors), (
+        assert tally.ended.keys().isdisjoint(docker_id(task_id)[:12] for task_id in survivors), (
             "a persistent connection was broken"
         )
 

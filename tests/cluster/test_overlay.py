@@ -14,6 +14,7 @@ import pytest
 
 from cluster.playground_driver import Playground, wait_for
 from network.netlab import tool
+from orch_model.templates.placeholders import container_id
 from orch_network.client import NetworkClient
 from orch_network.errors import ConnectionLost
 from orch_proto import objects_pb2, types_pb2
@@ -291,9 +292,9 @@ def test_networks_of_every_kind_in_one_stack(three: Playground) -> None:
         everywhere = {addresses[back] for addresses in held.values()}
         assert resolve(three, number, task, "tasks.many") == everywhere | {held[number][near]}
         for there, other in many.items():
-            assert fetch(three, number, task, f"[{held[there][six]}]") == other.id[:12]
+            assert fetch(three, number, task, f"[{held[there][six]}]") == container_id(other)[:12]
             reached = fetch(three, number, task, held[there][near])
-            assert reached == other.id[:12] if there == number else "curl:" in reached
+            assert reached == container_id(other)[:12] if there == number else "curl:" in reached
     ((number, _),) = by_node(three, "kinds_own").items()
     assert fetch_from_node(three, number, 8099) == three.node_layout(number).hostname
     ((number, alone),) = by_node(three, "kinds_alone").items()

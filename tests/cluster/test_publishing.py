@@ -11,6 +11,7 @@ import pytest
 
 from cluster.playground_driver import Playground, on_node
 from cluster.talk import first_answer, talk, tasks_by_node
+from orch_model.templates.placeholders import container_id
 
 STACK = """
 services:
@@ -53,7 +54,7 @@ def test_proxy_protocol_preserves_the_client_address(published: tuple[Playground
     ((task, _),) = tasks_by_node(playground, "open_told", 1).values()
     for node in playground.nodes:
         seen = first_answer(str(node.address), 8093)
-        assert seen == (task.id[:12], str(playground.layout.gateway))
+        assert seen == (container_id(task)[:12], str(playground.layout.gateway))
     assert "told: *:8093->8/tcp on every node; tasks receive the client's address (PROXY protocol v2)" in output
 
 
@@ -63,8 +64,11 @@ def test_host_mode_publishes_only_on_the_tasks_node(published: tuple[Playground,
     ((here, (task, _)),) = tasks_by_node(playground, "open_near", 1).items()
     for node in playground.nodes:
         if node.number == here:
-            assert ask(playground, here, 8094) == (task.id[:12], str(playground.layout.gateway))
-            assert ask(playground, here, 8095, socket.SOCK_DGRAM) == (task.id[:12], str(playground.layout.gateway))
+            assert ask(playground, here, 8094) == (container_id(task)[:12], str(playground.layout.gateway))
+            assert ask(playground, here, 8095, socket.SOCK_DGRAM) == (
+                container_id(task)[:12],
+                str(playground.layout.gateway),
+            )
         else:
             with pytest.raises(ConnectionRefusedError):
                 ask(playground, node.number, 8094)

@@ -9,6 +9,7 @@ import pytest
 
 from cluster.playground_driver import Playground, wait_for
 from cluster.talk import first_answer, talk, tasks_by_node
+from orch_model.templates.placeholders import container_id
 
 pytestmark = pytest.mark.long
 
@@ -49,7 +50,7 @@ def test_a_service_without_networks_is_published_and_isolated(
         for task, path in tasks_by_node(trio, "nosy", 3).values():
             with pytest.raises(OSError, match="No route to host"):
                 talk(lone.networks[0].addresses[0].partition("/")[0], 7, path=path)
-            assert talk(str(trio.node.address), 8110, path=path)[0] == lone.id[:12]
+            assert talk(str(trio.node.address), 8110, path=path)[0] == container_id(lone)[:12]
             assert not connects(trio, "lone", task.networks[0].addresses[0].partition("/")[0], 7)
         assert not connects(trio, "nosy", "lone", 7)
         assert "ingress" not in trio.orch("network", "prune").stdout

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import re
 import socket
 import subprocess
 import termios
@@ -15,6 +16,7 @@ import pytest
 
 from cluster.playground_driver import COMMAND_TIMEOUT_S, Playground, wait_for
 from gateway.clients import ApiClient, DockerCli
+from orch_model.templates.placeholders import container_id
 
 STACK = """
 services:
@@ -40,7 +42,7 @@ def stack(playground: Playground) -> Iterator[None]:
 @pytest.fixture
 def web(playground: Playground, stack: None) -> str:
     """The ID of the running container."""
-    return playground.wait_running("ctr_web", 1)[0].id
+    return container_id(playground.wait_running("ctr_web", 1)[0])
 
 
 def upgrade(api: ApiClient, path: str, early_input: bytes = b"") -> socket.socket:
@@ -67,23 +69,34 @@ def create_exec(api: ApiClient, container: str, script: str) -> str:
 def test_list_and_inspect(each_docker: DockerCli, api: ApiClient, web: str) -> None:
     """A container is listed with Swarm's name and labels, and finds itself by its hostname."""
     listed = each_docker("ps", "-f", "name=^/ctr_web", "-f", "label=tier=front", "--format", "{{.Names}} {{.State}}")
-    assert listed.stdout == f"ctr_web.1.{web} running\n"
-    hostname = each_docker("exec", f"ctr_web.1.{web}", "hostname").stdout.strip()
+    [task] = each_docker.playground.running("ctr_web")
+    assert listed.stdout == f"ctr_web.1.{task.id} running\n"
+    hostname = each_docker("exec", f"ctr_web.1.{task.id}", "hostname").stdout.strip()
     [details] = json.loads(each_docker("inspect", hostname).stdout)
-    assert details["Config"]["Labels"]["com.docker.swarm.task.id"] == details["Id"] == web
+    assert (details["Config"]["Labels"]["com.docker.swarm.task.id"], details["Id"]) == (task.id, web)
     assert details["Config"]["Hostname"] == hostname
     assert details["NetworkSettings"]["Networks"]["ctr_default"]["IPAddress"]
     assert api.get("/containers/json", filters={"label": ["tier=back"]}) == []
-    for other in ("ctr_web", "ctr_web.1", f"other.1.{web}"):
+    for other in ("ctr_web", "ctr_web.1", f"other.1.{task.id}", task.id):
         assert api.request("GET", f"/containers/{other}/json").status == 404
+
+
+def test_task_names_its_container(docker: DockerCli, web: str) -> None:
+    """`docker inspect` finds the task by the task's ID. The container has another, which orch accepts too."""
+    [task] = docker.playground.running("ctr_web")
+    assert re.fullmatch("[0-9a-f]{64}", web)
+    template = "{{.NodeID}} {{.Status.ContainerStatus.ContainerID}}"
+    assert docker("inspect", "-f", template, task.id[:12]).stdout == f"{task.node_id} {web}\n"
+    assert docker.playground.orch("exec", web[:12], "hostname").stdout == f"{web[:12]}\n"
 
 
 def test_logs(docker: DockerCli, web: str) -> None:
     """Logs keep their streams apart, and service logs name the task."""
     result = docker("logs", web)
     assert (result.stdout[:4], result.stderr) == ("out\n", "err\n")
-    for target in ("ctr_web", web):
-        assert f"Z ctr_web.1.{web[:12]}@" in docker("service", "logs", "-t", target).stdout
+    [task] = docker.playground.running("ctr_web")
+    for target in ("ctr_web", task.id):
+        assert f"Z ctr_web.1.{task.id[:12]}@" in docker("service", "logs", "-t", target).stdout
     assert docker("logs", "-f", "--until", "1h", web).stdout == ""
 
 
@@ -171,8 +184,8 @@ def test_pause_stop_and_remove(playground: Playground, docker: DockerCli, api: A
     assert docker("wait", web).stdout == "143\n"
     docker("rm", web)
     assert api.request("GET", f"/containers/{web}/json").status == 404
-    assert web in {task.id for task in playground.tasks("ctr_web")}
-    assert playground.wait_running("ctr_web", 1)[0].id != web
+    assert web in {container_id(task) for task in playground.tasks("ctr_web")}
+    assert container_id(playground.wait_running("ctr_web", 1)[0]) != web
 
 
 @pytest.mark.long
@@ -182,7 +195,7 @@ def test_ending_a_paused_container(playground: Playground, docker: DockerCli, we
     docker("pause", web)
     docker(*command.split(), web)
     assert docker("ps", "-q", "-f", f"id={web}").stdout == ""
-    assert playground.wait_running("ctr_web", 1)[0].id != web
+    assert container_id(playground.wait_running("ctr_web", 1)[0]) != web
 
 
 @pytest.mark.long
@@ -194,5 +207,5 @@ def test_killing_a_task_in_its_grace_period(playground: Playground, docker: Dock
     [task] = playground.wait_running("slow_app", 1)
     docker("service", "rm", "slow_app")
     wait_for(lambda: playground.tasks("slow_app")[0].desired_state > task.desired_state, "the shutdown to begin")
-    docker("kill", task.id)
+    docker("kill", container_id(task))
     playground.orch("stack", "rm", "slow")

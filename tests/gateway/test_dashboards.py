@@ -14,6 +14,7 @@ from cluster.node_registry import busybox_image, registry_on_first_node
 from cluster.playground_driver import Playground, on_node
 from gateway.clients import ApiClient, DockerCli
 from gateway.shapes import dockerd_fields, missing_fields
+from orch_model.templates.placeholders import container_id
 
 #: Uses every setting that the recorded services had.
 STACK = """
@@ -57,9 +58,9 @@ CALLS = {
     "secret": ["/secrets", "/secrets/dash_password"],
     "config": ["/configs", "/configs/dash_page"],
     "container-list": ["/containers/json?all=1"],
-    "container": ["/containers/{task}/json", "/containers/{task:.12}/json"],
-    "stats": ["/containers/{task:.12}/stats?stream=0"],
-    "top": ["/containers/{task}/top"],
+    "container": ["/containers/{container}/json", "/containers/{container:.12}/json"],
+    "stats": ["/containers/{container:.12}/stats?stream=0"],
+    "top": ["/containers/{container}/top"],
     "exec": ["/exec/{exec}/json"],
     "image-list": ["/images/json"],
     "image": ["/images/test:1/json", "/images/{image}/json"],
@@ -91,9 +92,16 @@ def names(playground: Playground, docker: DockerCli, api: ApiClient, busybox: st
             playground.orch("service", "update", "--env-add=RELEASE=2", "dash_web")
             (task,) = playground.wait_running("dash_web", 1)
             command = {"Cmd": ["busybox", "echo", "hello"], "AttachStdout": True}
-            exec_id = api.request("POST", f"/containers/{task.id}/exec", command).json()["Id"]
+            exec_id = api.request("POST", f"/containers/{container_id(task)}/exec", command).json()["Id"]
             assert api.request("POST", f"/exec/{exec_id}/start", {}).body.endswith(b"hello\n")
-            yield {"node": task.node_id, "task": task.id, "image": image, "exec": exec_id, "now": time.time()}
+            yield {
+                "node": task.node_id,
+                "task": task.id,
+                "container": container_id(task),
+                "image": image,
+                "exec": exec_id,
+                "now": time.time(),
+            }
         finally:
             playground.orch("stack", "rm", "dash")
             docker("node", "update", "--label-rm=dash", playground.node.hostname)
@@ -115,7 +123,7 @@ def test_responses_have_dockerds_fields(api: ApiClient, names: dict[str, Any], k
     assert not missing, " ".join(missing)
 
 
-@pytest.mark.parametrize("source", ["/containers/{task:.12}", "/services/dash_web", "/tasks/{task}"])
+@pytest.mark.parametrize("source", ["/containers/{container:.12}", "/services/dash_web", "/tasks/{task}"])
 def test_logs_are_framed_and_timestamped(api: ApiClient, names: dict[str, Any], source: str) -> None:
     """Dashboards split each frame at the first space to get the time."""
     body = api.request("GET", source.format(**names) + "/logs", stdout=1, stderr=1, timestamps=1, tail=100).body

@@ -21,6 +21,7 @@ from cluster.node_registry import registry_on_first_node
 from cluster.playground_driver import Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from gateway.clients import DockerCli
+from orch_model.templates.placeholders import container_id
 from unit.images.registries import DOCKER_REGISTRY, USER
 
 pytestmark = pytest.mark.long
@@ -112,8 +113,8 @@ def worker(manager: DockerCli, version: int) -> DockerCli:
 
 
 @pytest.fixture
-def task(manager: DockerCli) -> str:
-    return manager.playground.wait_running("web", 1)[0].id
+def container(manager: DockerCli) -> str:
+    return container_id(manager.playground.wait_running("web", 1)[0])
 
 
 def test_cluster_objects(manager: DockerCli) -> None:
@@ -150,22 +151,22 @@ def test_cluster_objects(manager: DockerCli) -> None:
     check(manager, script)
 
 
-def test_containers_from_both_nodes(manager: DockerCli, worker: DockerCli, task: str, tmp_path: Path) -> None:
+def test_containers_from_both_nodes(manager: DockerCli, worker: DockerCli, container: str, tmp_path: Path) -> None:
     """A container is reachable through its own node and through a manager."""
     (tmp_path / "data").write_bytes(b"x" * 10**6)
     script = f"""
-        container inspect {task} => "Running": true
-        exec {task} cat /run/secrets/key => input
-        exec -i {task} cat => input
-        cp {tmp_path}/data {task}:/data
-        cp {task}:/page - => input
-        diff {task} => A /data
-        top {task} => sleep
-        stats --no-stream {task} => web.1
+        container inspect {container} => "Running": true
+        exec {container} cat /run/secrets/key => input
+        exec -i {container} cat => input
+        cp {tmp_path}/data {container}:/data
+        cp {container}:/page - => input
+        diff {container} => A /data
+        top {container} => sleep
+        stats --no-stream {container} => web.1
     """
     for docker in (manager, worker):
         check(docker, script)
-        [details] = json.loads(docker("inspect", "--size", task).stdout)
+        [details] = json.loads(docker("inspect", "--size", container).stdout)
         assert 10**6 <= details["SizeRw"] < details["SizeRootFs"]
     script = """
         ps => web.1
@@ -178,37 +179,37 @@ def test_containers_from_both_nodes(manager: DockerCli, worker: DockerCli, task:
     check(worker, script)
 
 
-def test_live_streams(manager: DockerCli, worker: DockerCli, task: str) -> None:
+def test_live_streams(manager: DockerCli, worker: DockerCli, container: str) -> None:
     """Logs, statistics and terminal sizes arrive while the command runs."""
     for node, docker in enumerate((manager, worker)):
         with (
-            live(docker, "logs", "-f", "--since", "1m", task) as logs,
+            live(docker, "logs", "-f", "--since", "1m", container) as logs,
             live(manager, "service", "logs", "--follow", "--tail", "5", "web") as service_logs,
-            live(docker, "stats", "--format", "pids={{.PIDs}}.", task) as stats,
+            live(docker, "stats", "--format", "pids={{.PIDs}}.", container) as stats,
         ):
             for line in (f"first-{node}", f"second-{node}"):
-                docker("exec", task, "sh", "-c", f"echo {line} > /proc/1/fd/1")
+                docker("exec", container, "sh", "-c", f"echo {line} > /proc/1/fd/1")
                 logs.expect(line)
                 service_logs.expect("@node-2", line)
             stats.expect(f"pids={1 + node}.")
-            docker("exec", "-d", task, "sleep", "999")
+            docker("exec", "-d", container, "sleep", "999")
             stats.expect(f"pids={2 + node}.")
         script = 'stty size; until [ "$(stty size)" = "40 120" ]; do sleep 0.1; done; exit 7'
-        with live(docker, "exec", "-it", task, "sh", "-c", script) as shell:
+        with live(docker, "exec", "-it", container, "sh", "-c", script) as shell:
             shell.expect("31 101")
             termios.tcsetwinsize(shell.terminal, (40, 120))
             wait_for(lambda: shell.process.send_signal(signal.SIGWINCH) or shell.process.poll(), "the new size")
             assert shell.process.returncode == 7
-    check(manager, f"logs {task} => first-0 \n service logs web => second-1")
+    check(manager, f"logs {container} => first-0 \n service logs web => second-1")
 
 
-def test_live_events(manager: DockerCli, worker: DockerCli, task: str) -> None:
+def test_live_events(manager: DockerCli, worker: DockerCli, container: str) -> None:
     """Commands, signals and cluster changes appear as they happen. The arguments of commands stay private."""
     since = ("events", "--since", str(time.time()))
     with live(worker, *since) as local, live(manager, *since) as cluster:
-        manager("exec", task, "sh", "-c", "exit 3", ok=False)
-        local.expect(f"exec_create: sh {task}", f"exec_start: sh {task}", "exec_die", "execID=", "exitCode=3")
-        manager("kill", "-s", "CONT", task)
+        manager("exec", container, "sh", "-c", "exit 3", ok=False)
+        local.expect(f"exec_create: sh {container}", f"exec_start: sh {container}", "exec_die", "execID=", "exitCode=3")
+        manager("kill", "-s", "CONT", container)
         local.expect("container kill", "signal=18")
         manager("node", "update", "--label-add", "zone=a", "node-2")
         cluster.expect("node update")

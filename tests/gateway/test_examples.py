@@ -24,6 +24,7 @@ import pytest
 from cluster.playground_driver import Playground, task_processes, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from gateway.clients import CACHE, ApiClient, installed_client
+from orch_model.templates.placeholders import container_id, docker_id
 from orch_playground.processes import ProcessId
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -101,7 +102,7 @@ def test_traefik_follows_a_rolling_update(pair: Playground, tls: ssl.SSLContext,
         wait_for(lambda: fetch(pair, tls).startswith("200 Hello"), "Traefik's route", 60)
         assert fetch(pair, tls, "other.test").startswith("404")
         processes = task_processes(pair.running("proxy_web"))
-        old = {f"200 Hello from {task_id[:12]}" for task_id in processes}
+        old = {f"200 Hello from {docker_id(task_id)[:12]}" for task_id in processes}
         responses = Counter([fetch(pair, tls)])
         with ThreadPoolExecutor() as threads:
             update = threads.submit(replace_tasks, pair, processes.values())
@@ -109,7 +110,7 @@ def test_traefik_follows_a_rolling_update(pair: Playground, tls: ssl.SSLContext,
                 responses[fetch(pair, tls)] += 1
                 time.sleep(0.01)
             update.result()
-        new = {f"200 Hello from {task.id[:12]}" for task in pair.wait_running("proxy_web", 2)}
+        new = {f"200 Hello from {container_id(task)[:12]}" for task in pair.wait_running("proxy_web", 2)}
         print(responses)
         assert not old & new
         assert responses.keys() <= old | new

@@ -24,6 +24,7 @@ from cluster.shared_playgrounds import build_test_image, running_playground
 from gateway.clients import ApiClient
 from orch_gateway.docker.app import ROUTES
 from orch_gateway.docker.routing import ApiRoute
+from orch_model.templates.placeholders import container_id
 from orch_proto import defaults
 from process_state import in_child
 
@@ -143,7 +144,12 @@ def test_no_request_causes_an_unexpected_exception(victim: Playground, count: in
         "images": "test:1",
         "swarm": "",
     }
-    known |= {"tasks": task.id, "containers": task.id, "nodes": task.node_id, "configs": api.get("/configs")[0]["ID"]}
+    known |= {
+        "tasks": task.id,
+        "containers": container_id(task),
+        "nodes": task.node_id,
+        "configs": api.get("/configs")[0]["ID"],
+    }
     known["exec"] = api.request("POST", "/containers/lone/exec", {"Cmd": ["true"]}).json()["Id"]
     known["secrets"] = api.request("POST", "/secrets/create", {"Name": "key", "Data": "eA=="}).json()["ID"]
     gateway = victim.process("gateway")

@@ -14,6 +14,7 @@ import pytest
 from cluster.playground_driver import Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from gateway.clients import ApiClient, DockerCli
+from orch_model.templates.placeholders import container_id, docker_id
 from orch_proto import control_pb2 as control
 from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2_grpc import ControlStub
@@ -71,9 +72,9 @@ def test_worker_enforces_roles_and_prefixes(pair: Playground) -> None:
         assert {item.task_id for item in stats.answers[0].result.task_stats.stats} == own
         watch = stub.Watch(control.WatchRequest(kinds=[OBJECT_KIND_TASK]), metadata=owner, timeout=60)
         assert {next(watch).object.task.id for _ in range(4)} == {*own, ""}
-        DockerCli(pair, node=2)("pause", ids["shop_tool"])
+        DockerCli(pair, node=2)("pause", docker_id(ids["shop_tool"]))
         assert any(event.object.task.status.paused for event in watch)
-        DockerCli(pair, node=2)("unpause", ids["shop_tool"])
+        DockerCli(pair, node=2)("unpause", docker_id(ids["shop_tool"]))
         assert enter("shop_web", owner).result.exit_code == 3
         load = control.SendToNodeStart(call=calls.RelayCall(image_load=calls.ImageLoadCall()))
         for hidden in (
@@ -136,7 +137,7 @@ def test_worker_says_how_to_run_a_container(pair: Playground) -> None:
 
 def test_worker_serves_its_containers_without_a_manager(pair: Playground) -> None:
     """Lists, logs, exec, stats, images and live events need no manager, even after orchd has restarted."""
-    docker, task = DockerCli(pair, node=2), pair.running("shop_web")[0].id
+    docker, task = DockerCli(pair, node=2), container_id(pair.running("shop_web")[0])[:12]
     pair.freeze(1, "manager")
     try:
         pair.kill("orchd", 2)

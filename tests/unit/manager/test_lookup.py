@@ -10,6 +10,7 @@ from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.state.queries import predicate
 from orch_manager.store.tables import State
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.templates.placeholders import docker_id
 from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import Service, Task
 from orch_rpc.authorization import calling_as
@@ -75,6 +76,19 @@ def test_equally_good_matches_are_refused(state: State, stack: str, name: str) -
     for kind in (Service, Task):
         with pytest.raises(InvalidArgument, match="ambiguous"):
             resolve(state, kind, name)
+
+
+def test_container_ids(state: State) -> None:
+    """A container's ID finds its task. A name cannot capture the full ID, and makes the short one ambiguous."""
+    put(state, "", "lone")
+    assert found(state, docker_id("id-lone")[:12]) == ["lone-1"]
+    full = docker_id(TASK_ID)
+    assert found(state, full[:12]) == [TASK_ID]
+    put(state, "", full)
+    put(state, "", full[:12])
+    assert found(state, full) == [TASK_ID]
+    with pytest.raises(InvalidArgument, match="ambiguous"):
+        found(state, full[:12])
 
 
 def test_a_full_id_wins_over_a_name(state: State) -> None:
