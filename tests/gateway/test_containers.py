@@ -117,6 +117,11 @@ def test_exec(docker: DockerCli, api: ApiClient, web: str) -> None:
     wait_for(lambda: api.get(f"{path}/json")["ExitCode"] == 3, "the status of the detached command")
 
 
+def test_exec_that_ends_before_its_input(docker: DockerCli, web: str) -> None:
+    """Input that the command did not read does not reset the connection."""
+    assert docker("exec", "-i", web, "head", "-n1", stdin="y\n" * 10**7).stdout == "y\n"
+
+
 def test_exec_with_terminal(docker: DockerCli, web: str) -> None:
     """A command starts with the size of the client's terminal."""
     ours, theirs = pty.openpty()

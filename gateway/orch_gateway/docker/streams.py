@@ -23,6 +23,7 @@ from orch_gateway.docker.routing import ApiRequest
 from orch_gateway.docker.versions import API_VERSION
 
 _DISCONNECT_POLL_S: Final = 1.0
+_LINGER_S: Final = 2.0
 _READ_BYTES: Final = 64 * 1024
 
 
@@ -172,6 +173,7 @@ async def hijack(
 
     try:
         await _while_connected(transport, run())
+        await _linger(reader, writer)
         writer.close()
         with suppress(OSError):
             await writer.wait_closed()
@@ -181,6 +183,16 @@ async def hijack(
     finally:
         previous.connection_lost(None)  # The server counts the connection until it is told.
     return _HijackedResponse()
+
+
+async def _linger(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Ends the output and discards input for a moment. Closing with unread input would reset the connection."""
+    with suppress(OSError, TimeoutError):
+        async with asyncio.timeout(_LINGER_S):
+            if writer.can_write_eof():
+                writer.write_eof()
+                while await reader.read(_READ_BYTES):
+                    pass
 
 
 def _transport(request: ApiRequest) -> asyncio.Transport:
