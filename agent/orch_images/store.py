@@ -399,7 +399,7 @@ class ImageStore:
             used = entry.id in in_use
             if last and used and not force:
                 raise ImageInUse(
-                    f"image {name_or_id} is used by a task; remove its service first, or use --force to untag"
+                    f"image {name_or_id} is used by a task or container; remove that first, or use --force to untag"
                 )
             deleted = last and not used
             table = table.without_image(entry.id) if deleted else table.without_names(removed)

@@ -272,4 +272,4 @@ def _require_unused(copies: Sequence[LocalVolume], what: str) -> None:
     if users := [f"{task} on node {copy.node_hostname}" for copy in copies for task in copy.used_by]:
         more = f" and {len(users) - _USERS_SHOWN} more" if len(users) > _USERS_SHOWN else ""
         why = f"it is used by {', '.join(users[:_USERS_SHOWN])}{more}"
-        raise FailedPrecondition(what, why, "remove the service first, or scale it to 0")
+        raise FailedPrecondition(what, why, "remove the container or service first, or scale it to 0")

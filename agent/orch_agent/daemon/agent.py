@@ -54,6 +54,7 @@ from orch_agent.session.refusals import RefusalReporter
 from orch_agent.session.relay import RelayServer
 from orch_agent.task.controller import TaskContext
 from orch_agent.task.finished_jobs import FinishedJobs
+from orch_agent.task.kept_containers import KeptContainers
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
@@ -71,7 +72,7 @@ from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore
 from orch_model.access.node_policy import Policy
 from orch_model.builds.session import SOCKET_NAME
-from orch_model.templates.placeholders import NodeFacts, slot_name
+from orch_model.templates.placeholders import NodeFacts, container_key, slot_name
 from orch_network import limits as network_limits
 from orch_network import protocol
 from orch_network.host.features import can_encrypt
@@ -167,6 +168,7 @@ class Agent:
         files.remove_tree(uploads)  # Left over from interrupted uploads.
         self._snapshots = Snapshots(paths.state_dir / "snapshots")
         self._volumes = VolumeStore(paths.state_dir / "volumes")
+        self._containers = KeptContainers(paths.state_dir / "containers")
         self._mount_points = MountPoints(paths.run_dir / "mounts")
         self._records = TaskRecords(paths.run_dir / "tasks")
         self._reporter = StatusReporter()
@@ -219,6 +221,8 @@ class Agent:
             images=self._images,
             snapshots=self._snapshots,
             volumes=self._volumes,
+            containers=self._containers,
+            volume_users=self._volume_users,
             mount_points=self._mount_points,
             network=self._network_link,
             attach=self._network.attach,
@@ -284,7 +288,7 @@ class Agent:
             builds=self._builds,
             peers=peers,
             collection=self._collection,
-            volumes=VolumeTransfers(self._volumes, self._volume_users),
+            volumes=VolumeTransfers(self._volumes, self._mounting_tasks),
             record_event=self._record_event,
         )
         self._usage = UsageRecorder(self._runtime, self._worker.controllers, paths.state_dir / "usage")
@@ -302,10 +306,10 @@ class Agent:
             volume_users=self._volume_users,
             snapshots=self._snapshots,
             tasks=self._live_tasks,
+            wait_for_removals=self._containers.wait_for_removals,
         )
-        own_node = objects.Node(id=membership.node_id, description=description)
         self.local_view: LocalView = LocalView(
-            own_node,
+            objects.Node(id=membership.node_id, description=description),
             self._worker.controllers,
             self._calls,
             self._relay,
@@ -504,18 +508,25 @@ class Agent:
         )
 
     def _images_in_use(self) -> set[str]:
-        return self._mount_points.image_ids() | {
-            controller.image_id
-            for controller in list(self._worker.controllers.values())
-            if controller.image_id and not controller.is_cleaned_up
-        }
+        kept = {container.image_id for container in list(self._containers.records.values())}
+        return (
+            self._mount_points.image_ids()
+            | kept
+            | {
+                controller.image_id
+                for controller in list(self._worker.controllers.values())
+                if controller.image_id and not controller.is_cleaned_up
+            }
+        )
 
     def _live_tasks(self) -> set[str]:
-        return {
-            task_id for task_id, controller in list(self._worker.controllers.items()) if not controller.is_cleaned_up
-        }
+        return {container_key(each.task) for each in list(self._worker.controllers.values()) if not each.is_cleaned_up}
 
     def _volume_users(self, volume: str) -> list[str]:
+        kept = (container.name for container in list(self._containers.records.values()) if volume in container.volumes)
+        return sorted({*self._mounting_tasks(volume), *kept})
+
+    def _mounting_tasks(self, volume: str) -> list[str]:
         # A stack is reported as removed before its finished tasks are cleaned up, so those do not count as users.
         tasks = [
             controller.task for controller in list(self._worker.controllers.values()) if not controller.is_finished

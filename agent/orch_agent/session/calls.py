@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from fnmatch import fnmatchcase
@@ -29,14 +28,13 @@ from orch_images.registry.pull import describe, exposed_ports, resolve
 from orch_images.store import ImageStore
 from orch_model.prune_filters import is_selected
 from orch_model.templates.placeholders import NodeFacts
-from orch_model.volumes.drivers import ANONYMOUS_LABEL, ANONYMOUS_PREFIX
+from orch_model.volumes.anonymous import creator_key
+from orch_model.volumes.drivers import ANONYMOUS_LABEL
 from orch_proto import node_pb2 as calls
 from orch_proto import types_pb2 as types
 from orch_support import loggers
 
 log = loggers.get("calls")
-#: The name of a task's anonymous volume. A named volume may start with the same prefix.
-_TASK_VOLUME = re.compile(ANONYMOUS_PREFIX + "[0-9a-z]{25}-[0-9a-f]{8}")
 
 
 def unix_ms(rfc3339: str) -> int:
@@ -94,6 +92,7 @@ class NodeCallHandler:
         volume_users: Callable[[str], Sequence[str]],
         snapshots: Snapshots,
         tasks: Callable[[], set[str]],
+        wait_for_removals: Callable[[], Awaitable[None]],
         doctor: NetworkDoctor,
         network: PacketLink,
         transfers: Callable[[], Mapping[str, calls.ImageTransfer]],
@@ -112,6 +111,7 @@ class NodeCallHandler:
         self._volume_users = volume_users
         self._snapshots = snapshots
         self._tasks = tasks
+        self._wait_for_removals = wait_for_removals
 
     async def handle(self, call: calls.NodeCall) -> calls.NodeCallResult:
         """Handles a call and returns its result or error."""
@@ -131,6 +131,7 @@ class NodeCallHandler:
                     trials = await try_ports(self._network, call.ports_try.ports)
                     result.ports_try.CopyFrom(calls.PortsTryResult(trials=trials))
                 case _:
+                    await self._wait_for_removals()
                     result = await run_for_client(call.client, lambda: self._handle_call(call))
         except Exception as error:
             failure = call_error(error)
@@ -248,7 +249,7 @@ class NodeCallHandler:
 
 def _is_prunable(volume: Volume, call: calls.VolumePruneCall) -> bool:
     return (
-        (call.all or ANONYMOUS_LABEL in volume.labels or bool(_TASK_VOLUME.fullmatch(volume.name)))
+        (call.all or ANONYMOUS_LABEL in volume.labels or bool(creator_key(volume.name)))
         and not volume.damage  # the lost labels might have excluded the volume from pruning
         and is_selected(call.filter, volume.labels, unix_ms(volume.created))
         and not any(fnmatchcase(volume.name, pattern) for pattern in call.keep)

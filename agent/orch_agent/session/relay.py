@@ -36,7 +36,7 @@ from orch_images.registry.pull import check_login
 from orch_images.store import ImageStore
 from orch_model.access.paths import is_task_id
 from orch_model.prune_filters import is_selected
-from orch_model.templates.placeholders import NodeFacts
+from orch_model.templates.placeholders import NodeFacts, container_key
 from orch_proto import defaults, dispatcher_pb2_grpc
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
@@ -234,7 +234,7 @@ class RelayServer:
         controller = self._controllers.get(task_id)
         output_closed = controller.output_closed if controller is not None else None
         task = controller.task if controller is not None else None
-        path = self._preparer.log_path(task_id)
+        path = self._preparer.log_path(container_key(task) if task is not None else task_id)
         async for records in container_logs.stream_records(path, options, output_closed):
             yield [
                 calls.LogLine(

@@ -33,6 +33,7 @@ from orch_agent.task.status import OOM_NOTICE, StatusTracker, exit_failure
 from orch_agent.task.stopping import send_signal, terminate, thaw
 from orch_model.services.modes import is_standalone
 from orch_model.services.stop_delay import fixed_stop_delay_ms, longest_stop_delay_ms
+from orch_model.templates.placeholders import container_key
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -491,7 +492,7 @@ class TaskController:
         self.status.error = str(failure)
         self.status.reason = failure.reason
         if failed:
-            self.status.output = last_output(self._context.preparer.log_path(self.task.id))
+            self.status.output = last_output(self._context.preparer.log_path(container_key(self.task)))
         self._finish(state, "failed" if failed else "rejected")
 
     def _finish(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:

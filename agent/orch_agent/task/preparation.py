@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -23,6 +23,7 @@ from orch_agent.runtime import ContainerRequest
 from orch_agent.single_flight import SingleFlight
 from orch_agent.task.dependencies import TaskDependencies, select_dependencies
 from orch_agent.task.health import HealthPlan, plan_health
+from orch_agent.task.kept_containers import KeptContainer, KeptContainers
 from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.setup import files, mounts, process, userns
@@ -32,7 +33,7 @@ from orch_agent.task.setup.container_config import container_config, log_options
 from orch_agent.task.setup.files import write_init_files
 from orch_agent.task.setup.privileges import apply_privileges, check_policy
 from orch_agent.volumes.mount_points import MountPoints
-from orch_agent.volumes.store import VolumeError, VolumeNotFound, VolumeStore
+from orch_agent.volumes.store import VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
 from orch_images.errors import ImageError, ImageNotFound
 from orch_images.host_platform import host_platform
 from orch_images.layers.snapshots import Snapshots
@@ -44,7 +45,9 @@ from orch_model.access.paths import path_problems
 from orch_model.images.image_mounts import image_mounts, mounted_image
 from orch_model.images.platforms import ImagePlatform, can_run
 from orch_model.network.addressing import by_family
-from orch_model.templates.placeholders import NodeFacts, hostname_problem
+from orch_model.services.modes import is_standalone
+from orch_model.templates.placeholders import NodeFacts, container_key, hostname_problem, volumes_by_target
+from orch_model.volumes.anonymous import anonymous_prefix
 from orch_model.volumes.drivers import file_system_of
 from orch_network import protocol as network_protocol
 from orch_proto import defaults
@@ -87,7 +90,8 @@ class TaskPreparer:
     Args:
         node: the node's values for templates.
         assigned: returns the current assignments.
-        images, snapshots, volumes: the node's stores.
+        images, snapshots, volumes, containers: the node's stores.
+        volume_users: returns the tasks and containers that use a volume.
         mount_points: mounts images, and volumes with driver options.
         network: the link to the network process.
         attach: sends ``attach`` or ``reattach`` to the network process, and returns the path of the namespace.
@@ -110,6 +114,8 @@ class TaskPreparer:
         images: ImageStore,
         snapshots: Snapshots,
         volumes: VolumeStore,
+        containers: KeptContainers,
+        volume_users: Callable[[str], list[str]],
         mount_points: MountPoints,
         network: PacketLink,
         attach: Callable[[str, network_protocol.Task], Awaitable[str]],
@@ -128,6 +134,8 @@ class TaskPreparer:
         self._images = images
         self._snapshots = snapshots
         self._volumes = volumes
+        self._containers = containers
+        self._volume_users = volume_users
         self._mount_points = mount_points
         self._network = network
         self._attach_to_networks = attach
@@ -144,9 +152,10 @@ class TaskPreparer:
         #: Replicas that arrive together share one lookup of their image.
         self._lookups: SingleFlight[ImageInfo] = SingleFlight()
 
-    def log_path(self, task_id: str) -> Path:
-        """Returns the path of a task's current log file."""
-        return self._log_dir / task_id / "container.log"
+    def log_path(self, key: str) -> Path:
+        """Returns the path of the current log file for a `container_key`, or for the ID of an assigned task."""
+        task = self._assigned_objects().tasks.get(key)
+        return self._log_dir / (container_key(task) if task else key) / "container.log"
 
     def dependencies(self, task: objects.Task) -> TaskDependencies:
         """Returns a task's dependencies from the current assignments."""
@@ -160,9 +169,12 @@ class TaskPreparer:
         """
         if problem := next(path_problems(task, self._node), ""):
             raise TaskFailure(problem, types.FAILURE_REASON_START)
+        await self._containers.acquire(container_key(task), task.id)
         attaching = asyncio.get_running_loop().create_task(self._attach(task, dependencies))
         try:
             image = await self._ensure_image(task)
+            if is_standalone(task):
+                await asyncio.to_thread(self._keep, task, image)
             mounted = await self._mount_images(task) | await self._mount_volumes(task, image)
             mounted |= await self._mount_layer(task)
             prepared_files = await asyncio.to_thread(self._prepare_files, task, image, dependencies, mounted)
@@ -175,6 +187,7 @@ class TaskPreparer:
 
     async def adopt(self, task: objects.Task) -> PreparedTask:
         """Rebuilds the settings needed to monitor and stop a container that is already running."""
+        await self._containers.acquire(container_key(task), task.id)
         try:
             self._sockets.open(task)
         except TaskFailure as error:  # no reason to stop the container
@@ -193,25 +206,33 @@ class TaskPreparer:
             detaching.add_done_callback(_log_detach_failure)
 
     async def release(self, task: objects.Task) -> None:
-        """Removes the task's secret files, root file system and anonymous volumes; its log and record stay."""
-        self._sockets.close(task.id)
-        await asyncio.to_thread(self._release_files, task)
-        if task.spec.container.mounts or task.spec.container.storage_size_bytes:
-            await self._mount_points.release(lambda task_id: task_id == task.id)
+        """Removes the task's secret files and mounts. Its log and record stay, as do a standalone container's files."""
+        try:
+            self._sockets.close(task.id)
+            await asyncio.to_thread(self._release_files, task)
+            if task.spec.container.mounts or task.spec.container.storage_size_bytes:
+                await self._mount_points.release(lambda task_id: task_id == task.id)
+        finally:
+            self._containers.release(container_key(task), task.id)
+
+    def retain_containers(self, tasks: Iterable[objects.Task], group: asyncio.TaskGroup) -> None:
+        """Starts removing the files of the standalone containers that none of `tasks` belongs to."""
+        if self._containers.records:
+            self._containers.retain(set(map(container_key, tasks)), group, self._delete_container)
 
     async def sweep_mounts(self, live: Collection[str]) -> None:
         """Removes the mounts that a previous agent left behind for deleted tasks. `live` may grow while this runs."""
         await self._mount_points.release(lambda task_id: task_id not in live)
 
     def sweep(self, live: Collection[str]) -> None:
-        """Removes the root file systems of tasks that are not alive."""
-        self._snapshots.sweep(live)
+        """Removes the root file systems of tasks that are not alive. Those of standalone containers stay."""
+        self._snapshots.sweep({*live, *self._containers.records})
 
     def sweep_logs(self, known: Collection[str]) -> None:
         """Removes the logs of tasks that the leader no longer knows."""
         if self._log_dir.exists():
             for directory in self._log_dir.iterdir():
-                if directory.name not in known:
+                if directory.name not in known and directory.name not in self._containers.records:
                     files.remove_task_files(directory)
 
     def forget(self, task_id: str) -> None:
@@ -221,6 +242,9 @@ class TaskPreparer:
     async def _ensure_image(self, task: objects.Task) -> ImageInfo:
         """Returns a task's image. A missing one is obtained from its registry or from another node."""
         spec = task.spec.container
+        if self._kept_image(task):
+            with contextlib.suppress(TaskFailure):
+                return await asyncio.to_thread(self._resolve, task)
         desired = spec.image_digest or spec.image
         is_local = "@" not in desired and bool(spec.image_digest)
         if spec.pull_policy == "never":
@@ -299,10 +323,15 @@ class TaskPreparer:
         If none is mounted, the size limit is enforced by monitoring the layer instead.
         """
         if size_bytes := task.spec.container.storage_size_bytes:
-            backing_file = self._snapshots.backing_file(task.id)
+            key = container_key(task)
+            backing_file = self._snapshots.backing_file(key)
             try:
-                return {"/": await self._mount_points.mount_layer(task.id, backing_file, size_bytes)}
+                if not self._snapshots.upper(key).exists():  # an earlier run has written there
+                    return {"/": await self._mount_points.mount_layer(task, backing_file, size_bytes)}
             except VolumeError as error:
+                if is_standalone(task) and backing_file.exists():
+                    message = f"cannot mount the container's files ({backing_file}): {error}"
+                    raise TaskFailure(message, types.FAILURE_REASON_MOUNT) from error
                 log.warning("task.no_hard_disk_limit", task=task.id, why=str(error), instead="the layer is monitored")
         return {}
 
@@ -310,9 +339,9 @@ class TaskPreparer:
 
     def layers(self, task: objects.Task) -> tuple[Path, tuple[str, ...]]:
         """Returns a running task's writable layer and its image's layers, topmost first."""
-        upper = self._snapshots.upper(task.id)
+        upper = self._snapshots.upper(container_key(task))
         if not upper.exists():
-            upper = self._mount_points.layer_point(task.id) / upper.name
+            upper = self._mount_points.layer_point(container_key(task)) / upper.name
         return upper, self._images.lower_dirs(self._resolve(task))
 
     def policy(self) -> Policy:
@@ -326,9 +355,21 @@ class TaskPreparer:
     def _resolve(self, task: objects.Task) -> ImageInfo:
         spec = task.spec.container
         try:
+            if image_id := self._kept_image(task):
+                return self._images.resolve(image_id)
             return select(self._images, spec.image_digest or spec.image, task_platform(task))
         except ImageError as error:
             raise TaskFailure(str(error), types.FAILURE_REASON_IMAGE) from error
+
+    def _kept_image(self, task: objects.Task) -> str:
+        """Returns the ID of the image on which a standalone container was created, wherever its tag points now."""
+        kept = self._containers.records.get(container_key(task))
+        return kept.image_id if kept else ""
+
+    def _keep(self, task: objects.Task, image: ImageInfo) -> None:
+        volumes = sorted(volumes_by_target(task, image.config.volumes, self._node).values())
+        kept = KeptContainer(task.service_name, image.id, volumes, task.spec.standalone.auto_remove)
+        self._containers.save(container_key(task), kept)
 
     def _use_image(self, image: ImageInfo) -> tuple[str, ...]:
         """Marks an image as used, and returns its layers."""
@@ -354,12 +395,13 @@ class TaskPreparer:
         oci_mounts = mounts.build_mounts(
             task, image, lower, node=self._node, volumes=self._volumes, mounted=mounted, binds=sources
         )
-        upper, work = self._snapshots.prepare(task.id, mounted.get("/"))
-        write_init_files(upper, lower)
+        upper, work = self._snapshots.prepare(container_key(task), mounted.get("/"))
+        if not any(Path(upper).iterdir()):
+            write_init_files(upper, lower)
         if shift := userns.id_shift(task, self._policies):
             userns.shift_files((bind.source for bind in binds), shift)
             userns.idmap_mounts(oci_mounts, [mounted[mount.target] for mount in image_mounts(task.spec.container)])
-        self.log_path(task.id).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.log_path(container_key(task)).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         return _Files(
             image,
             OverlayRootfs(lower=tuple(lower), upper=str(upper), work=str(work)),
@@ -370,12 +412,21 @@ class TaskPreparer:
 
     def _release_files(self, task: objects.Task) -> None:
         files.remove_secret_files(self._records.directory(task.id))
-        self._snapshots.remove(task.id)
-        prefix = mounts.anonymous_prefix(task.id)
+        if not is_standalone(task):
+            self._snapshots.remove(task.id)
+            self._remove_anonymous_volumes(task.id)
+
+    def _delete_container(self, key: str, container: KeptContainer) -> None:
+        self._snapshots.remove(key)
+        self.forget(key)
+        if container.auto_remove:
+            self._remove_anonymous_volumes(key, self._volume_users)
+
+    def _remove_anonymous_volumes(self, key: str, users: Callable[[str], list[str]] | None = None) -> None:
         for volume in self._volumes.list():
-            if volume.name.startswith(prefix):
-                with contextlib.suppress(VolumeNotFound):  # Already removed by `orch volume rm`.
-                    self._volumes.remove(volume.name)
+            if volume.name.startswith(anonymous_prefix(key)):
+                with contextlib.suppress(VolumeNotFound, VolumeInUse):
+                    self._volumes.remove(volume.name, users=users)
 
     # ---- network and configuration -----------------------------------------------------------------
 
@@ -459,7 +510,7 @@ class TaskPreparer:
                 config=config,
                 rootfs=prepared_files.rootfs,
                 netns_path=netns_path,
-                log=log_options(task, self.log_path(task.id)),
+                log=log_options(task, self.log_path(container_key(task))),
                 user=user_of(spec, image),
                 init=spec.init,
                 stdin=spec.open_stdin,

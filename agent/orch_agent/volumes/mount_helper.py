@@ -21,6 +21,7 @@ from orch_agent.charging import charge_to
 from orch_images.layers.merged import PathProblem, copy_from_image
 from orch_kernel import KernelError, mounts
 from orch_kernel.user_namespace import in_user_namespace
+from orch_support.state_files import sync_directory
 
 #: The mount(2) flags, with the options that set and clear them. "bind", "move" and "remount" are deliberately omitted.
 #: They make the kernel ignore the file system type, which would bypass the node's policy.
@@ -93,22 +94,34 @@ def _mount_image(point: str, layers: Sequence[str]) -> None:
     mounts.mount("overlay", point, "overlay", mounts.MS_RDONLY | mounts.MS_NODEV, data)
 
 
-def _mount_layer(point: str, backing_file: str, size_bytes: int) -> None:
+def _mount_layer(point: str, backing_file: str, size_bytes: int, is_durable: bool) -> None:  # noqa: FBT001 -- from JSON
+    # "discard" returns the space of deleted files to the node. The kernel frees the loop device with the last unmount.
+    mount = ["mount", "-n", "-t", "ext4", "-o", "loop,discard,noinit_itable"]
     path = Path(backing_file)
+    if path.exists():
+        _run(*mount, backing_file, point)
+        return
     path.parent.mkdir(mode=0o700, exist_ok=True)
-    path.unlink(missing_ok=True)
-    with path.open("xb") as file:
-        file.truncate(size_bytes)
-    # No journal: a layer never outlives a reboot. "discard" returns the space of deleted files to the node.
-    # The kernel frees the loop device with the last unmount.
-    for command in (
-        ["mkfs.ext4", "-qF", "-m0", "-b4096", "-I256", "-O^has_journal,^resize_inode", backing_file],
-        ["mount", "-n", "-t", "ext4", "-o", "loop,discard,noinit_itable", backing_file, point],
-    ):
-        result = subprocess.run(command, env={"PATH": _SYSTEM_PATH}, capture_output=True, text=True, check=False)
-        if result.returncode:
-            path.unlink()
-            raise OSError(" ".join(result.stderr.split()))
+    new = path.with_suffix(".new")
+    new.unlink(missing_ok=True)
+    try:
+        with new.open("xb") as file:
+            file.truncate(size_bytes)
+        # Only a layer that outlives a reboot needs a journal.
+        features = "-O^resize_inode" if is_durable else "-O^has_journal,^resize_inode"
+        _run("mkfs.ext4", "-qF", "-m0", "-b4096", "-I256", features, str(new))
+        _run(*mount, str(new), point)
+        new.rename(path)
+    finally:
+        new.unlink(missing_ok=True)
+    if is_durable:
+        sync_directory(path.parent)
+
+
+def _run(*command: str) -> None:
+    result = subprocess.run(command, env={"PATH": _SYSTEM_PATH}, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise OSError(" ".join(result.stderr.split()))
 
 
 def _populate(point: str, layers: Sequence[str], path: str, cgroups: Sequence[str]) -> None:

@@ -20,8 +20,11 @@ from typing import Final
 
 from orch_agent.volumes.store import VolumeError
 from orch_kernel.interpreter import python_module
+from orch_model.services.modes import is_standalone
+from orch_model.templates.placeholders import container_key
 from orch_model.volumes.drivers import FileSystem
 from orch_proto import defaults
+from orch_proto.objects_pb2 import Task
 from orch_support import loggers
 
 log = loggers.get("volumes")
@@ -58,17 +61,18 @@ class MountPoints:
         """
         return await self._acquire(task_id, _IMAGE_PREFIX + image_id, "mount_image", (layers,))
 
-    async def mount_layer(self, task_id: str, backing_file: Path, size_bytes: int) -> Path:
-        """Creates a file system of a fixed size for a task's writable layer and returns its mount point.
+    async def mount_layer(self, task: Task, backing_file: Path, size_bytes: int) -> Path:
+        """Mounts a file system of a fixed size for a writable layer, creating it if necessary. Returns its mount point.
 
         Raises:
             VolumeError: the node lacks mkfs.ext4, loop devices or permission to use them.
         """
-        return await self._acquire(task_id, f"layer-{task_id}", "mount_layer", (str(backing_file), size_bytes))
+        arguments = str(backing_file), size_bytes, is_standalone(task)
+        return await self._acquire(task.id, f"layer-{container_key(task)}", "mount_layer", arguments)
 
-    def layer_point(self, task_id: str) -> Path:
-        """Returns the mount point that `mount_layer` uses."""
-        return self._root / f"layer-{task_id}" / "data"
+    def layer_point(self, key: str) -> Path:
+        """Returns the mount point that `mount_layer` uses for a `container_key`."""
+        return self._root / f"layer-{key}" / "data"
 
     async def populate(self, point: Path, layers: Sequence[str], path: str, cgroups: Sequence[str] = ()) -> None:
         """Copies the directory `path` of an image into a mounted volume that is empty and writable.

@@ -84,7 +84,7 @@ class VolumeStore:
         """Returns the volume `name`, creating it if necessary. An existing volume keeps its labels.
 
         Unless `nocopy` is set, an empty volume is populated from `image_path` in `image_layers` (topmost first).
-        Damaged metadata is rewritten. `durable` is off for anonymous volumes, which no task uses after a power loss.
+        Damaged metadata is rewritten. `durable` is off for a volume that no task uses after a power loss.
 
         Raises:
             InvalidVolumeName: the name is not valid.
@@ -186,7 +186,7 @@ class VolumeStore:
             self._read(name, directory)
             using = users(name) if users is not None else ()
             if using:
-                raise VolumeInUse(f"volume {name} is mounted by {', '.join(using)}; remove the service first")
+                raise VolumeInUse(f"volume {name} is in use by {', '.join(using)}; remove its users first")
             directory.rename(trash)
         sync_directory(self._root)
         files.remove_tree(trash)

@@ -10,6 +10,7 @@ from orch_agent.faults import FaultBoundary
 from orch_agent.task.controller import TaskController
 from orch_images.layers.size_limit import CHECK_INTERVAL_S, LayerLimit
 from orch_images.layers.snapshots import Snapshots
+from orch_model.templates.placeholders import container_key
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_support.waiting import until_tick_s
@@ -31,7 +32,7 @@ async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapsho
 def _limit_of(controller: TaskController, snapshots: Snapshots) -> LayerLimit:
     task = controller.task
     limit_bytes = task.spec.container.storage_size_bytes or defaults.STORAGE_SIZE_BYTES
-    return LayerLimit(str(snapshots.upper(task.id)), controller.status.container.pid, limit_bytes)
+    return LayerLimit(str(snapshots.upper(container_key(task))), controller.status.container.pid, limit_bytes)
 
 
 def _violations(limits: Mapping[TaskController, LayerLimit]) -> dict[TaskController, str]:

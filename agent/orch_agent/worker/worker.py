@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import chain
 
 from orch_agent.assignments import AssignedObjects, Assignments
 from orch_agent.errors import LinkLost, LinkRefused
@@ -138,6 +139,8 @@ class Worker:
         self._start_or_update(delta.tasks)
         for task_id in delta.tasks_removed:
             self._abandon(task_id)
+        if delta.tasks_removed:
+            self._retain_containers()
 
     def mark_drained(self, notice: dispatcher.TrafficDrained) -> None:
         """Records that all nodes have removed some tasks from load balancing."""
@@ -180,9 +183,16 @@ class Worker:
                 self._abandon(task_id)
             elif controller.status.state > task.status.state:
                 self._reporter.report(task_id, controller.status)
+        self._retain_containers()
         known = {*self.assigned.tasks, *self.controllers}
         self._group.create_task(asyncio.to_thread(self._preparer.sweep_logs, known))
         self._group.create_task(asyncio.to_thread(self._context.finished_jobs.retain, known))
+
+    def _retain_containers(self) -> None:
+        """Removes the files of standalone containers that have no task left. Only a leader can tell."""
+        if self._assignments.result:
+            local = (controller.task for task_id, controller in self.controllers.items() if task_id in self._local)
+            self._preparer.retain_containers(chain(self.assigned.tasks.values(), local), self._group)
 
     def _start(self, controller: TaskController) -> None:
         task_id = controller.task.id
@@ -232,6 +242,8 @@ class Worker:
         if (controller := self.controllers.pop(task_id, None)) is not None:
             with FaultBoundary(task_id):
                 self.on_removed(controller.task)
+            if is_standalone(controller.task):
+                self._retain_containers()  # it may have been preparing when it was removed
         self._runs.pop(task_id, None)
         self._acknowledged.discard(task_id)
         self._reporter.forget(task_id)

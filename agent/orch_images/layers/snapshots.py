@@ -1,5 +1,7 @@
 """The writable layers of tasks, each with an upper and a work directory for overlayfs.
 
+The runs of a standalone container share one layer, under the container's key instead of a task's ID.
+
 A removed layer is renamed into a trash directory and deleted in the background, so removing a task does not wait for
 the disk. Anything left in the trash after a crash is deleted on the next start.
 """
@@ -42,7 +44,8 @@ class Snapshots:
         directory.mkdir(exist_ok=True, mode=0o700)
         upper, work = directory / "upper", directory / "work"
         upper.mkdir(exist_ok=True)
-        upper.chmod(0o755)  # the task's root directory, regardless of the umask
+        if not any(upper.iterdir()):
+            upper.chmod(0o755)  # the task's root directory, regardless of the umask
         work.mkdir(exist_ok=True, mode=0o700)
         return str(upper), str(work)
 

@@ -7,15 +7,19 @@ is left unchanged, since it may be meant for the program itself.
 from __future__ import annotations
 
 import hashlib
+import posixpath
 import re
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from orch_model.services.modes import is_standalone, slot_of
 from orch_model.templates.go_template import Lookup, Templates
 from orch_model.templates.syntax import TemplateError
+from orch_model.volumes.anonymous import anonymous_name
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 
 #: The fields that placeholders can use, without the leading dot.
 FACTS: Final = frozenset(
@@ -190,6 +194,18 @@ def expand(text: str, task: objects.Task, node: NodeFacts) -> str:
         return text
     facts = facts_of(task, node)
     return _fill(text, lambda kind, name: facts[name] if kind == "fact" else task.service_labels.get(name, ""))
+
+
+def volumes_by_target(task: objects.Task, declared: Iterable[str], node: NodeFacts) -> dict[str, str]:
+    """Returns the names of a task's volumes by path. `declared` has the paths of its image's ``VOLUME``."""
+    found = dict.fromkeys((posixpath.normpath("/" + path.lstrip("/")) for path in declared), "")
+    for mount in task.spec.container.mounts:
+        target = posixpath.normpath(expand(mount.target, task, node))
+        if mount.type == MOUNT_TYPE_VOLUME:
+            found[target] = expand(mount.source, task, node)
+        else:
+            found.pop(target, None)
+    return {target: name or anonymous_name(container_key(task), target) for target, name in found.items()}
 
 
 def hostname_problem(name: str) -> str:

@@ -24,6 +24,7 @@ from orch_model.images.references import can_pin
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_job
+from orch_model.templates.placeholders import container_key
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX, is_local_driver
 from orch_proto.node_pb2 import NodeCall
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_FAILED, Config, Node, Secret, Service, Stack, Task, Volume
@@ -121,7 +122,7 @@ class Protection:
         for service, spec, _ in self._protected:
             data.add(name := name_of(service), spec.task.container)
             for task in self._reader.find(Task, service_id=service.id):
-                data.add_volume(name, f"{ANONYMOUS_PREFIX}{task.id}{{{{")
+                data.add_volume(name, f"{ANONYMOUS_PREFIX}{container_key(task)}{{{{")
         return data
 
     @cached_property

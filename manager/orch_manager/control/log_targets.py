@@ -5,6 +5,7 @@ from __future__ import annotations
 from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.state import task_states
 from orch_manager.store.tables import StoreReader
+from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.objects_pb2 import Service, Stack, Task
 from orch_rpc.errors import InvalidArgument
@@ -32,7 +33,11 @@ class LogTargets:
         self._task_ids: set[str] = set()
         for target in request.targets:
             service_id, tasks = find_target(reader, target)
-            if service_id:
+            if tasks and is_standalone(tasks[0]):
+                # The runs of a container share one log, so one of them is read.
+                runs = reader.find(Task, service_id=tasks[0].service_id)
+                self._task_ids.add((task_states.last_placed(tasks) or task_states.last_placed(runs) or tasks[0]).id)
+            elif service_id:
                 self._service_ids.add(service_id)
             else:
                 self._task_ids.update(task.id for task in tasks)

@@ -191,6 +191,11 @@ def newest(tasks: Iterable[Task]) -> Task | None:
     )
 
 
+def last_placed(tasks: Iterable[Task]) -> Task | None:
+    """Returns the newest task that was assigned to a node."""
+    return newest(task for task in tasks if task.node_id and task.status.state >= ASSIGNED)
+
+
 def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int, term: int) -> Task:
     """Returns a NEW task for a slot, with the service's current spec and desired state RUNNING."""
     task = Task(

@@ -15,9 +15,10 @@ from orch_agent.session.relay import RelayServer
 from orch_proto.dispatcher_pb2 import RelayDown
 from orch_proto.dispatcher_pb2_grpc import RelayServicer, add_RelayServicer_to_server
 from orch_proto.node_pb2 import LogsCall, LogsOptions, RelayCall, RelayInput, RelayOutput
+from orch_proto.objects_pb2 import Task
 
 LINES = 20_000
-TASK = SimpleNamespace(service_name="web", slot=1)
+TASK = Task(service_name="web", slot=1)
 
 
 def serve_logs(

@@ -1,7 +1,8 @@
 """Determining which volumes a task uses."""
 
-from orch_agent.task.setup.mounts import anonymous_name, mounts_volume
+from orch_agent.task.setup.mounts import mounts_volume
 from orch_model.templates.placeholders import NodeFacts
+from orch_model.volumes.anonymous import anonymous_name
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME
 

@@ -77,6 +77,9 @@ class ScriptedStores(ScriptedPreparer):
     def sweep_logs(self, _known: Collection[str]) -> None:
         """Does nothing."""
 
+    def retain_containers(self, _tasks: object, _group: object) -> None:
+        """Does nothing."""
+
     def forget(self, _task_id: str) -> None:
         """Does nothing."""
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-import zlib
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +18,10 @@ from orch_kernel import KernelError
 from orch_kernel.mounts import open_in_root
 from orch_model.access.task_access import is_api_socket
 from orch_model.services.container_settings import tmpfs_option
-from orch_model.templates.placeholders import NodeFacts, expand
-from orch_model.volumes.drivers import ANONYMOUS_PREFIX, FileSystem, file_system_of
+from orch_model.services.modes import is_standalone
+from orch_model.templates.placeholders import NodeFacts, container_key, expand, volumes_by_target
+from orch_model.volumes.anonymous import anonymous_name, anonymous_prefix
+from orch_model.volumes.drivers import ANONYMOUS_LABEL, FileSystem, file_system_of
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime.config.mounts import COPY_OPTION, SUBPATH_OPTION
@@ -50,19 +52,9 @@ def with_files(mounts: Sequence[OciMount], files: Sequence[BindFile]) -> tuple[O
     return (*mounts, *(bind_file(file) for file in files if file.target not in taken))
 
 
-def anonymous_name(task_id: str, target: str) -> str:
-    """Returns the deterministic name of a task's anonymous volume at `target`."""
-    return f"{anonymous_prefix(task_id)}{zlib.crc32(target.encode()):08x}"
-
-
-def anonymous_prefix(task_id: str) -> str:
-    """Returns the name prefix of a task's anonymous volumes."""
-    return f"{ANONYMOUS_PREFIX}{task_id}-"
-
-
 def mounts_volume(task: objects.Task, volume: str, node: NodeFacts) -> bool:
     """Returns whether a task mounts a volume, through either its spec or its image."""
-    return volume.startswith(anonymous_prefix(task.id)) or any(
+    return volume.startswith(anonymous_prefix(container_key(task))) or any(
         mount.type == types.MOUNT_TYPE_VOLUME and expand(mount.source, task, node) == volume
         for mount in task.spec.container.mounts
     )
@@ -91,7 +83,7 @@ async def mount_volumes(
         if file_system is None:
             continue
         target = os.path.normpath(expand(mount.target, task, node))  # noqa: ASYNC240 - no I/O
-        name = expand(mount.source, task, node) or anonymous_name(task.id, target)
+        name = expand(mount.source, task, node) or anonymous_name(container_key(task), target)
         try:
             mounted[mount.target] = point = await points.mount_volume(task.id, name, file_system)
             if mount.volume.subpath:
@@ -123,6 +115,7 @@ def build_mounts(
         TaskFailure: a source is missing or not usable.
     """
     mounts: dict[str, OciMount] = {}
+    volume = partial(_volume, lower_dirs=lower_dirs, volumes=volumes, is_kept=is_standalone(task))
     for position, mount in enumerate(task.spec.container.mounts):
         target = os.path.normpath(expand(mount.target, task, node))
         source = expand(mount.source, task, node)
@@ -137,21 +130,18 @@ def build_mounts(
                 mounts[target] = _bind_part(str(mounted[mount.target]), mount.image.subpath, target, read_only=True)
             case types.MOUNT_TYPE_VOLUME:
                 if not source:
-                    source = anonymous_name(task.id, target)
+                    source = anonymous_name(container_key(task), target)
                 if source in task.expected_volumes and mount.target not in mounted:
                     _require_data(volumes, source, task.expected_volumes[source], node)
-                mounts[target] = _volume(mount, source, target, lower_dirs, volumes, point=mounted.get(mount.target))
+                mounts[target] = volume(mount, source, target, point=mounted.get(mount.target))
             case _:
                 raise TaskFailure(
                     f"mount at {target}: this node cannot mount type {types.MountType.Name(mount.type)}",
                     types.FAILURE_REASON_MOUNT,
                 )
-    sockets = {os.path.normpath(mount.target) for mount in task.spec.container.mounts if is_api_socket(mount)}
-    for declared in image.config.volumes:
-        target = os.path.normpath("/" + declared.lstrip("/"))  # Docker accepts `VOLUME data`
-        if target not in mounts and target not in sockets:
-            source = anonymous_name(task.id, target)
-            mounts[target] = _volume(types.Mount(), source, target, lower_dirs, volumes)
+    for target, source in volumes_by_target(task, image.config.volumes, node).items():
+        if target not in mounts:
+            mounts[target] = volume(types.Mount(), source, target)
     return tuple(mounts[target] for target in sorted(mounts))
 
 
@@ -177,19 +167,20 @@ def _volume(
     mount: types.Mount,
     name: str,
     target: str,
+    *,
     lower_dirs: Sequence[str],
     volumes: VolumeStore,
-    *,
+    is_kept: bool,
     point: Path | None = None,
 ) -> OciMount:
     try:
         volume = volumes.ensure(
             name,
-            labels=dict(mount.volume.labels),
+            labels={**mount.volume.labels, **({} if mount.source else {ANONYMOUS_LABEL: ""})},
             image_layers=lower_dirs,
             image_path=target,
             nocopy=mount.volume.no_copy or point is not None,
-            durable=bool(mount.source),
+            durable=bool(mount.source) or is_kept,
         )
     except VolumeError as error:
         raise TaskFailure(f"mount at {target}: {error}", types.FAILURE_REASON_MOUNT) from error

@@ -13,7 +13,7 @@ from orch_manager.state.faults import attempt, replay
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.services.modes import Slot, slot_of
+from orch_model.services.modes import Slot, is_standalone, slot_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Node, Service, Task
 
@@ -114,6 +114,8 @@ def _trim(transaction: Transaction, service: Service, tasks: list[Task]) -> None
     ended.sort(key=lambda task: (task.job_iteration, task_states.is_completed_job(task)))
     # The last task records that the slot is done. Without it, the slot would run again.
     goes_on = any(map(task_states.should_run, tasks)) and not task_states.is_completed_job(ended[-1])
+    # A node deletes the files of a container that has no task there, and the next run may not be assigned yet.
+    anchor = task_states.last_placed(ended) if is_standalone(service) else None
     for task in ended[: max(0, len(ended) - (limit if goes_on else max(limit, 1)))]:
-        if transaction.can_stage(Task, task.id):
+        if task is not anchor and transaction.can_stage(Task, task.id):
             transaction.stage_delete(Task, task.id)

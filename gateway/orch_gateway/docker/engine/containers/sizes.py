@@ -8,6 +8,7 @@ from typing import Self
 from orch_docker.containers import DescribedContainer
 from orch_docker.documents import Json
 from orch_gateway.backend import Backend
+from orch_model.templates.placeholders import container_key
 from orch_proto.node_pb2 import DiskUsageResult, ImageSummary
 
 
@@ -27,5 +28,5 @@ class ContainerSizes:
 
     def of(self, container: DescribedContainer) -> Json:
         """Returns the size fields of a container, in bytes."""
-        own_bytes = self._layer_bytes.get(container.task.id, 0)
+        own_bytes = self._layer_bytes.get(container_key(container.task), 0)
         return {"SizeRw": own_bytes, "SizeRootFs": own_bytes + self._image_bytes.get(container.image_id, 0)}

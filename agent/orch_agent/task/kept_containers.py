@@ -1,0 +1,93 @@
+"""Keeps the files of standalone containers between their runs, until the leader no longer assigns them.
+
+A reboot erases the records of tasks. So each container has a record on disk, which protects its writable layer, its
+image and its volumes before any leader responds. See docs/decisions/0079-containers-own-their-files.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Collection
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Final
+
+from orch_agent.faults import FaultBoundary
+from orch_support.loggers import report_damage
+from orch_support.state_files import write_file
+
+#: How long a request waits for the files of removed containers to go.
+_REMOVAL_WAIT_S: Final = 3.0
+
+
+@dataclass(frozen=True, slots=True)
+class KeptContainer:
+    """What a container needs from its node."""
+
+    name: str
+    #: The image below its writable layer. Empty if the record was damaged.
+    image_id: str = ""
+    volumes: list[str] = field(default_factory=list)
+    #: Its anonymous volumes go with it (``--rm``).
+    auto_remove: bool = False
+
+
+_Delete = Callable[[str, KeptContainer], None]
+
+
+class KeptContainers:
+    """The standalone containers that have files on this node, with one record each in the directory `root`."""
+
+    def __init__(self, root: Path) -> None:
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._root = root
+        #: By `container_key`. Threads use it too, so iterate over a copy.
+        self.records = {path.name: _read(path) for path in root.iterdir() if not path.name.startswith(".")}
+        #: The ID of the task that has each container's files, and the event of their release.
+        self._holders: dict[str, tuple[str, asyncio.Event]] = {}
+        self._removals: dict[str, asyncio.Task[None]] = {}
+
+    def save(self, key: str, container: KeptContainer) -> None:
+        """Stores a container's record. Blocks until it is on disk."""
+        if self.records.get(key) != container:
+            write_file(self._root / key, json.dumps(asdict(container)).encode())
+            self.records[key] = container
+
+    async def acquire(self, key: str, task_id: str) -> None:
+        """Waits until no other run has a container's files. Two mounts of one writable layer would corrupt it."""
+        while (holder := self._holders.setdefault(key, (task_id, asyncio.Event())))[0] != task_id:
+            await holder[1].wait()
+
+    def release(self, key: str, task_id: str) -> None:
+        """Undoes `acquire`, if the task has the files."""
+        if key in self._holders and self._holders[key][0] == task_id:
+            self._holders.pop(key)[1].set()
+
+    def retain(self, keys: Collection[str], group: asyncio.TaskGroup, delete: _Delete) -> None:
+        """Starts removing all other containers. `delete` removes the files of one, and runs in a thread."""
+        for key in set(self.records).difference(keys, self._removals):
+            self._removals[key] = group.create_task(self._remove(key, delete))
+
+    async def wait_for_removals(self) -> None:
+        """Waits briefly for the removals in progress, so that a request after ``rm`` sees their effect."""
+        if self._removals:
+            await asyncio.wait(self._removals.values(), timeout=_REMOVAL_WAIT_S)
+
+    async def _remove(self, key: str, delete: _Delete) -> None:
+        await self.acquire(key, "")
+        with FaultBoundary(key):
+            kept = self.records[key] = replace(self.records[key], volumes=[])
+            await asyncio.to_thread(delete, key, kept)
+            (self._root / key).unlink(missing_ok=True)  # last, so that an interrupted removal is repeated
+            del self.records[key]
+        self.release(key, "")
+        del self._removals[key]
+
+
+def _read(path: Path) -> KeptContainer:
+    try:
+        return KeptContainer(**json.loads(path.read_bytes()))
+    except (OSError, ValueError, TypeError):
+        report_damage(path, "the container keeps its files, but does not protect its image and volumes until it starts")
+        return KeptContainer(path.name)

@@ -1,0 +1,26 @@
+"""The names of anonymous volumes. They follow from the container and the path, so nobody has to store them."""
+
+from __future__ import annotations
+
+import re
+import zlib
+from typing import Final
+
+from orch_model.volumes.drivers import ANONYMOUS_PREFIX
+
+_NAME: Final = re.compile(ANONYMOUS_PREFIX + "([0-9a-z]{25})-[0-9a-f]{8}")
+
+
+def anonymous_prefix(key: str) -> str:
+    """Returns the name prefix of the anonymous volumes of the container with a `container_key`."""
+    return f"{ANONYMOUS_PREFIX}{key}-"
+
+
+def anonymous_name(key: str, target: str) -> str:
+    """Returns the name of a container's anonymous volume at a normalised path. See also `volumes_by_target`."""
+    return f"{anonymous_prefix(key)}{zlib.crc32(target.encode()):08x}"
+
+
+def creator_key(volume: str) -> str:
+    """Returns the key of the container that created a volume, or "" if it is not anonymous."""
+    return match[1] if (match := _NAME.fullmatch(volume)) else ""
