@@ -1,7 +1,15 @@
-"""The state of a task's container in Docker's terms."""
+"""The state of a task's container in Docker's terms. That of a standalone container spans its runs."""
 
+from typing import Final
+
+from orch_model.services.modes import is_standalone
+from orch_model.services.restart import decide_restart
+from orch_model.services.runs import last_run
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
+
+_EXIT_NOT_STARTED: Final = 128
+_EXIT_LOST: Final = 255
 
 
 def has_ended(task: Task) -> bool:
@@ -9,13 +17,26 @@ def has_ended(task: Task) -> bool:
     return task.status.state > types.TASK_STATE_RUNNING
 
 
+def is_restarting(task: Task) -> bool:
+    """Returns whether a standalone container has exited, and its restart policy is about to start it again."""
+    if not is_standalone(task) or task.desired_state > types.TASK_STATE_RUNNING:
+        return False
+    if not has_ended(task):
+        return bool(task.runs.restarts) and not task.status.container.container_id
+    policy = task.spec.restart
+    if task.spec.standalone.stays_stopped or 0 < policy.max_attempts <= task.runs.restarts:
+        return False
+    return task.desired_state == types.TASK_STATE_RUNNING and decide_restart(task, (), policy, 0).restart
+
+
 def container_state(task: Task) -> str:
-    """Returns ``created``, ``running``, ``paused`` or ``exited``."""
-    if has_ended(task):
-        return "exited"
-    if not task.status.container.container_id:
-        return "created"
-    return "paused" if task.status.paused else "running"
+    """Returns ``created``, ``running``, ``paused``, ``restarting`` or ``exited``."""
+    if is_restarting(task):
+        return "restarting"
+    if task.status.container.container_id and not has_ended(task):
+        return "paused" if task.status.paused else "running"
+    has_run = last_run(task).started_at_unix_ms if is_standalone(task) else has_ended(task)
+    return "exited" if has_run else "created"
 
 
 def is_running(task: Task) -> bool:
@@ -24,6 +45,8 @@ def is_running(task: Task) -> bool:
 
 
 def exit_code(task: Task) -> int:
-    """Returns the exit status. As in Docker, it is 0 before the exit and 255 if it was lost."""
-    status = task.status.container
-    return status.exit_code if status.HasField("exit_code") or not has_ended(task) else 255
+    """Returns the latest exit status. As in Docker, it is 0 while the container runs, and 255 if it was lost."""
+    status = last_run(task)
+    if task.status.error and is_standalone(task) and not task.status.HasField("container"):
+        return _EXIT_NOT_STARTED
+    return status.exit_code if status.HasField("exit_code") or container_state(task) != "exited" else _EXIT_LOST

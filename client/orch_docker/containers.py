@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from orch_docker.container_state import container_state, exit_code, is_running
+from orch_docker.container_state import container_state, exit_code, is_restarting, is_running
 from orch_docker.documents import Document, Json, omit_empty, timestamp_ms
 from orch_docker.host_config import (
     NO_BRIDGE,
@@ -18,6 +18,7 @@ from orch_docker.host_config import (
 )
 from orch_model.enums import enum_word
 from orch_model.services.modes import is_standalone
+from orch_model.services.runs import created_at_ms, last_run
 from orch_model.templates.placeholders import NodeFacts, container_id, expand, task_hostname, task_name
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_STARTING, HealthState
@@ -73,7 +74,7 @@ class DescribedContainer:
             "Image": task.spec.container.image,
             "ImageID": self.image_id,
             "Command": " ".join(f"'{word}'" if " " in word else word for word in self._entrypoint() + self._command()),
-            "Created": task.meta.created_at_unix_ms // 1000,
+            "Created": created_at_ms(task) // 1000,
             "Ports": self._ports() if is_running(task) else [],
             "Labels": self.labels,
             "State": container_state(task),
@@ -91,7 +92,7 @@ class DescribedContainer:
         return {
             "Id": container_id(task),
             "Name": f"/{task_name(task)}",
-            "Created": timestamp_ms(task.meta.created_at_unix_ms),
+            "Created": timestamp_ms(created_at_ms(task)),
             "Path": path,
             "Args": arguments,
             "State": self._state(),
@@ -99,7 +100,7 @@ class DescribedContainer:
             **dict.fromkeys(("ResolvConfPath", "HostnamePath", "HostsPath", "LogPath", "MountLabel"), ""),
             "ProcessLabel": task.spec.container.privileges.selinux_label,
             "AppArmorProfile": task.spec.container.privileges.apparmor,
-            "RestartCount": task.restart_count if is_standalone(task) else 0,
+            "RestartCount": task.runs.restarts,
             "Driver": "overlay",
             "GraphDriver": {"Name": "overlay", "Data": {}},
             "Platform": "linux",
@@ -135,25 +136,25 @@ class DescribedContainer:
         status, state = self.task.status, container_state(self.task)
         if state == "created":
             return "Created"
-        if state == "exited":
-            ended_ms = status.container.finished_at_unix_ms or status.timestamp_unix_ms
-            return f"Exited ({exit_code(self.task)}) {format_duration((now_ms - ended_ms) / 1000)} ago"
+        if state in {"exited", "restarting"}:
+            ended_ms = last_run(self.task).finished_at_unix_ms or status.timestamp_unix_ms
+            return f"{state.capitalize()} ({exit_code(self.task)}) {format_duration((now_ms - ended_ms) / 1000)} ago"
         uptime = format_duration((now_ms - status.container.started_at_unix_ms) / 1000)
         note = "Paused" if state == "paused" else self.health.replace("starting", "health: starting")
         return f"Up {uptime}" if note == "none" else f"Up {uptime} ({note})"
 
     def _state(self) -> Json:
-        task, status, health = self.task, self.task.status.container, self.task.status.health
+        task, status, health = self.task, last_run(self.task), self.task.status.health
         state: Json = {
             "Status": container_state(task),
-            "Running": is_running(task),
+            "Running": is_running(task) or is_restarting(task),
             "Paused": container_state(task) == "paused",
-            "Restarting": False,
+            "Restarting": is_restarting(task),
             "OOMKilled": status.oom_killed,
             "Dead": False,
             "Pid": status.pid if is_running(task) else 0,
             "ExitCode": exit_code(task),
-            "Error": "" if status.HasField("exit_code") else task.status.error,
+            "Error": "" if task.status.container.finished_at_unix_ms else task.status.error,
             "StartedAt": timestamp_ms(status.started_at_unix_ms),
             "FinishedAt": timestamp_ms(status.finished_at_unix_ms),
         }

@@ -18,7 +18,12 @@ from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, TaskSpec
 
 #: The references that select the default network.
 DEFAULT_NETWORK_NAMES: Final = ("", "default", "bridge", LOCAL_NETWORKS["bridge"].id)
-_RESTART_CONDITIONS: Final = {"no": "none", "always": "any", "unless-stopped": "any", "on-failure": "on-failure"}
+_RESTART_CONDITIONS: Final = {
+    "no": types.RESTART_CONDITION_NONE,
+    "always": types.RESTART_CONDITION_ANY,
+    "unless-stopped": types.RESTART_CONDITION_ANY,
+    "on-failure": types.RESTART_CONDITION_ON_FAILURE,
+}
 _PORT: Final = re.compile(r"([0-9]{1,5})(?:/(tcp|udp|sctp))?")
 _NAMESPACES: Final = {"Pid": "pid", "Ipc": "ipc", "UTS": "uts", "Cgroupns": "cgroup", "Userns": "user"}
 _REFUSED: Final = {
@@ -75,12 +80,12 @@ def read_standalone_spec(body: Document, name: str, node_id: str) -> tuple[Servi
         InvalidDocumentError: A field is malformed or unsupported.
     """
     host = body.child("HostConfig")
-    used = {key.lower() for key, value in host.raw.items() if value and value != -1}
+    used = _used_keys(host)
     for key, advice in _REFUSED.items():
         if key.lower() in used:
             raise host.error(key, f"it is not supported: {advice}")
     spec, warnings = read_service_spec(Document({"Name": name, "TaskTemplate": _task_template(body, host)}))
-    warnings += [f"{key} has no effect: orch does not support it" for key in _IGNORED if key.lower() in used]
+    warnings += ignored_warnings(host)
     task, container = spec.task, spec.task.container
     spec.standalone_state = types.TASK_STATE_READY
     task.standalone.auto_remove, task.standalone.stdin_once = host.flag("AutoRemove"), body.flag("StdinOnce")
@@ -88,9 +93,7 @@ def read_standalone_spec(body: Document, name: str, node_id: str) -> tuple[Servi
         case [int(rows), int(columns)]:
             task.standalone.rows, task.standalone.columns = rows % 2**16, columns % 2**16
     task.placement.constraints.extend([f"node.id=={node_id}"] if node_id else [])
-    fields.read_fields(_LIMITS, host, task.resources.limits)
-    if pids := host.integer("PidsLimit", -1):
-        task.resources.limits.pids = max(pids, 0)
+    read_changeable(host, task)
     fields.read_fields(_HOST_FIELDS, host, container)
     container.domainname = body.text("Domainname")
     container.stop_delay_ms = 0  # no load balancer needs to be drained
@@ -102,6 +105,31 @@ def read_standalone_spec(body: Document, name: str, node_id: str) -> tuple[Servi
     spec.endpoint.ports.extend(_ports(host.child("PortBindings")))
     _read_networks(body, host, spec)
     return spec, warnings
+
+
+def _used_keys(host: Document) -> set[str]:
+    return {key.lower() for key, value in host.raw.items() if value and value != -1}
+
+
+def ignored_warnings(host: Document) -> list[str]:
+    """Returns a warning for each setting of a ``HostConfig`` that has no effect."""
+    used = _used_keys(host)
+    return [f"{key} has no effect: orch does not support it" for key in _IGNORED if key.lower() in used]
+
+
+def read_changeable(host: Document, task: TaskSpec) -> None:
+    """Applies the settings that can change later. As in Docker, those that are zero or empty change nothing."""
+    fields.read_fields(_LIMITS, host, task.resources.limits)
+    if (pids := host.integer("PidsLimit", -1)) or ("PidsLimit" in host and task.resources.limits.pids):
+        task.resources.limits.pids = max(pids, 0)
+    if reserved_bytes := host.integer("MemoryReservation"):
+        task.resources.reservations.memory_bytes = reserved_bytes
+    restart = host.child("RestartPolicy")
+    if name := restart.text("Name"):
+        if name not in _RESTART_CONDITIONS:
+            raise restart.error("Name", f"use one of {', '.join(_RESTART_CONDITIONS)}")
+        task.restart.condition, task.standalone.always = _RESTART_CONDITIONS[name], name == "always"
+        task.restart.max_attempts = restart.integer("MaximumRetryCount")
 
 
 def read_attachment(target: str, endpoint: Document) -> types.NetworkAttachmentConfig:
@@ -122,15 +150,13 @@ def restart_policy_document(spec: TaskSpec) -> Json:
     """Returns ``HostConfig.RestartPolicy``. Service tasks have none, because they are replaced, not restarted."""
     policy = spec.restart if spec.HasField("standalone") else types.RestartPolicy()
     names = {types.RESTART_CONDITION_ANY: "unless-stopped", types.RESTART_CONDITION_ON_FAILURE: "on-failure"}
-    return {"Name": names.get(policy.condition, "no"), "MaximumRetryCount": policy.max_attempts}
+    name = "always" if spec.standalone.always else names.get(policy.condition, "no")
+    return {"Name": name, "MaximumRetryCount": policy.max_attempts}
 
 
 def _task_template(body: Document, host: Document) -> Json:
     """Rearranges the fields that services also have."""
-    restart, log = host.child("RestartPolicy"), host.child("LogConfig")
-    condition = _RESTART_CONDITIONS.get(restart.text("Name") or "no")
-    if condition is None:
-        raise restart.error("Name", f"use one of {', '.join(_RESTART_CONDITIONS)}")
+    log = host.child("LogConfig")
     container = {
         **{key: body.text(key) for key in ("Image", "Hostname", "User", "StopSignal")},
         **{key: [item.raw for item in host.children(key)] for key in ("Mounts", "Ulimits")},
@@ -158,12 +184,7 @@ def _task_template(body: Document, host: Document) -> Json:
     }
     return {
         "ContainerSpec": container,
-        "Resources": {"Reservations": {"MemoryBytes": host.integer("MemoryReservation")}},
-        "RestartPolicy": {
-            "Condition": condition,
-            "Delay": defaults.STANDALONE_RESTART_DELAY_MS * fields.NS_PER_MS,
-            "MaxAttempts": restart.integer("MaximumRetryCount"),
-        },
+        "RestartPolicy": {"Condition": "none", "Delay": defaults.STANDALONE_RESTART_DELAY_MS * fields.NS_PER_MS},
         "LogDriver": {"Name": log.text("Type"), "Options": log.mapping("Config")} if any(log.raw.values()) else None,
     }
 

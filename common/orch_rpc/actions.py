@@ -266,6 +266,8 @@ def _service_change(old: specs.ServiceSpec, new: specs.ServiceSpec) -> str:
     changed, name = _changed_fields(old, new), old.annotations.name
     if "standalone_state" in changed and new.standalone_state in _CONTAINER_VERBS:
         return f"{_CONTAINER_VERBS[new.standalone_state]} container {name}"
+    if new.annotations.name != name and old.task.HasField("standalone"):
+        return f"rename container {name} to {new.annotations.name}"
     if changed == ["mode"] and new.mode.HasField("replicated"):
         return f"scale {name} to {new.mode.replicated.replicas}"
     return ""

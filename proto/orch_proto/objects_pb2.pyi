@@ -1142,6 +1142,7 @@ class Task(_message.Message):
     STOP_FIRST_REASON_FIELD_NUMBER: _builtins.int
     OWNER_NAME_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
+    RUNS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
     service_id: _builtins.str
@@ -1162,7 +1163,7 @@ class Task(_message.Message):
     """The ID of the replaced task, if the agent created this task while it could not reach a leader."""
     limits_version: _builtins.int
     """The service version whose resource limits the running container should have, or 0 for its initial limits.
-    For a standalone container, it counts the changes of its networks instead, which are applied in the same way.
+    For a standalone container, it counts the changes of its limits and networks instead.
     """
     running_since_unix_ms: _builtins.int
     """When the task first reached RUNNING, or 0 if it never did. With a health check, RUNNING implies healthy."""
@@ -1205,6 +1206,10 @@ class Task(_message.Message):
     def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Refusal]:
         """Why a PENDING task has no node. `status.message` is the summary."""
 
+    @_builtins.property
+    def runs(self) -> Global___EarlierRuns:
+        """Standalone containers only. Absent in the first task."""
+
     def __init__(
         self,
         *,
@@ -1238,16 +1243,49 @@ class Task(_message.Message):
         stop_first_reason: _builtins.str = ...,
         owner_name: _builtins.str = ...,
         refusals: _abc.Iterable[Global___Refusal] | None = ...,
+        runs: Global___EarlierRuns | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "runs", b"runs", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "refusals", b"refusals", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "refusals", b"refusals", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__job_iteration: _TypeAlias = _typing.Literal["job_iteration"]  # noqa: Y015
     _WhichOneofArgType__job_iteration: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__job_iteration) -> _WhichOneofReturnType__job_iteration | None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
+
+@_typing.final
+class EarlierRuns(_message.Message):
+    """What a task of a standalone container inherits from the tasks before it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CREATED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    PREVIOUS_FIELD_NUMBER: _builtins.int
+    RESTARTS_FIELD_NUMBER: _builtins.int
+    created_at_unix_ms: _builtins.int
+    """When the container was created."""
+    restarts: _builtins.int
+    """How often the restart policy has restarted the container since its user started it."""
+    @_builtins.property
+    def previous(self) -> _types_pb2.ContainerStatus:
+        """The last run that started."""
+
+    def __init__(
+        self,
+        *,
+        created_at_unix_ms: _builtins.int = ...,
+        previous: _types_pb2.ContainerStatus | None = ...,
+        restarts: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["previous", b"previous"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_unix_ms", b"created_at_unix_ms", "previous", b"previous", "restarts", b"restarts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EarlierRuns: _TypeAlias = EarlierRuns  # noqa: Y015
 
 @_typing.final
 class StackVersion(_message.Message):

@@ -782,6 +782,8 @@ class StandaloneConfig(_message.Message):
     STOP_SIGNAL_FIELD_NUMBER: _builtins.int
     ROWS_FIELD_NUMBER: _builtins.int
     COLUMNS_FIELD_NUMBER: _builtins.int
+    ALWAYS_FIELD_NUMBER: _builtins.int
+    STAYS_STOPPED_FIELD_NUMBER: _builtins.int
     auto_remove: _builtins.bool
     """Remove the container when it exits."""
     stdin_once: _builtins.bool
@@ -792,6 +794,10 @@ class StandaloneConfig(_message.Message):
     rows: _builtins.int
     """The initial size of the terminal for a client that attaches before the start, or 0."""
     columns: _builtins.int
+    always: _builtins.bool
+    """The restart policy was given as "always", not as "unless-stopped"."""
+    stays_stopped: _builtins.bool
+    """The user has sent the stop signal, so the restart policy does not apply until the next start."""
     def __init__(
         self,
         *,
@@ -801,10 +807,12 @@ class StandaloneConfig(_message.Message):
         stop_signal: _builtins.int = ...,
         rows: _builtins.int = ...,
         columns: _builtins.int = ...,
+        always: _builtins.bool = ...,
+        stays_stopped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms", "stop_grace_ms", b"stop_grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms", "auto_remove", b"auto_remove", "columns", b"columns", "rows", b"rows", "stdin_once", b"stdin_once", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms", "always", b"always", "auto_remove", b"auto_remove", "columns", b"columns", "rows", b"rows", "stays_stopped", b"stays_stopped", "stdin_once", b"stdin_once", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__stop_grace_ms: _TypeAlias = _typing.Literal["stop_grace_ms"]  # noqa: Y015
     _WhichOneofArgType__stop_grace_ms: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms"]  # noqa: Y015

@@ -273,8 +273,9 @@ def test_standalone_containers_and_prune(manager: DockerCli, worker: DockerCli) 
         restart -t 0 solo
         kill solo
         wait solo => 137
-        !rename solo other => create one with the new name
-        rm solo
+        update --restart always solo => solo
+        rename solo other
+        rm other
         run --name exited test:1 true
         system prune -f --volumes => spare
         !container inspect exited => No such container

@@ -105,7 +105,7 @@ def test_restart_policy(docker: DockerCli, playground: Playground) -> None:
     """The policy restarts a container that exits, but not one that its user stopped."""
     docker("run", "-d", "--name=kept", "--restart=always", *SLEEPER)
     state = ("inspect", "--format={{.State.Status}} {{.RestartCount}}", "kept")
-    docker("kill", "-s", "TERM", "kept")
+    docker("kill", "-s", "USR2", "kept")
     wait_for(lambda: docker(*state).stdout == "running 1\n", "the restart")
     docker("restart", "kept")
     assert "is running" in docker("rm", "kept", ok=False).stderr

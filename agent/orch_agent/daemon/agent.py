@@ -313,11 +313,11 @@ class Agent:
             self._worker.controllers,
             self._calls,
             self._relay,
-            ContainerEventRecorder(),
+            events := ContainerEventRecorder(),
             self._preparer.policy,
             self._group.create_task,
         )
-        self._worker.on_removed = self.local_view.events.task_removed
+        self._worker.on_removed, self._worker.on_updated = events.task_removed, events.task_updated
         self._managers = ManagerQueue(membership.managers)
         self._session: SessionClient = SessionClient(
             node_id=membership.node_id,

@@ -8,6 +8,7 @@ from typing import Final
 
 from orch_agent.local_control.event_history import EventHistory
 from orch_model.events import container_event
+from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import container_key
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
@@ -42,6 +43,15 @@ class ContainerEventRecorder:
         if status.HasField("container"):
             self._latest_tasks[container_key(task)] = task.id
         self._notify()
+
+    def task_updated(self, old: Task, new: Task) -> None:
+        """Records that a standalone container has been renamed or updated. Each of its tasks is changed."""
+        if not is_standalone(new) or self._latest_tasks.get(container_key(new), new.id) != new.id:
+            return
+        if old.service_name != new.service_name:
+            self.record(new, new.status, "rename", {"oldName": f"/{old.service_name}"})
+        if (old.spec.resources, old.spec.restart) != (new.spec.resources, new.spec.restart):
+            self.record(new, new.status, "update")
 
     def task_removed(self, task: Task) -> None:
         """Records that a task has been removed from the node."""

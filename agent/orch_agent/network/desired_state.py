@@ -171,10 +171,10 @@ def service_on_network(
     is_entrance = has_ingress_ports and attachment.network_id == service.ingress_network_id
     return protocol.Service(
         id=service.service_id,
-        name=service.name,
+        name=service.name if is_name(service.name) else service.service_id,  # a container's name may be too long
         stack_id=service.stack_id,
         guest=attachment.guest,
-        aliases=tuple(dict.fromkeys(attachment.aliases)),
+        aliases=tuple(dict.fromkeys(filter(is_name, attachment.aliases))),
         vip=attachment.virtual_ip if service.mode != types.ENDPOINT_MODE_DNSRR else "",
         vip6=attachment.virtual_ip6 if service.mode != types.ENDPOINT_MODE_DNSRR else "",
         endpoints=tuple(serving),

@@ -11,7 +11,7 @@ import asyncio
 import signal
 import time
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -89,6 +89,9 @@ class TaskController:
         self.start_gate = StartGate()
         self._kill_reason: TaskFailure | None = None
         self._is_written = True
+        self._prepared_version = task.limits_version
+        #: What the container has been given. Only standalone containers keep it up to date.
+        self._resources = task.spec.resources
         self._context = context
         self._existing = existing
         self._dependencies: TaskDependencies | None = record.dependencies if record is not None else None
@@ -266,15 +269,25 @@ class TaskController:
         # Use the recorded dependencies. A restarted agent has no assignments until the leader connects, and a repeated
         # preparation must produce the same result.
         assert self._dependencies is not None
+        self._prepared_version, self._resources = self.task.limits_version, self.task.spec.resources
         return await self._context.preparer.prepare(self.task, self._dependencies)
 
     async def _start(self) -> None:
-        assert self.prepared is not None
+        if is_standalone(self.task):
+            await self._context.preparer.check_host_ports(self.task)
+            if self._prepared_version != self.task.limits_version:
+                await self._prepare_again()
         self.status.ports.extend(ports_in_host_mode(self.task))
         self.tracker.advance(types.TASK_STATE_STARTING, "starting")
         # From here on, a restarted agent must look for the container regardless of what the leader knows.
         self._context.records.write_status(self.task.id, self.status)
         await self._start_container()
+
+    async def _prepare_again(self) -> None:
+        """Applies what has changed while a standalone container waited: its limits, or its fixed addresses."""
+        if error := await self._change_networks(self.task):
+            raise TaskFailure(error, types.FAILURE_REASON_NETWORK)
+        self.prepared = await self._prepare()
 
     def _was_about_to_start(self) -> bool:
         """Returns whether the previous agent died just before the runtime created the container.
@@ -314,7 +327,9 @@ class TaskController:
             self.prepared = await self._context.preparer.adopt(self.task)
         if self.status.state < types.TASK_STATE_RUNNING:
             await self._run_until_stopped(self._run_post_start_hooks())
-        if self.prepared.health is None and not self._should_stop():
+        if self.prepared.health is not None and is_standalone(self.task):
+            self.status.health.state = self.status.health.state or types.HEALTH_STATE_STARTING
+        if (self.prepared.health is None or is_standalone(self.task)) and not self._should_stop():
             self._mark_running("started")
         elif self.status.state == types.TASK_STATE_STARTING and not self._should_stop():
             self.status.message = "starting: waiting for the health check to pass"
@@ -353,45 +368,52 @@ class TaskController:
                 raise
 
     async def _sync_limits(self) -> None:
-        """Applies changes to a running task's resource limits or to a standalone container's networks."""
+        """Applies changes to a running task's resource limits, and to a standalone container's networks."""
         while True:
             while self.task.limits_version == self.status.limits.version:
                 self._desired_changed.clear()
                 await self._desired_changed.wait()
-            change = (
-                self._change_networks() if is_standalone(self.task) else set_limits(self._context.runtime, self.task)
-            )
-            result = await change
+            task = self.task
+            result = await (self._change(task) if is_standalone(task) else set_limits(self._context.runtime, task))
             self.status.limits.CopyFrom(result)
             if not self.status.limits.error and not is_standalone(self.task):
                 self.tracker.set_message("limits changed", self.tracker.notice())
             self._context.records.try_write_status(self.task.id, self.status)
             self.tracker.report()
 
-    async def _change_networks(self) -> types.LimitsStatus:
-        task, result = self.task, types.LimitsStatus(version=self.task.limits_version)
+    async def _change(self, task: objects.Task) -> types.LimitsStatus:
+        if task.spec.resources != self._resources:
+            if (result := await set_limits(self._context.runtime, task)).error:
+                return result
+            self._resources = task.spec.resources
+        return types.LimitsStatus(version=task.limits_version, error=await self._change_networks(task))
+
+    async def _change_networks(self, task: objects.Task) -> str:
+        """Returns why the change failed, or an empty string."""
         try:
             if task.spec.container.namespaces.network != "host":
                 previous, self._dependencies = self.dependencies, self._context.preparer.dependencies(task)
                 await self._context.preparer.reattach(task, self._dependencies, previous.networks)
                 self._context.records.write_task(task, self._dependencies)
         except (TaskFailure, OSError) as error:
-            result.error = str(error)
-        return result
+            return str(error)
+        return ""
 
     # ---- health ------------------------------------------------------------------------------------
 
     async def _probe_health(self) -> None:
-        """Runs health checks until the container is unhealthy. Never returns if there is no health check."""
+        """Runs health checks until the container is unhealthy. Never returns without one, or for a standalone one."""
         assert self.prepared is not None
         plan = self.prepared.health
         if plan is None:
             await asyncio.get_running_loop().create_future()
             return
-        if self.status.state >= types.TASK_STATE_RUNNING:
+        if is_standalone(self.task):
+            self.health = HealthView(self.status.health.state, self.status.health.failing_streak)
+        elif self.status.state >= types.TASK_STATE_RUNNING:
             self.health = HealthView(types.HEALTH_STATE_HEALTHY)
         while True:
-            before = self.health.state
+            before = self.health
             self.health = await run_next_probe(
                 self._context.runtime,
                 self.task.id,
@@ -400,12 +422,27 @@ class TaskController:
                 age_s=self.tracker.age_s,
                 is_paused=lambda: self.tracker.paused,
             )
+            if is_standalone(self.task):
+                self._report_health(before)
+                continue
             self.tracker.record_health(self.health)
             if self.health.state == types.HEALTH_STATE_UNHEALTHY:
                 self.tracker.report()  # Takes the task out of load balancing while it is being stopped.
                 return
-            if self.health.state == types.HEALTH_STATE_HEALTHY and before != types.HEALTH_STATE_HEALTHY:
+            if self.health.state == types.HEALTH_STATE_HEALTHY and before.state != types.HEALTH_STATE_HEALTHY:
                 self._mark_running("healthy")
+
+    def _report_health(self, before: HealthView) -> None:
+        """Reports a standalone container's health when it changes. Nothing else follows from it."""
+        if not before.was_probed and self.health.failing_streak:
+            # The first probe comes earlier than in Docker, so it must not use up a retry.
+            self.health = replace(before, was_probed=True)
+            return
+        self.tracker.record_health(self.health)
+        is_settled = self.health.state == before.state == types.HEALTH_STATE_UNHEALTHY
+        if not is_settled and (self.health.state, self.health.failing_streak) != (before.state, before.failing_streak):
+            self._context.records.try_write_status(self.task.id, self.status)
+            self.tracker.report()
 
     # ---- stopping ----------------------------------------------------------------------------------
 

@@ -434,7 +434,8 @@ class TaskPreparer:
         mode = task.spec.container.namespaces.network
         if mode == "host":
             return None
-        await self._check_host_ports(task)
+        if not is_standalone(task):  # a container takes its ports when it starts
+            await self.check_host_ports(task)
         return await self._send_networks(network_protocol.OP_ATTACH, task, dependencies)
 
     async def reattach(self, task: objects.Task, dependencies: TaskDependencies, previous: Collection[str]) -> None:
@@ -474,7 +475,7 @@ class TaskPreparer:
         except (LinkRefused, LinkLost) as error:
             raise TaskFailure(f"network: {error}", types.FAILURE_REASON_NETWORK) from error
 
-    async def _check_host_ports(self, task: objects.Task) -> None:
+    async def check_host_ports(self, task: objects.Task) -> None:
         """Fails the task if another program on this node uses one of its host-mode ports."""
         ports = [port for port in task.endpoint.ports if port.mode == types.PUBLISH_MODE_HOST]
         try:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from orch_model.services import restart
 from orch_model.services.modes import is_standalone
+from orch_model.services.runs import carry_over
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
@@ -53,7 +54,7 @@ def replacements(
         last = history[-1]
         if not all(_has_ended(task) for task in history) or not _should_run(last) or last.id in acknowledged:
             continue
-        if last.status.state not in _RESTARTABLE_STATES:
+        if last.status.state not in _RESTARTABLE_STATES or last.spec.standalone.stays_stopped:
             continue
         if last.HasField("job_iteration") and last.slot:
             continue  # a leader may be running this slot of a replicated job on another node
@@ -77,6 +78,7 @@ def _replacement(old: objects.Task, decision: restart.RestartDecision, now_ms: i
     task.desired_state = types.TASK_STATE_READY if decision.delay_ms else types.TASK_STATE_RUNNING
     task.not_before_unix_ms = now_ms + decision.delay_ms if decision.delay_ms else 0
     task.restart_count = decision.count
+    carry_over(old, task, is_restart=True)
     return task
 
 

@@ -64,6 +64,8 @@ class Worker:
         self.controllers: dict[str, TaskController] = {}
         #: Called for each task that is removed from the node.
         self.on_removed: Callable[[objects.Task], None] = lambda _task: None
+        #: Called with the old and the new version of each task that the leader changes.
+        self.on_updated: Callable[[objects.Task, objects.Task], None] = lambda _old, _new: None
         #: Tasks that are orphaned or no longer assigned, and may not have stopped yet.
         self._abandoned: dict[str, objects.Task] = {}
         self._assignments = Assignments()
@@ -164,6 +166,7 @@ class Worker:
             task = self.assigned.tasks[task_id]
             controller = self.controllers.get(task_id)
             if controller is not None:
+                self.on_updated(controller.task, task)
                 controller.update(task)
                 if task.status.state == types.TASK_STATE_ORPHANED:
                     self._abandoned[task_id] = task

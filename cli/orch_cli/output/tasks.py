@@ -8,9 +8,11 @@ from typing import Final
 
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id, truncate
 from orch_cli.output.units import format_ago
+from orch_docker.container_state import container_state
 from orch_model.enums import enum_word
 from orch_model.services.canary import is_canary
-from orch_model.services.modes import Slot, slot_of
+from orch_model.services.modes import Slot, is_standalone, slot_of
+from orch_model.services.runs import created_at_ms, last_run
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
@@ -56,6 +58,9 @@ def current_state(task: Task, node: Node | None, now_ms: int) -> str:
     """Formats the CURRENT STATE column, such as ``Running 2 minutes ago`` or ``Disconnected 5 seconds ago``."""
     if node is not None and is_disconnected(task, node):
         return f"Disconnected {format_ago(node.status.since_unix_ms, now_ms)}".rstrip()
+    if is_standalone(task) and task.status.state == TaskState.TASK_STATE_READY:
+        since_ms = last_run(task).finished_at_unix_ms or created_at_ms(task)
+        return f"{container_state(task).capitalize()} {format_ago(since_ms, now_ms)}".rstrip()
     paused = task.status.state == TaskState.TASK_STATE_RUNNING and task.status.paused
     word = f"{state_name(task.status.state).capitalize()}{' (paused)' if paused else ''}"
     return f"{word} {format_ago(task.status.timestamp_unix_ms, now_ms)}".rstrip()

@@ -13,14 +13,14 @@ from typing import Final, Literal
 from orch._connection.connection import Connection, closing_call
 from orch._objects import as_filters
 from orch._services import Services
-from orch_docker.container_state import has_ended
+from orch_docker.container_state import has_ended, is_restarting, is_running
 from orch_model.services.container_settings import signal_number
 from orch_model.services.modes import is_current_run
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
-from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable, rpc_errors
 
 #: Docker's exit code for failures that are not caused by the command itself.
@@ -76,9 +76,9 @@ class Container:
 
     @property
     def is_running(self) -> bool:
-        """Whether the container has been started and has not exited."""
+        """Whether the container has been started and has not exited, or is between two runs of its restart policy."""
         if self.service.spec.standalone_state == types.TASK_STATE_RUNNING:
-            return not has_ended(self.task)
+            return not has_ended(self.task) or is_restarting(self.task)
         return self.task.status.state in (types.TASK_STATE_STARTING, types.TASK_STATE_RUNNING)
 
     async def wait(self, condition: Literal["not-running", "next-exit", "removed"] = "not-running") -> int:
@@ -155,9 +155,16 @@ class Container:
         Raises:
             ContainerNotStartedError: the command could not be started.
         """
+        if self.is_running and self.service.spec.standalone_state == types.TASK_STATE_RUNNING:
+            return
         await self.prepare()
         task_id = self.task.id
-        await self._set_state(types.TASK_STATE_RUNNING)
+        try:
+            await self._set_state(types.TASK_STATE_RUNNING)
+        except FailedPrecondition as error:  # for example, a port is taken
+            if self.service.spec.task.standalone.auto_remove:
+                await self.remove()
+            raise ContainerNotStartedError(error.what, error.why, error.advice) from error
         await self._wait_until_started(task_id)
 
     async def restart(self, *, signal: str | int = "", grace_ms: int | None = None) -> None:
@@ -194,6 +201,45 @@ class Container:
             await self._connection.control.Remove(request)
         await self.wait_until(lambda: False)
 
+    async def rename(self, name: str) -> None:
+        """Changes the container's name, and with it its DNS name.
+
+        Raises:
+            AlreadyExists: the name is taken.
+            InvalidArgument: the name is not valid, or the container has it already.
+        """
+        if name == self.name:
+            raise InvalidArgument(f"cannot rename container {name}", "it has this name already")
+        await self.edit(lambda spec: setattr(spec.annotations, "name", name))
+
+    async def update(self, edit: Callable[[TaskSpec], None]) -> None:
+        """Lets a function change the resources and the restart policy. A running container gets them at once.
+
+        Raises:
+            FailedPrecondition: the node cannot apply the limits. The old ones stay.
+        """
+        before = self.service.spec.task
+        await self.edit(lambda spec: edit(spec.task))
+        if not self.is_running or before.resources == self.service.spec.task.resources:
+            return
+
+        def is_applied() -> bool:
+            is_known = self.task.spec.resources == self.service.spec.task.resources
+            return not is_running(self.task) or (
+                is_known and self.task.status.limits.version == self.task.limits_version
+            )
+
+        with suppress(TimeoutError):  # The node applies them when it returns.
+            async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 1000):
+                await self.wait_until(is_applied)
+        if error := self.task.status.limits.error:
+            await self.edit(lambda spec: spec.task.resources.CopyFrom(before.resources))
+            raise FailedPrecondition(f"cannot update container {self.name}", error)
+
+    async def suspend_restarts(self) -> None:
+        """Keeps the restart policy from applying to the next exit. It applies again from the next start."""
+        await self.edit(lambda spec: setattr(spec.task.standalone, "stays_stopped", True))
+
     async def wait_for_auto_removal(self) -> None:
         """Waits until a ``--rm`` container that has exited is gone or has been restarted."""
         spec = self.service.spec.task
@@ -220,7 +266,7 @@ class Container:
         def edit(spec: ServiceSpec) -> None:
             spec.standalone_state = state
             spec.task.force_update += new_run
-            spec.task.standalone.stop_signal = stop_signal
+            spec.task.standalone.stop_signal, spec.task.standalone.stays_stopped = stop_signal, False
             spec.task.standalone.ClearField("stop_grace_ms")
             if grace_ms is not None:
                 spec.task.standalone.stop_grace_ms = grace_ms if 0 <= grace_ms < _FOREVER_MS else _FOREVER_MS

@@ -108,7 +108,7 @@ class DrainGoal(Goal):
         found = {each.name: replace(each, unfinished=False) for each in progress}
         for service in services:
             name = _name(service)
-            left = [task for task in tasks[service.id] if task.node_id in self._node_ids and _has_to_leave(task)]
+            left = [task for task in tasks[service.id] if task.node_id in self._node_ids and is_on_node(task)]
             if (left := [task for task in left if task.node_id not in state.down]) and not service.fault:
                 # In a handover, the delay is that of the replacement.
                 reason = found[name].reason if all(task.handover_since_unix_ms for task in left) else ""
@@ -138,7 +138,6 @@ class DrainGoal(Goal):
             tasks = [task for task in tasks if task.node_id in self._node_ids]
         if not _refills_slots(stored):
             tasks = [task for task in tasks if task.status.state <= TASK_STATE_RUNNING or _is_live(task)]
-            tasks = [task for task in tasks if not _is_unstarted_container(task)]
             service.spec.mode.replicated.replicas = len({slot_of(task) for task in tasks if _is_live(task)})
         return service, [
             _as_current(task, service) if _is_live(task) and not is_current(task, service) else task for task in tasks
@@ -158,28 +157,20 @@ def moving_services(on_nodes: Collection[Task], tasks: Mapping[str, Sequence[Tas
         # A task that is never restarted leaves its slot empty, and the lowest empty slot is filled instead.
         successors = [task for task in later if task.slot == old.slot] or later
         if not successors:
-            return is_standalone(old) or old.HasField("job_iteration")
+            return old.HasField("job_iteration")
         return any(task.running_since_unix_ms for task in successors)
 
     return {
         task.service_id
         for task in on_nodes
-        if _has_to_leave(task) or (task.slot and task.status.state == TASK_STATE_SHUTDOWN and not is_replaced(task))
+        if not is_standalone(task)
+        and (is_on_node(task) or (task.slot and task.status.state == TASK_STATE_SHUTDOWN and not is_replaced(task)))
     }
 
 
 def _refills_slots(service: Service) -> bool:
     """Returns whether the orchestrator keeps a fixed number of the service's tasks running."""
-    is_other = is_global(service) or is_job(service) or is_standalone(service)
-    return not (is_other or service.waits_for or service.pending_delete)
-
-
-def _has_to_leave(task: Task) -> bool:
-    return is_on_node(task) and not _is_unstarted_container(task)
-
-
-def _is_unstarted_container(task: Task) -> bool:
-    return is_standalone(task) and task.desired_state < TASK_STATE_RUNNING and not task.not_before_unix_ms
+    return not (is_global(service) or is_job(service) or service.waits_for or service.pending_delete)
 
 
 def _is_live(task: Task) -> bool:

@@ -10,7 +10,6 @@ from orch import NotFound, Unimplemented, UserRole
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 
 _NO_BUILDS: Final = "orch does not build through the Docker API; use orch build, or build elsewhere and docker load"
-_NO_UPDATES: Final = "orch does not update containers; use docker service update, or create the container again"
 _NO_PLUGINS: Final = "orch has no plugins; the local volume driver can mount NFS, CIFS and block devices"
 
 
@@ -35,8 +34,6 @@ ROUTES: Final = (
     *(_refusal("POST", path, _NO_BUILDS) for path in ("/build", "/build/cancel", "/session", "/grpc", "/commit")),
     _refusal("GET", "/images/search", "orch does not search registries; use the registry's web site"),
     _refusal("GET", "/containers/{id}/export", "orch does not export containers; use docker cp, or docker save"),
-    _refusal("POST", "/containers/{id}/rename", "orch does not rename containers; create one with the new name"),
-    _refusal("POST", "/containers/{id}/update", _NO_UPDATES),
     _refusal(
         "GET", "/containers/{id}/attach/ws", "orch does not attach over WebSocket; use POST /containers/ID/attach"
     ),

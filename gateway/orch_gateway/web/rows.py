@@ -17,6 +17,7 @@ from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import desired_tasks, is_job, is_standalone
 from orch_model.services.releases import can_roll_back, version_has_run
+from orch_model.services.runs import awaits_start
 from orch_model.services.task_counts import count_tasks, is_up_to_date
 from orch_model.status.problems import Settled, find_problems
 from orch_model.status.snapshot import Snapshot
@@ -231,7 +232,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
 def _task_state(task: Task, down: Container[str]) -> str:
     """Returns the state that a task's mark shows."""
     state = task.status.state
-    if state > types.TASK_STATE_RUNNING:
+    if state > types.TASK_STATE_RUNNING or (awaits_start(task) and task.runs.previous.started_at_unix_ms):
         return "failed" if state in _FAILED else "finished"
     if task.node_id in down:
         return "unreachable"
@@ -241,7 +242,7 @@ def _task_state(task: Task, down: Container[str]) -> str:
         return "running"
     if state <= types.TASK_STATE_PENDING:
         return "pending"
-    return "restarting" if task.restart_count else "starting"
+    return "restarting" if task.restart_count or task.runs.restarts else "starting"
 
 
 def _task_row(task: Task, service: Service | None, down: Container[str]) -> Json:

@@ -6,8 +6,10 @@ from collections.abc import Iterable, Sequence
 from functools import cached_property
 from typing import Final
 
+from orch_manager.admission.standalone import is_starting
 from orch_manager.control_loops.allocator.ports import protocol_name
 from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.state.containers import is_stopped_container
 from orch_manager.store.tables import StoreReader
 from orch_model.network.addressing import data_path_ports
 from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of
@@ -33,7 +35,8 @@ class PortCheck:
     def _taken(self) -> ClusterPorts:
         taken = ClusterPorts()
         for service in self._reader.all(Service):
-            taken.add([*service.endpoint.ports, *service.spec.endpoint.ports], service.id)
+            if not is_stopped_container(self._reader, service):
+                taken.add([*service.endpoint.ports, *service.spec.endpoint.ports], service.id)
         return taken
 
     @cached_property
@@ -61,13 +64,21 @@ class PortCheck:
     def check(self, spec: ServiceSpec, current: Service | None, what: str) -> None:
         """Rejects new ports that orch reserves or that another service publishes.
 
+        A standalone container takes its ports when it starts.
+
         Raises:
             FailedPrecondition: a port is taken. The message names its owner.
         """
-        for port in new_ports(spec, current):
-            subject = f"service {spec.annotations.name}: port {_describe(port)}"
+        is_container, starts = spec.task.HasField("standalone"), is_starting(spec, current)
+        for port in (
+            [*spec.endpoint.ports, *(current or Service()).endpoint.ports] if starts else new_ports(spec, current)
+        ):
+            subject = "port is already allocated:" if starts else f"service {spec.annotations.name}: port"
+            subject += f" {_describe(port)}"
             if use := self._reserved.get(host_port_of(port)[1:]):
                 raise FailedPrecondition(what, f"{subject} is reserved for {use}", "publish another port")
+            if is_container and not starts:
+                continue
             if other := self._reader.get(Service, self._taken.owner_of(port, current.id if current else "")):
                 owner = other.spec.annotations.name
                 more = " (which is being removed)" if other.pending_delete else ""

@@ -22,13 +22,15 @@ from orch_manager.admission.policies import PolicyCheck
 from orch_manager.admission.ports import PortCheck
 from orch_manager.admission.reservations import ReservationCheck
 from orch_manager.admission.routes import RequestContext, admit_routes
-from orch_manager.admission.standalone import check_standalone
+from orch_manager.admission.standalone import check_ports_on_node, check_standalone, is_starting
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import TakenAddresses, check_attachments
+from orch_manager.state.containers import is_stopped_container
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.volume_options import inherit_drivers, restore_passwords
 from orch_manager.store.tables import StoreReader
 from orch_model.services.constraints import preference_problem
+from orch_model.services.modes import is_standalone
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
@@ -139,6 +141,8 @@ def admit_services(
             _check_change(write.current, write.spec, what)
         check_standalone(reader, write.spec, what)
         ports.check(write.spec, write.current, what)
+        if write.current and is_starting(write.spec, write.current):
+            check_ports_on_node(reader, write.current, what)
         reservations.check(write.spec, what, previous)
         check_hostname(reader, write.spec, what, previous)
     _check_networks(reader, writes, networks, what)
@@ -171,7 +175,7 @@ def _check_change(current: Service, spec: ServiceSpec, what: str) -> None:
     name = current.spec.annotations.name
     if current.pending_delete:
         raise FailedPrecondition(what, f"service {name} is being removed", "wait until it is gone and try again")
-    if spec.annotations.name != name:
+    if spec.annotations.name != name and not is_standalone(current):
         raise InvalidArgument(what, "a service cannot change its name", "create another service")
     old, new = (
         "a standalone container"
@@ -193,6 +197,8 @@ def _check_networks(
     for write in writes:
         try:
             check_attachments(reader, write.spec, new_networks, write.current.id if write.current else "", taken)
+            if _takes_addresses(reader, write):
+                taken.check_container(write.spec, write.current.id if write.current else "")
         except AllocationError as error:
             raise FailedPrecondition(what, f"service {write.name}: {error}", error.advice) from error
         for attachment in write.spec.task.networks:
@@ -200,6 +206,13 @@ def _check_networks(
                 if (owner := owners.setdefault((attachment.target, address), write.name)) != write.name:
                     reason = f"service {write.name}: address {address} is also requested by service {owner}"
                     raise FailedPrecondition(what, reason, "choose another one")
+
+
+def _takes_addresses(reader: StoreReader, write: ServiceWrite) -> bool:
+    """Returns whether a container starts, or changes its networks while it runs."""
+    current = write.current or Service()
+    is_connecting = is_standalone(current) and current.spec.task.networks != write.spec.task.networks
+    return is_starting(write.spec, current) or (is_connecting and not is_stopped_container(reader, current))
 
 
 def _check_dependencies(reader: StoreReader, writes: Sequence[ServiceWrite], what: str) -> None:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from orch_manager.authorization.ownership import is_visible
+from orch_manager.control_loops.scheduler.nodes import host_ports
 from orch_manager.state import task_states
+from orch_manager.state.containers import has_claims
 from orch_manager.store.tables import StoreReader
-from orch_proto.objects_pb2 import Network
+from orch_model.network.published_ports import PortIndex
+from orch_model.templates.placeholders import slot_name
+from orch_proto.objects_pb2 import Network, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE
-from orch_rpc.errors import InvalidArgument, PermissionDenied
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 
 
 def check_standalone(reader: StoreReader, spec: ServiceSpec, what: str) -> None:
@@ -31,3 +36,27 @@ def check_standalone(reader: StoreReader, spec: ServiceSpec, what: str) -> None:
                 f"network {network.spec.annotations.name} is not manually attachable",
                 "use a network created with --attachable, or with attachable: true in its stack file",
             )
+
+
+def is_starting(spec: ServiceSpec, current: Service | None) -> bool:
+    """Returns whether a write starts a container. It takes its ports and fixed addresses then."""
+    old = (current or Service()).spec
+    is_new_run = old.standalone_state != task_states.RUNNING or old.task.force_update != spec.task.force_update
+    return spec.standalone_state == task_states.RUNNING and is_new_run
+
+
+def check_ports_on_node(reader: StoreReader, container: Service, what: str) -> None:
+    """Refuses to start a container while a task on its node has one of its ports."""
+    own = task_states.newest(reader.find(Task, service_id=container.id))
+    if own is None or not own.node_id or not (ports := host_ports(container.endpoint.ports)):
+        return
+    taken = PortIndex()
+    for task in reader.find(Task, node_id=own.node_id):
+        if task.endpoint.ports and task.service_id != container.id and has_claims(reader, task):
+            for port in host_ports(task.endpoint.ports):
+                taken.add(port, task.id)
+    for port in ports:
+        if holder := reader.get(Task, next(taken.clashes(port), "")):
+            name = slot_name(holder) if is_visible(reader, holder) else "another stack"
+            reason = f"port is already allocated: {name} has port {port[2]} on this node"
+            raise FailedPrecondition(what, reason, "stop it, or publish another port")

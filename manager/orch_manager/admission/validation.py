@@ -66,6 +66,7 @@ NO_CONTENT: Final = "it has no content"
 
 _SERVICE_NAME: Final = re.compile(r"[a-zA-Z0-9]([-_a-zA-Z0-9]*[a-zA-Z0-9])?")
 _OBJECT_NAME: Final = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9._-]*[a-zA-Z0-9])?")
+_CONTAINER_NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]*")
 _HEALTH_FORMS: Final = ("NONE", "CMD", "CMD-SHELL")
 
 
@@ -110,7 +111,13 @@ def _duplicates(values: Iterable[_Value]) -> list[_Value]:
 def service(spec: ServiceSpec) -> Problems:
     """Yields the problems with a service."""
     name = spec.annotations.name
-    if not _SERVICE_NAME.fullmatch(name) or len(name) > defaults.SERVICE_NAME_LENGTH:
+    if spec.task.HasField("standalone"):
+        if not _CONTAINER_NAME.fullmatch(name) or len(name) > defaults.CONTAINER_NAME_LENGTH:
+            yield (
+                f"'{name}' is not a valid container name: use up to {defaults.CONTAINER_NAME_LENGTH} letters, digits, "
+                "dots, - and _, starting with a letter or digit"
+            )
+    elif not _SERVICE_NAME.fullmatch(name) or len(name) > defaults.SERVICE_NAME_LENGTH:
         yield (
             f"'{name}' is not a valid service name: use up to {defaults.SERVICE_NAME_LENGTH} letters, digits, "
             "- and _, starting and ending with a letter or digit"

@@ -106,7 +106,9 @@ def _workloads(reader: StoreReader, reference: str, may_see: _Filter) -> Sequenc
     head, dot, _ = reference.partition(".")
     services = [each for name in {head, reference} for each in reader.find(Service, name=name) if may_see(each)]
     # `bank_db.2` means a task of the service bank_db even while there is none, never one with that short name.
-    short_names = {} if services else _by_short_name(reader, head, may_see)
+    short_names = {} if head in map(name_of, services) else _by_short_name(reader, head, may_see)
+    # A container that is named `db.2` must not take the place of the task with that short name.
+    is_contested = bool(dot) and reference in map(name_of, services)
     services += short_names.values()
     items: dict[str, Service | Task] = {service.id: service for service in services}
     for service in services if dot else ():
@@ -125,7 +127,8 @@ def _workloads(reader: StoreReader, reference: str, may_see: _Filter) -> Sequenc
         node = None if item.slot else reader.get(Node, item.node_id)
         slots = [slot_of(item), *([node.description.hostname] if node is not None else [])]
         full = (task_name(item), *(f"{item.service_name}.{slot}" for slot in slots))
-        return Names(_ids_of(item), full, tuple(f"{head}.{slot}" for slot in slots if item.service_id in short_names))
+        short = tuple(f"{head}.{slot}" for slot in slots if item.service_id in short_names)
+        return Names(_ids_of(item), full + short if is_contested else full, short)
 
     found = best_matches(reference, items.values(), names_of, shortest_prefix=SHORTEST_PREFIX)
     tasks = current_tasks(reference, (item for item in found if isinstance(item, Task)))

@@ -9,6 +9,7 @@ from orch_manager.state.objects import cluster_rules
 from orch_manager.state.volume_copies import CURRENT, LEFT_BEHIND, copies_of, local_volumes, stays_with_volumes
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.services.modes import is_standalone
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NodeSpec
 from orch_proto.types_pb2 import VolumeCopyState
@@ -40,7 +41,7 @@ def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, 
         return []
     if node.spec.availability == NODE_AVAILABILITY_DRAIN and not force:
         return []
-    dependents = _dependents(transaction, node)
+    dependents = _dependents(transaction, node, with_containers=False)
     if dependents and not force:
         raise FailedPrecondition(
             f"cannot drain node {_name(node)}",
@@ -61,7 +62,7 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
     Raises:
         FailedPrecondition: tasks depend on that data and `force` is not set.
     """
-    dependents = _dependents(reader, node)
+    dependents = _dependents(reader, node, with_containers=True)
     if dependents and not force:
         advice = (
             f"bring the node back and run orch node drain --move-volumes {_name(node)}, "
@@ -77,7 +78,7 @@ def _set_state(transaction: Transaction, copy: VolumeCopy, state: VolumeCopyStat
     transaction.update(edited)
 
 
-def _dependents(reader: StoreReader, node: Node) -> dict[str, set[str]]:
+def _dependents(reader: StoreReader, node: Node, *, with_containers: bool) -> dict[str, set[str]]:
     """Returns the volumes on a node that tasks use or wait for, by service name."""
     held = {copy.volume for copy in reader.find(VolumeCopy, node_id=node.id) if copy.state == CURRENT}
     if not held:
@@ -85,7 +86,8 @@ def _dependents(reader: StoreReader, node: Node) -> dict[str, set[str]]:
     nodes = NodeSet(cluster_rules(reader))  # only tasks without a node need it filled
     found: dict[str, set[str]] = {}
     for service in reader.all(Service):
-        if service.pending_delete or not stays_with_volumes(service.spec.task):
+        is_left_out = service.pending_delete or (is_standalone(service) and not with_containers)
+        if is_left_out or not stays_with_volumes(service.spec.task):
             continue
         for task in filter(task_states.should_run, reader.find(Task, service_id=service.id)):
             volumes = held.intersection(local_volumes(task)) if task.node_id in ("", node.id) else None

@@ -13,6 +13,7 @@ from orch_manager.admission.quotas import check_new_quotas, check_quotas
 from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.admission.routes import RequestContext, check_domain_grants
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
+from orch_manager.admission.standalone import is_starting
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.protection import Protection
 from orch_manager.authorization.scope import rechecked
@@ -48,6 +49,7 @@ from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state import task_states
+from orch_manager.state.containers import update_tasks
 from orch_manager.state.objects import copy_spec, missing_references
 from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.state.registry_credentials import check_mountable, credentials_for, credentials_owner, own_credentials
@@ -55,7 +57,7 @@ from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.images.image_mounts import all_images
-from orch_model.services.modes import is_job
+from orch_model.services.modes import is_job, is_standalone
 from orch_proto.control_pb2 import (
     CreateRequest,
     PlanStackResponse,
@@ -388,6 +390,8 @@ class ObjectApi:
             edited.update_status.message = "rollback requested"
             edited.waits_for = ""
         transaction.update(edited)
+        if is_standalone(edited):
+            update_tasks(transaction, edited)
         return edited, warnings if rollback else []  # those of an update are known already
 
     # ---- scale ---------------------------------------------------------------------------------------
@@ -506,6 +510,9 @@ class ObjectApi:
 
 
 def _cannot_update(request: UpdateRequest, current: StoreObject) -> str:
+    if isinstance(current, Service) and is_standalone(current):
+        verb = "start" if is_starting(request.spec.service, current) else "update"
+        return f"cannot {verb} container {name_of(current)}"
     return f"cannot {'roll back' if request.rollback else 'update'} {label_of(type(current))} {name_of(current)}"
 
 

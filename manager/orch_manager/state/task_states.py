@@ -112,13 +112,13 @@ def stop_phrase(reason: NodeStopReason.ValueType, *, is_down: bool) -> str:
     return "was shut down" if is_down else "is shutting down"
 
 
-def unschedulable_reason(node: Node) -> str:
+def unschedulable_reason(node: Node, *, ignore_availability: bool = False) -> str:
     """Returns why the node accepts no new tasks, or an empty string."""
     if node.status.state != NODE_STATE_READY:
         return "not ready"
-    if node.spec.availability == NODE_AVAILABILITY_PAUSE:
+    if node.spec.availability == NODE_AVAILABILITY_PAUSE and not ignore_availability:
         return "paused"
-    if node.spec.availability == NODE_AVAILABILITY_DRAIN:
+    if node.spec.availability == NODE_AVAILABILITY_DRAIN and not ignore_availability:
         return "drained"
     if node.description.stop_reason:
         return "shutting down"

@@ -6,6 +6,7 @@ from orch_proto.defaults.table import KIB, MIB, SettingGroup
 
 _group = SettingGroup("Names and sizes")
 SERVICE_NAME_LENGTH: Final = _group.add("service name", 63, "count", "limit", "a DNS label")
+CONTAINER_NAME_LENGTH: Final = _group.add("container name", 180, "count", "limit", "a DNS name with its network's name")
 SECRET_NAME_LENGTH: Final = _group.add("secret or config name", 64, "count", "limit", "as in Swarm")
 STACK_NAME_LENGTH: Final = _group.add("stack name", 63, "count", "limit", "a DNS label")
 SECRET_BYTES: Final = _group.add("secret", 500 * KIB, "bytes", "limit", "as in Swarm")

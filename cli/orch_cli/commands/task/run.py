@@ -1,4 +1,4 @@
-"""``orch run``, ``start``, ``stop`` and ``rm``: containers outside any service."""
+"""``orch run``, ``start``, ``stop``, ``rename`` and ``rm``: containers outside any service."""
 
 from __future__ import annotations
 
@@ -113,7 +113,19 @@ async def _for_each_container(
     return await apply_to_references(apply, arguments)
 
 
+def _configure_rename(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("reference", metavar="CONTAINER", help="name or ID of a container from orch run")
+    parser.add_argument("name", metavar="NEW_NAME", help="the new name, which is also its DNS name")
+
+
+async def _rename(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster, cluster.containers.open(arguments.reference) as container:
+        await container.rename(arguments.name)
+    return EXIT_OK
+
+
 RUN: Final = CommandHandler(_configure_run, _run, options_first=True)
+RENAME: Final = CommandHandler(_configure_rename, _rename)
 START: Final = CommandHandler(_configure_containers, partial(_for_each_container, lambda item, _: item.start()))
 STOP: Final = CommandHandler(
     _configure_stop,

@@ -136,11 +136,14 @@ def is_bound_to_node(reader: StoreReader, volume: str, node_id: str) -> bool:
 
 
 def movable_volumes(reader: StoreReader, node_id: str) -> list[str]:
-    """Returns the volumes that a drain takes off a node."""
+    """Returns the volumes that a drain takes off a node. Those of global services and containers stay with them."""
+
+    def stays(name: str) -> bool:
+        tasks = dependents(reader, [name], node_id)
+        return bool(tasks) and all(is_standalone(task) or not task.slot for task in tasks)
+
     current = (copy.volume for copy in reader.find(VolumeCopy, node_id=node_id) if copy.state == CURRENT)
-    return sorted(
-        name for name in current if not is_bound_to_node(reader, name, node_id) and not has_file_system(reader, name)
-    )
+    return sorted(name for name in current if not stays(name) and not has_file_system(reader, name))
 
 
 def check_users(reader: StoreReader, plan: Plan) -> None:

@@ -22,6 +22,7 @@ from orch_manager.control_loops.allocator.addresses import (
     host_subnet,
 )
 from orch_manager.state import task_states
+from orch_manager.state.containers import is_stopped_container
 from orch_manager.state.faults import tolerate
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.rules import routes_to_tasks
@@ -276,7 +277,8 @@ def check_fixed_addresses(
                 raise AllocationError(
                     f"address {address} is for one task, but the service has {concurrent_tasks(spec)} replicas"
                 )
-            taken.check_free(text, attachment.target, service_id)
+            if not spec.task.HasField("standalone"):  # see `TakenAddresses.check_container`
+                taken.check_free(text, attachment.target, service_id)
 
 
 def _check_published(ports: Iterable[PortConfig], network: NetworkSpec) -> None:
@@ -328,6 +330,12 @@ class TakenAddresses:
             if not owner_id or owner_id != service_id:
                 raise AllocationError(f"address {address} is {use}")
 
+    def check_container(self, spec: ServiceSpec, service_id: str) -> None:
+        """Raises AllocationError unless a standalone container can take its static addresses now."""
+        for attachment in spec.task.networks:
+            for address in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
+                self.check_free(address, attachment.target, service_id)
+
     def _index(self, network_id: str) -> dict[str, list[tuple[str, str]]]:
         """Returns the uses of each address, with the ID of the service that may keep it."""
         uses: list[tuple[str, str, str]] = []
@@ -337,7 +345,8 @@ class TakenAddresses:
             uses += [(address, "", f"the virtual address of service {name}") for address in vips]
             attached = [network for network in service.spec.task.networks if network.target == network_id]
             fixed = (address for network in attached for address in (network.ipv4_address, network.ipv6_address))
-            uses += [(address, service.id, f"the fixed address of service {name}") for address in fixed]
+            if attached and not is_stopped_container(self._reader, service):
+                uses += [(address, service.id, f"the fixed address of service {name}") for address in fixed]
             for task in self._reader.find(Task, service_id=service.id) if attached else ():
                 if task_states.should_run(task) and not task_states.is_terminal(task):
                     held = (

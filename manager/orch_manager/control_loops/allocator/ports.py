@@ -16,28 +16,37 @@ def protocol_name(protocol: PortProtocol.ValueType) -> str:
 
 
 class PortAllocations:
-    """The published ports of all services."""
+    """The published ports of all services.
+
+    Those of standalone containers only keep dynamic ports away. Admission finds their conflicts when they start.
+    """
 
     def __init__(self) -> None:
         self._held: dict[str, list[PortConfig]] = {}
-        self._ports = ClusterPorts()
+        self._ports, self._container_ports = ClusterPorts(), ClusterPorts()
 
     def owner_of(self, port: PortConfig, besides: str = "") -> str:
         """Returns the ID of the service with a conflicting port, or an empty string."""
         return self._ports.owner_of(port, besides)
 
-    def hold(self, service_id: str, ports: Sequence[PortConfig]) -> None:
+    def hold(self, service_id: str, ports: Sequence[PortConfig], *, is_container: bool = False) -> None:
         """Replaces the ports recorded for a service."""
         self.release(service_id)
         self._held[service_id] = list(ports)
-        self._ports.add(ports, service_id)
+        (self._container_ports if is_container else self._ports).add(ports, service_id)
 
     def release(self, service_id: str) -> None:
         """Releases a service's ports."""
-        self._ports.discard(self._held.pop(service_id, ()), service_id)
+        self._ports.discard(held := self._held.pop(service_id, ()), service_id)
+        self._container_ports.discard(held, service_id)
 
     def allocate(
-        self, service_id: str, desired: Sequence[PortConfig], current: Sequence[PortConfig]
+        self,
+        service_id: str,
+        desired: Sequence[PortConfig],
+        current: Sequence[PortConfig],
+        *,
+        is_container: bool = False,
     ) -> tuple[list[PortConfig], str]:
         """Allocates a service's published ports.
 
@@ -45,6 +54,7 @@ class PortAllocations:
             service_id: the owner.
             desired: the ports in its spec. Published port 0 requests a dynamic port.
             current: its current ports, whose dynamic numbers are preserved.
+            is_container: the owner is a standalone container.
 
         Returns:
             The allocated ports, and the reason for a failure or an empty string.
@@ -73,10 +83,10 @@ class PortAllocations:
                         f"no port is left between {defaults.DYNAMIC_PORT_FIRST} and "
                         f"{defaults.DYNAMIC_PORT_LAST}: specify a published port"
                     )
-            elif owner := self.owner_of(port, service_id):
+            elif not is_container and (owner := self.owner_of(port, service_id)):
                 return [], f"port {port.published_port}/{protocol_name(port.protocol)} is published by service {owner}"
             result.append(port)
-        self.hold(service_id, result)
+        self.hold(service_id, result, is_container=is_container)
         return result, ""
 
     def _free_numbers(
@@ -85,7 +95,8 @@ class PortAllocations:
         """Yields the dynamic ports that no other service uses in any publishing mode."""
         for number in range(defaults.DYNAMIC_PORT_FIRST, defaults.DYNAMIC_PORT_LAST + 1):
             candidate = PortConfig(protocol=protocol, published_port=number)
-            if (protocol, number) not in reserved and not self.owner_of(candidate, service_id):
+            is_taken = self.owner_of(candidate, service_id) or self._container_ports.owner_of(candidate, service_id)
+            if (protocol, number) not in reserved and not is_taken:
                 yield number
 
 

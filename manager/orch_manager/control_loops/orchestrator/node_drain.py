@@ -3,6 +3,8 @@
 A node is drained of its tasks when its availability is ``drain``, and when it shuts down or leaves the cluster. Tasks
 also leave a node that was removed, no longer meets their constraints, or stays down beyond their grace period.
 `slots` and `jobs` stop these tasks and create their replacements. `handover` may defer the stop.
+
+A standalone container cannot move, so it stays on a node that is drained or down.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.state import task_states
 from orch_model.services.constraints import first_violated
+from orch_model.services.modes import is_standalone
 from orch_model.services.slots import given_up_at_ms
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
@@ -21,7 +24,7 @@ def eviction_reason(task: Task, context: ServiceContext) -> tuple[str, int]:
     if node is None:
         return "its node was removed" if task.node_id else "", 0
     name = node.description.hostname or node.id
-    if node.spec.availability == NODE_AVAILABILITY_DRAIN:
+    if node.spec.availability == NODE_AVAILABILITY_DRAIN and not is_standalone(task):
         return f"node {name} is drained", 0
     if reason := node.description.stop_reason:
         # The disconnect grace period is for tasks that may still be running. These are known to be stopping.
@@ -29,7 +32,7 @@ def eviction_reason(task: Task, context: ServiceContext) -> tuple[str, int]:
     broken = first_violated(tuple(task.spec.placement.constraints), node)
     if broken:
         return f"node {name} no longer meets {broken}", 0
-    if node.status.state == NODE_STATE_DOWN:
+    if node.status.state == NODE_STATE_DOWN and not is_standalone(task):
         # Read the grace period from the service, because users may change it while a node is down.
         until = given_up_at_ms(node, context.service.spec.task)
         return (f"node {name} is down", 0) if context.now_ms >= until else ("", until)

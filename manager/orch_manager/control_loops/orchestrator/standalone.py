@@ -61,16 +61,15 @@ def _keep_running(context: ServiceContext, task: Task, decisions: Decisions) -> 
     """Starts a waiting task, and applies the restart policy to one that has exited or must leave its node."""
     if not task_states.should_run(task):
         return
-    eviction, recheck_ms = eviction_reason(task, context)
-    if recheck_ms:
-        decisions.wake_at(recheck_ms)
+    eviction, _ = eviction_reason(task, context)
     is_delayed = task.desired_state < task_states.RUNNING and task.not_before_unix_ms > context.now_ms
     if is_delayed or not (eviction or task_states.is_terminal(task)):
-        start_ready_tasks(Slots(context), decisions, set())
+        if all(attachment.addresses for attachment in task.networks):  # the allocator adds the fixed ones first
+            start_ready_tasks(Slots(context), decisions, set())
         return
     decision = restart.decide_restart(task, context.tasks, context.service.spec.task.restart, context.now_ms)
     decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, eviction or decision.reason))
-    if decision.restart:
+    if decision.restart and not context.service.spec.task.standalone.stays_stopped:
         not_before_ms = context.now_ms + decision.delay_ms
         decisions.actions.append(
             Create(1, f"replaces: {decision.reason}", task_states.READY, not_before_ms, decision.count)

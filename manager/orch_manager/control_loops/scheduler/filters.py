@@ -17,6 +17,7 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network import features
 from orch_model.network.published_ports import HostPort
 from orch_model.services.constraints import first_violated
+from orch_model.services.runs import awaits_start, is_pinned
 from orch_model.volumes.drivers import missing_plugin
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Refusal, Task
@@ -46,6 +47,8 @@ class Requirements:
     volume_plugin: str = ""
     #: The lowest agent protocol version, and the feature that requires it.
     protocol: tuple[int, str] = (0, "")
+    #: The task is a container for one node, whose availability does not matter then.
+    is_pinned: bool = False
 
     @staticmethod
     def from_task(task: Task) -> Requirements:
@@ -62,7 +65,8 @@ class Requirements:
             platforms=tuple(
                 (platform.os, normal_architecture(platform.architecture)) for platform in placement.platforms
             ),
-            ports=tuple(host_ports(task.endpoint.ports)),
+            ports=() if is_pinned(task) and awaits_start(task) else tuple(host_ports(task.endpoint.ports)),
+            is_pinned=is_pinned(task),
             max_replicas_per_node=placement.max_replicas_per_node,
             image_architecture=normal_architecture(placement.image_architecture),
             privileges=privileges.required_by_task(task),
@@ -74,8 +78,8 @@ class Requirements:
         )
 
 
-def _ready(_requirements: Requirements, info: NodeInfo) -> str:
-    return task_states.unschedulable_reason(info.node)
+def _ready(requirements: Requirements, info: NodeInfo) -> str:
+    return task_states.unschedulable_reason(info.node, ignore_availability=requirements.is_pinned)
 
 
 def _resources(requirements: Requirements, info: NodeInfo) -> str:

@@ -10,7 +10,7 @@ from typing import Final
 from aiohttp import web
 
 from orch import InvalidArgument, OrchError, UserRole
-from orch_docker.container_state import exit_code, has_ended, is_running
+from orch_docker.container_state import exit_code, is_restarting, is_running
 from orch_docker.containers import DescribedContainer
 from orch_docker.documents import Document, Json
 from orch_gateway.backend import Backend
@@ -18,6 +18,7 @@ from orch_gateway.docker.engine.containers.lookup import find_container, local_c
 from orch_gateway.docker.engine.containers.sizes import ContainerSizes
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_model.services.runs import created_at_ms
 from orch_model.templates.placeholders import NodeFacts, task_name
 from orch_proto.objects_pb2 import Task
 from orch_support.clock import now_unix_ms
@@ -52,12 +53,12 @@ async def list_containers(request: ApiRequest) -> web.Response:
     filters.restrict("is-task", "true", "false")
     tasks = await local_containers(request.backend)
     if not (request.flag("all") or limit > 0 or filters.values("status")):
-        tasks = list(filter(is_running, tasks))
+        tasks = [task for task in tasks if is_running(task) or is_restarting(task)]
     tasks = [task for task in tasks if filters.matches_name(task_name(task), f"/{task_name(task)}")]
     for key, sign in (("since", 1), ("before", -1)):
         for reference in filters.values(key)[-1:]:
-            bound_ms = (await find_container(request.backend, reference)).meta.created_at_unix_ms
-            tasks = [task for task in tasks if sign * (task.meta.created_at_unix_ms - bound_ms) > 0]
+            bound_ms = created_at_ms(await find_container(request.backend, reference))
+            tasks = [task for task in tasks if sign * (created_at_ms(task) - bound_ms) > 0]
     now_ms = now_unix_ms()
     described = ((each, each.summary(now_ms)) for each in await describe(request.backend, tasks))
     sizes = await ContainerSizes.measure(request.backend) if tasks and request.flag("size") else None
@@ -126,7 +127,7 @@ def _matches(filters: Filters, container: DescribedContainer, summary: Json) -> 
         and filters.matches("id", summary["Id"].startswith)
         and filters.equals("status", summary["State"])
         and filters.equals("health", container.health)
-        and filters.equals("exited", str(exit_code(task)) if has_ended(task) else "")
+        and filters.equals("exited", str(exit_code(task)) if summary["State"] == "exited" else "")
         and filters.equals("is-task", str("com.docker.swarm.task" in summary["Labels"]).lower())
         and filters.matches("ancestor", is_image)
         and filters.matches("network", is_network)

@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 from orch import InvalidArgument, NotFound
-from orch_docker.container_state import is_running
+from orch_docker.container_state import is_restarting, is_running
 from orch_gateway.backend import Backend
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest
+from orch_model.access.stack_prefix import prefix_covers
 from orch_model.name_resolution import Names, best_matches, may_be_id, task_names
 from orch_model.services.modes import is_standalone
+from orch_model.services.runs import created_at_ms
 from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.objects_pb2 import Task
 
 _FIRST_POLL_S: Final = 0.02
 _LONGEST_POLL_S: Final = 0.5
+_TEMPORARY_NAME: Final = re.compile("([0-9a-f]{12})_(.+)")
 
 
 def has_container(task: Task) -> bool:
@@ -32,7 +36,18 @@ async def local_containers(backend: Backend) -> list[Task]:
     tasks = await backend.client.tasks.list(node=node_id) if node_id else []
     tasks.sort(key=lambda task: task.meta.created_at_unix_ms)
     latest_runs = {container_id(task): task for task in tasks if has_container(task)}
-    return list(reversed(latest_runs.values()))
+    return sorted(latest_runs.values(), key=created_at_ms)[::-1]
+
+
+def own_name(backend: Backend, name: str) -> str:
+    """Returns the name under which a container is stored.
+
+    While Compose replaces a container, it calls the new one ``ID_NAME``. No stack prefix covers that, so a user who is
+    limited to one gets ``NAME_ID``.
+    """
+    name, prefix = name.removeprefix("/"), backend.principal.stack_prefix
+    match = _TEMPORARY_NAME.fullmatch(name)
+    return f"{match[2]}_{match[1]}" if match and not prefix_covers(prefix, name) else name
 
 
 async def find_container(backend: Backend, reference: str) -> Task:
@@ -45,7 +60,7 @@ async def find_container(backend: Backend, reference: str) -> Task:
         InvalidArgument: the reference is ambiguous.
         Unavailable: only a manager could tell.
     """
-    reference = reference.removeprefix("/")
+    reference = own_name(backend, reference)
     names_of = _all_names_of if may_be_id(reference) else _names_of
     found = best_matches(reference, await local_containers(backend), names_of)
     # A local container may be named like the ID, or the full name, of a task on another node.
@@ -76,6 +91,8 @@ def _all_names_of(task: Task) -> Names:
 async def running_container(request: ApiRequest, *, allow_paused: bool = True) -> Task:
     """Returns the container in the request's path like `find_container`. Responds with 409 unless it is running."""
     task = await find_container(request.backend, request.reference)
+    if is_restarting(task):
+        raise ApiError(409, f"container {task_name(task)} is restarting; see why with docker logs")
     if not is_running(task):
         raise ApiError(409, f"container {task_name(task)} is not running")
     if task.status.paused and not allow_paused:

@@ -5,23 +5,28 @@ from __future__ import annotations
 import signal
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, cast
 
 from aiohttp import web
 
-from orch import Container, ContainerNotStartedError, InvalidArgument, NotFound, OrchError, UserRole
-from orch_docker.container_state import is_running
-from orch_docker.standalone import random_name, read_attachment, read_standalone_spec
+from orch import AlreadyExists, Container, ContainerNotStartedError, InvalidArgument, NotFound, OrchError, UserRole
+from orch_docker.container_state import is_restarting, is_running
+from orch_docker.standalone import ignored_warnings, random_name, read_attachment, read_changeable, read_standalone_spec
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.containers.lookup import find_container, local_containers
+from orch_gateway.docker.engine.containers.listing import describe
+from orch_gateway.docker.engine.containers.lookup import find_container, local_containers, own_name
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute, Handler
 from orch_gateway.docker.streams import json_line, stream_bytes
 from orch_model.prune_filters import is_selected
 from orch_model.services.container_settings import signal_number
 from orch_model.services.modes import is_standalone
+from orch_model.services.runs import created_at_ms
 from orch_model.templates.placeholders import container_id, docker_id, task_name
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import RESTART_CONDITION_NONE
 
 #: The docker command derives its exit status from these words.
 _START_FAILURES: Final = {126: " (permission denied)", 127: " (executable file not found)"}
@@ -50,7 +55,7 @@ async def create(request: ApiRequest) -> web.Response:
     backend, node = request.backend, await request.backend.node_info()
     backend.require_manager(f'To run a container here, use "orch run --node {node.hostname} IMAGE" on a manager')
     prefix, node_id, body = backend.principal.stack_prefix, node.node_id, await request.document()
-    name = request.text("name").removeprefix("/") or random_name(prefix)
+    name = own_name(backend, request.text("name")) or random_name(prefix)
     spec, warnings = read_standalone_spec(body, name, node_id)
     if request.text("platform"):
         warnings.append("the platform has no effect: the container uses the image for its node")
@@ -62,6 +67,38 @@ async def create(request: ApiRequest) -> web.Response:
             )
     except NotFound as error:  # After a 404, the client would pull the image.
         raise ApiError(400, str(error)) from error
+    except AlreadyExists as error:
+        raise await _name_conflict(backend, name) from error
+
+
+async def _name_conflict(backend: Backend, name: str) -> ApiError:
+    """Returns the error for a name that is taken. Clients look for the start of Docker's message."""
+    holder = "a service"
+    with suppress(OrchError):
+        holder = f'container "{docker_id(key)}"' if (key := await backend.client.containers.find_id(name)) else holder
+    advice = "Remove or rename it, or choose another name."
+    return ApiError(409, f'Conflict. The container name "/{name}" is already in use by {holder}. {advice}')
+
+
+async def _rename(request: ApiRequest, container: Container) -> web.Response:
+    name = own_name(request.backend, request.text("name"))
+    try:
+        await container.rename(name)
+    except AlreadyExists as error:
+        raise await _name_conflict(request.backend, name) from error
+    return web.Response(status=204)
+
+
+async def _update(request: ApiRequest, container: Container) -> web.Response:
+    body = await request.document()
+    await container.update(partial(read_changeable, body))
+    return web.json_response({"Warnings": ignored_warnings(body)})
+
+
+async def _refuse_task(request: ApiRequest) -> web.Response:
+    task = await find_container(request.backend, request.reference)
+    advice = f"its name and settings come from the service {task.service_name}; use docker service update"
+    raise ApiError(409, f"cannot change {task_name(task)}: it is a task, and {advice}")
 
 
 async def _require_image(backend: Backend, node_id: str, image: str) -> None:
@@ -118,11 +155,19 @@ async def restart(request: ApiRequest, container: Container) -> web.Response:
 
 
 async def kill(request: ApiRequest, container: Container) -> web.Response | None:
-    """Treats SIGKILL as a stop, because Docker does not restart a container that its user killed."""
-    if not container.is_running or signal_number(request.text("signal") or "KILL") != signal.SIGKILL:
+    """As in Docker, keeps a container from restarting after SIGKILL or its stop signal."""
+    number, task = signal_number(request.text("signal") or "KILL"), container.task
+    if not container.is_running or not number:
         return None
-    await container.stop(signal=signal.SIGKILL, grace_ms=0)
-    return web.Response(status=204)
+    if number == signal.SIGKILL or is_restarting(task):
+        await container.stop(signal=signal.SIGKILL, grace_ms=0)
+        return web.Response(status=204)
+    if task.spec.restart.condition != RESTART_CONDITION_NONE:
+        [described] = await describe(request.backend, [task])
+        name = task.spec.container.stop_signal or described.image.text("StopSignal") or defaults.STOP_SIGNAL
+        if number == signal_number(name):
+            await container.suspend_restarts()
+    return None
 
 
 async def remove(request: ApiRequest, container: Container) -> web.Response | None:
@@ -141,7 +186,7 @@ async def prune(request: ApiRequest) -> web.Response:
     backend.require_leader()
     removed = []
     for task in await local_containers(backend) if backend.is_manager else ():
-        is_wanted = is_selected(conditions, task.spec.container.labels, task.meta.created_at_unix_ms)
+        is_wanted = is_selected(conditions, task.spec.container.labels, created_at_ms(task))
         if is_standalone(task) and is_wanted and await backend.client.containers.remove_if_stopped(task):
             removed.append(container_id(task))
     return web.json_response({"ContainersDeleted": removed, "SpaceReclaimed": 0})
@@ -196,6 +241,8 @@ ROUTES: Final = (
     ApiRoute("POST", "/containers/create", create, UserRole.DEPLOY),
     ApiRoute("POST", "/containers/prune", prune, UserRole.DEPLOY),
     ApiRoute("POST", "/containers/{id}/start", either(_start, _start_task), UserRole.DEPLOY),
+    ApiRoute("POST", "/containers/{id}/rename", either(_rename, _refuse_task), UserRole.DEPLOY),
+    ApiRoute("POST", "/containers/{id}/update", either(_update, _refuse_task), UserRole.DEPLOY),
     ApiRoute("POST", "/networks/{id}/connect", change_networks, UserRole.DEPLOY, managers_only=True),
     ApiRoute("POST", "/networks/{id}/disconnect", change_networks, UserRole.DEPLOY, managers_only=True),
 )

@@ -1,0 +1,42 @@
+"""The stored state of standalone containers."""
+
+from __future__ import annotations
+
+from orch_manager.state import task_states
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_model.services.modes import is_standalone
+from orch_proto.objects_pb2 import Service, Task
+
+
+def has_claims(reader: StoreReader, task: Task) -> bool:
+    """Returns whether a task has its ports and fixed addresses. A container has them from its start to its exit."""
+    if task_states.is_terminal(task):
+        return False
+    if not is_standalone(task) or task.status.state >= task_states.STARTING:
+        return True
+    return (reader.get(Service, task.service_id) or Service()).spec.standalone_state == task_states.RUNNING
+
+
+def is_stopped_container(reader: StoreReader, service: Service) -> bool:
+    """Returns whether a service is a container whose ports and fixed addresses are free for others."""
+    tasks = reader.find(Task, service_id=service.id) if is_standalone(service) else None
+    return tasks is not None and not any(has_claims(reader, task) for task in tasks)
+
+
+def update_tasks(transaction: Transaction, container: Service) -> None:
+    """Gives a container's tasks the settings that change without a new run: its name, resources and restart policy."""
+    spec = container.spec.task
+    for old in transaction.find(Task, service_id=container.id):
+        task = copy_of(old)
+        task.service_name = container.spec.annotations.name
+        if old.spec.resources != spec.resources:
+            task.spec.resources.CopyFrom(spec.resources)
+            task.limits_version += 1
+        if old.spec.restart != spec.restart:
+            task.spec.restart.CopyFrom(spec.restart)
+        task.spec.standalone.always = spec.standalone.always
+        task.spec.standalone.stays_stopped = spec.standalone.stays_stopped
+        if task != old:
+            transaction.update(task)
