@@ -21,7 +21,7 @@ import contextlib
 import os
 import secrets
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO
 
@@ -219,23 +219,21 @@ class ImageStore:
     def load(self, source: BinaryIO | Path) -> tuple[ImageInfo, ...]:
         """Loads all images from a `docker save` or OCI archive (plain, gzip, xz, bzip2 or zstd).
 
-        Each image becomes visible once its digests are verified. If one fails, earlier images stay loaded.
+        Each image becomes visible once its digests are verified. If one fails, earlier images stay loaded. The results
+        have only the names that the archive gives them.
 
         Raises:
             ArchiveRefused: the archive is malformed, unsafe or too large.
         """
         with self.ingesting():
             found = archive.load(source, self.layers, self._staging, self._archive_limits, self._unpack_limits)
-            infos = tuple(
-                self.register(
-                    image.config_raw,
-                    references=self.permitted(image.references, is_verified=True),
-                    manifest_raw=image.manifest_raw,
-                )
-                for image in found
-            )
+            infos = []
+            for image in found:
+                names = self.permitted(image.references, is_verified=True)
+                info = self.register(image.config_raw, references=names, manifest_raw=image.manifest_raw)
+                infos.append(replace(info, references=tuple(sorted(name.familiar for name in names))))
         self.collect_garbage()
-        return infos
+        return tuple(infos)
 
     def accept(self, source: BinaryIO | Path, requested: str, name: str, tagged_at_unix_ms: int = 0) -> ImageInfo:
         """Loads one requested image from another node's archive, which may omit layers that this node has.

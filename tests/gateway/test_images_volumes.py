@@ -46,7 +46,9 @@ def test_pull_and_push_use_the_clients_login(each_docker: DockerCli, api: ApiCli
     docker, name, copy = each_docker, f"{registry}/app:1", f"{registry}/copy"
     assert api.request("POST", "/auth", {"username": "a", "password": "b", "serveraddress": registry}).status == 401
     assert api.request("POST", "/images/create", None, auth_header(), fromImage=name, tag="absent").status == 404
-    assert api.request("GET", f"/distribution/{name}/json", None, {"X-Registry-Auth": "AAAA"}).status == 400
+    for dummy in ("placeholder", "AAAA", "NQ=="):
+        anonymous = api.request("POST", "/images/create", None, {"X-Registry-Auth": dummy}, fromImage=name)
+        assert anonymous.body == api.request("POST", "/images/create", fromImage=name).body
     described = api.request("GET", f"/distribution/{name}/json", None, auth_header()).json()
     digest = described["Descriptor"]["digest"]
     assert [platform["os"] for platform in described["Platforms"]] == ["linux"]
@@ -86,7 +88,10 @@ def test_import_save_prune_and_load(docker: DockerCli, api: ApiClient, tmp_path:
     assert docker("load", "-i", archive).stdout == "Loaded image: trip:1\n"
     assert docker("image", "inspect", "-f", "{{.Id}}", "trip:1").stdout == image_id
     assert api.request("POST", "/images/load", b"not an archive").status == 400
-    docker("rmi", "trip:1")
+    docker("tag", "trip:1", "other:1")
+    loaded = api.request("POST", "/images/load", Path(archive).read_bytes())
+    assert (loaded.headers["Transfer-Encoding"], loaded.json()) == ("chunked", {"stream": "Loaded image: trip:1\n"})
+    docker("rmi", "trip:1", "other:1")
 
 
 def test_volume_prune_spares_named_volumes(docker: DockerCli, api: ApiClient) -> None:

@@ -5,7 +5,8 @@ a new interpreter takes hundreds. Standard input is a socket over which `ImageWo
 
 - For a build, it leads to the client or a relay and uses the protocol in `orch_model.builds.session`.
 - For other jobs, it leads to the daemon, which sends one line of JSON. The worker responds with JSON lines: any number
-  of ``progress``, ``transfer`` and ``pushed`` events, then ``{"images": [ids]}`` or ``{"error": …, "code": …}``.
+  of ``progress``, ``transfer`` and ``pushed`` events, then ``{"images": [[id, names]]}`` or
+  ``{"error": …, "code": …}``.
 
 If the peer closes the connection, the worker cleans up its partial results and exits. Each worker confines itself
 (`sandbox`) before it handles a user's data.
@@ -126,7 +127,7 @@ def serve_job(connection: socket.socket, daemon_dirs: Collection[str] = ()) -> N
             sandbox.enter(daemon_dirs, root)
             threading.Thread(target=_terminate_on_disconnect, args=(connection,), name="caller", daemon=True).start()
             images = _execute(ImageStore(root, scope=_parse_scope(request)), request, emit)
-            emit(images=[image.id for image in images])
+            emit(images=[(image.id, image.references) for image in images])
         except (ImageError, BuildError, OSError, MemoryError) as error:
             emit(error=_message(error), code=_status_code(error))
 

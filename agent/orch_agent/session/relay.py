@@ -10,6 +10,7 @@ import os
 import tempfile
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 
 import grpc
@@ -341,11 +342,9 @@ class RelayServer:
             await _send(stream, calls.RelayOutput(pushed=calls.ManifestDescriptor(**pushed)))
         elif "error" in event:
             raise RelayFailed(str(event.get("code", "FAILED_PRECONDITION")), str(event["error"]))
-        elif "images" in event:
-            ids = event["images"]
-            assert isinstance(ids, list)
-            summaries = (image_summary(self._images.resolve(str(image_id)), self._node) for image_id in ids)
-            images = await asyncio.to_thread(list, summaries)
+        elif isinstance(done := event.get("images"), list):
+            infos = (replace(self._images.resolve(image_id), references=tuple(names)) for image_id, names in done)
+            images = await asyncio.to_thread(list, (image_summary(info, self._node) for info in infos))
             await _send(stream, calls.RelayOutput(result=calls.RelayResult(images=images)))
 
 

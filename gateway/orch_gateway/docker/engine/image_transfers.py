@@ -15,11 +15,10 @@ from orch import InvalidArgument, OrchError, TransferProgress, Unauthenticated, 
 from orch_docker.documents import Json, omit_empty
 from orch_docker.images import NO_MANIFEST_DIGEST, tags_of
 from orch_gateway.docker.engine.images import find_image, node_images, with_tag
-from orch_gateway.docker.registry_auth import header_login, parse_login
+from orch_gateway.docker.registry_auth import header_login, parse_login, registry_at
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_gateway.docker.streams import json_line, stream_bytes, stream_json
+from orch_gateway.docker.streams import stream_bytes, stream_json
 from orch_model.access.image_scope import repository_of
-from orch_model.images.registries import DEFAULT_REGISTRY, registry_of
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 
@@ -42,9 +41,8 @@ _LAYER_LINE: Final = re.compile(r"(?P<id>[0-9a-f]{12}): (?P<status>[A-Z].*)")
 async def check_login(request: ApiRequest) -> web.Response:
     """Checks credentials with their registry. The client stores them, and the cluster does not."""
     auth = await request.document()
-    host = auth.text("serveraddress").rpartition("://")[2].partition("/")[0] or DEFAULT_REGISTRY
-    # `registry_of` takes a bare word for a user of Docker Hub, which must not get this password.
-    login = parse_login(auth, registry_of(f"{host}/") if "." in host else host)
+    host = registry_at(auth.text("serveraddress"))
+    login = parse_login(auth, host)
     if login is None:
         raise Unauthenticated(f"cannot log in to {host}", "the user name or password is empty")
     await request.backend.client.registries.check(login, node=await request.backend.node_id())
@@ -91,6 +89,10 @@ async def create_image(request: ApiRequest) -> web.StreamResponse:
         raise Unimplemented("cannot import from a URL", "", "use curl URL | docker import - NAME")
     if request.text("message"):
         raise Unimplemented("cannot import with a message", "", "use --change 'LABEL comment=TEXT'")
+    return await stream_json(request, _import(request))
+
+
+async def _import(request: ApiRequest) -> AsyncGenerator[Json]:
     image = await request.backend.client.images.import_archive(
         request.http.content.iter_chunked(defaults.RELAY_CHUNK_BYTES),
         with_tag(request.text("repo"), request.text("tag")),
@@ -98,7 +100,7 @@ async def create_image(request: ApiRequest) -> web.StreamResponse:
         platform=request.text("platform"),
         node=await request.backend.node_id(),
     )
-    return web.Response(body=json_line({"status": image.id}), content_type="application/json")
+    yield {"status": image.id}
 
 
 async def _pull(request: ApiRequest, name: str) -> AsyncGenerator[Json]:
@@ -164,14 +166,18 @@ def _progress_message(progress: TransferProgress) -> Json:
     return {**layer.groupdict(), "progressDetail": {}} if layer else {"status": progress.message}
 
 
-async def load_images(request: ApiRequest) -> web.Response:
-    """Loads the images in an archive."""
+async def load_images(request: ApiRequest) -> web.StreamResponse:
+    """Loads the images in an archive. The response is chunked, because docker-py otherwise expects one object."""
+    return await stream_json(request, _load(request))
+
+
+async def _load(request: ApiRequest) -> AsyncGenerator[Json]:
     lines: list[str] = []
     archive = request.http.content.iter_chunked(defaults.RELAY_CHUNK_BYTES)
     for image in await request.backend.client.images.load(archive, node=await request.backend.node_id()):
         lines += [f"Loaded image: {tag}\n" for tag in tags_of(image)] or [f"Loaded image ID: {image.id}\n"]
-    body = b"".join(json_line({"stream": line}) for line in dict.fromkeys(lines))
-    return web.Response(body=body, content_type="application/json")
+    for line in dict.fromkeys(lines):
+        yield {"stream": line}
 
 
 async def save_images(request: ApiRequest) -> web.StreamResponse:
