@@ -10,6 +10,7 @@ from orch_builder.builder import Builder
 from orch_builder.callbacks.client import cluster_login
 from orch_builder.containers.runner import BuildNetwork, RunSettings
 from orch_builder.containers.runtime_runner import RuntimeStepRunner
+from orch_builder.inputs import archives
 from orch_builder.inputs.contexts import BuildContext, BuildContextStore, context_key
 from orch_builder.inputs.request import BuildRequestReader, ContextListing
 from orch_builder.inputs.ssh_agents import SshAgents
@@ -21,6 +22,7 @@ from orch_model.access.ulimits import excessive_ulimit
 from orch_model.builds import session as protocol
 from orch_model.builds.events import BuildEvent, BuildEventKind
 from orch_model.builds.session import BuildSession, SessionBroken
+from orch_model.images.registries import registry_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,17 +64,27 @@ def serve(session: BuildSession, environment: BuildEnvironment, secrets_dir: Pat
     with contextlib.ExitStack() as exit_stack:
         if environment.network:
             exit_stack.callback(environment.network.close)
+        dockerfile, is_classic = request.text("dockerfile"), request.flag("classic")
         build_contexts = {
             name: _receive(session, name, _scoped(request.listing(name), environment.scope), contexts, exit_stack)
-            for name in ("", *request.table("folders"))
+            for name in (() if is_classic else ("", *request.table("folders")))
         }
+        if is_classic:
+            directory = exit_stack.enter_context(contexts.opened("")).directory
+            session.send_json(protocol.NEED, ["", []])
+            archives.save_upload(_file_content(session), directory)
         session.set_timeout(None)
         finished = threading.Event()
         watcher = threading.Thread(
             target=_watch_client, args=(session, agents, finished, cancel), name="client", daemon=True
         )
         watcher.start()
-        image = _build(client, request, environment, store, _ClientInputs(build_contexts, agents, secrets_dir))
+        if is_classic:
+            build_contexts[""], dockerfile = archives.open_context(
+                directory, request.text("url"), request.text("file"), _run_settings(request, environment)
+            )
+        inputs = _ClientInputs(dockerfile, build_contexts, agents, secrets_dir)
+        image = _build(client, request, environment, store, inputs)
         finished.set()
         client.send_json(protocol.RESULT, {"id": image})
     # Clean up after sending the result, so that the client does not have to wait.
@@ -105,6 +117,7 @@ class _Client:
 class _ClientInputs:
     """The build contexts and SSH agents that the client provides. The main context has the empty name."""
 
+    dockerfile: str
     build_contexts: Mapping[str, BuildContext]
     agents: SshAgents
     #: Where the client's secrets and the sockets of its agents are kept.
@@ -123,7 +136,7 @@ def _build(
             client.send_json(protocol.EVENT, [event.kind.value, event.step, event.text, round(event.elapsed_s, 3)])
 
     def fetch(name: str, platform: str) -> str:
-        login = cluster_login(environment.callback_socket, name)
+        login = request.login(registry_of(name)) or cluster_login(environment.callback_socket, name)
         name = name_to_pull(store, name, login)
         pull(
             store, name, lambda text: progress(BuildEvent(BuildEventKind.NOTE, 0, text)), login=login, platform=platform
@@ -138,7 +151,7 @@ def _build(
     )
     image = builder.build(
         inputs.build_contexts[""],
-        request.text("dockerfile"),
+        inputs.dockerfile,
         file=request.text("file") or "Dockerfile",
         tags=request.strings("names"),
         build_args=request.pairs("build_args"),
@@ -156,6 +169,7 @@ def _build(
         no_cache_stages=request.strings("no_cache_stages"),
         cache_from=request.strings("cache_from"),
         pull=request.flag("pull"),
+        classic=request.flag("classic"),
         progress=progress,
     )
     return image.id
@@ -186,18 +200,19 @@ def _receive(
     )
     needed = received.compare(listing.entries)
     session.send_json(protocol.NEED, [name, needed])
-
-    def content(_position: int) -> Iterator[bytes]:
-        while True:
-            kind, part = session.receive()
-            if kind not in (protocol.PART, protocol.LAST):
-                raise SessionBroken(f"expected file content from the client, got a {kind!r} frame")
-            yield part
-            if kind == protocol.LAST:
-                return
-
     label = f"the build context {name}" if name else "the build context"
-    return received.receive(needed, content, f"{label} {listing.directory or '(none was given)'}")
+    label += f" {listing.directory or '(none was given)'}"
+    return received.receive(needed, lambda _position: _file_content(session), label)
+
+
+def _file_content(session: BuildSession) -> Iterator[bytes]:
+    while True:
+        kind, part = session.receive()
+        if kind not in (protocol.PART, protocol.LAST):
+            raise SessionBroken(f"expected file content from the client, got a {kind!r} frame")
+        yield part
+        if kind == protocol.LAST:
+            return
 
 
 def _watch_client(

@@ -86,6 +86,7 @@ class Builder:
         no_cache_stages: Sequence[str] = (),
         cache_from: Sequence[str] = (),
         pull: bool = False,
+        classic: bool = False,
         progress: Progress = lambda _event: None,
     ) -> ImageInfo:
         """Builds a Dockerfile and tags the resulting image.
@@ -108,6 +109,7 @@ class Builder:
             no_cache_stages: stages that ignore the cache.
             cache_from: local or remote images whose layers may be reused.
             pull: whether to pull images even if they exist locally.
+            classic: whether to number, cache and report steps as Docker's classic builder does.
             progress: receives build events, one at a time but from several threads.
 
         Raises:
@@ -128,7 +130,7 @@ class Builder:
         plan = stages.plan(parse(dockerfile, file=file), args, named_contexts, platform)
         needed = plan.needed(target)
         _check_values(plan.dockerfile, needed)
-        log = StepLog(progress)
+        log = StepLog(progress, sum(1 + len(stage.instructions) for stage in needed) if classic else 0)
         for name in sorted(args.keys() - plan.consumed_args - stages.PREDEFINED_ARGS - {reproducible.EPOCH_ARG}):
             log.emit_warning(f"the build argument {name} is not declared by any ARG")
         opening = secret_files.open_secrets(secrets or {}, self._secrets_dir, sockets=bool(agents))
@@ -148,6 +150,8 @@ class Builder:
                     no_cache=no_cache,
                     no_cache_stages=frozenset(name.lower() for name in no_cache_stages),
                     pull=pull,
+                    classic=classic,
+                    only_imported=classic and bool(cache_from),
                     platform=platform,
                     run=run,
                     agents=agents,
@@ -175,7 +179,7 @@ class Builder:
 
     def _export(self, job: Job, state: StageState, labels: Mapping[str, str], names: Sequence[Reference]) -> ImageInfo:
         """Registers the final stage as an image."""
-        step = job.log.start_step("exporting to image")
+        step = (StepLog(lambda _event: None) if job.classic else job.log).start_step("exporting to image")
         config = replace(state.config, labels={**state.config.labels, **labels})
         if job.platform:  # As in BuildKit, this applies even if the last stage is based on another platform.
             target = parse_platform(job.platform)

@@ -59,7 +59,14 @@ class GatewayServer:
         # aiohttp would log a traceback for every malformed request. The API logs the failures of its handlers.
         logging.getLogger("aiohttp.server").disabled = True  # noqa: TID251
         runner = web.AppRunner(
-            app, access_log=None, shutdown_timeout=_SHUTDOWN_GRACE_S, handler_cancellation=True, auto_decompress=False
+            app,
+            access_log=None,
+            shutdown_timeout=_SHUTDOWN_GRACE_S,
+            handler_cancellation=True,
+            auto_decompress=False,
+            max_line_size=defaults.GATEWAY_HEADER_BYTES,
+            max_field_size=defaults.GATEWAY_HEADER_BYTES,
+            max_headers=defaults.GATEWAY_BODY_BYTES // defaults.GATEWAY_HEADER_BYTES,
         )
         await runner.setup()
         assert runner.server is not None

@@ -142,11 +142,8 @@ def test_a_service_mounts_a_created_volume(clean: Playground, api: ApiClient) ->
     assert "Deleted: made" in clean.orch(*prune, "-f").stdout
 
 
-def test_missing_features_name_their_substitute(docker: DockerCli, tmp_path: Path) -> None:
-    """A build points to orch build, also if its context is still being sent. There are no plugins."""
-    (tmp_path / "Dockerfile").write_text("FROM scratch\nCOPY . /\n")
-    (tmp_path / "data").write_bytes(bytes(5_000_000))
-    assert "orch build" in docker("build", str(tmp_path), ok=False).stderr
+def test_there_are_no_plugins(docker: DockerCli) -> None:
+    """The list is empty."""
     assert docker("plugin", "ls", "-q").stdout == ""
 
 

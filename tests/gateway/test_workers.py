@@ -50,6 +50,13 @@ def pair(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Pla
         yield playground
 
 
+def test_worker_builds(pair: Playground) -> None:
+    """The worker's daemon serves the build."""
+    worker = DockerCli(pair, node=2)
+    worker("build", "-t", "there:1", "-", stdin="FROM test:1\nRUN touch /built\n", env={"DOCKER_BUILDKIT": "0"})
+    worker("rmi", "there:1")
+
+
 def test_worker_enforces_roles_and_prefixes(pair: Playground) -> None:
     """A limited user enters only their own confined tasks, readers enter none, and denials are logged."""
     ids = {task.service_name: task.id for task in pair.running()}

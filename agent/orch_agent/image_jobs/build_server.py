@@ -109,7 +109,7 @@ class BuildServer:
 
             async def forward_input() -> None:
                 while isinstance(message := await stream.read(), dispatcher.RelayDown):
-                    if message.input.WhichOneof("input") != "data":
+                    if message.input.WhichOneof("input") not in ("data", "end_of_data"):
                         break
                     worker.writer.write(message.input.data)
                     await worker.writer.drain()
@@ -117,6 +117,7 @@ class BuildServer:
 
             forwarder = asyncio.create_task(forward_input(), name="build-input")
             try:
+                await stream.write(dispatcher.RelayUp(output=calls.RelayOutput(ready=True)))
                 finder = FailureFinder()
                 while data := await worker.reader.read(defaults.RELAY_CHUNK_BYTES):
                     finder.feed(data)

@@ -38,7 +38,9 @@ _SCOPED_METHODS: Final = frozenset(
         "Control/ReportRefusal",
     }
 )
-_NAME_CHANGES: Final = frozenset({"image_import", "image_load", "image_remove", "image_tag", "volume_remove"})
+_NAME_CHANGES: Final = frozenset(
+    {"image_build", "image_import", "image_load", "image_remove", "image_tag", "volume_remove"}
+)
 
 
 def check_local_scope(caller: Caller, method: str, request: Any) -> None:

@@ -36,7 +36,7 @@ from orch_rpc.errors import Denial, InvalidArgument, Unavailable, from_call_erro
 #: The other calls need the cluster's state. For example, only a manager knows which volumes services still need.
 _NODE_CALLS: Final = READ_ONLY_CALLS | {"image_tag", "image_remove", "image_resolve", "volume_create", "volume_remove"}
 _NODE_RELAYS: Final = frozenset(
-    {"image_import", "image_load", "image_prune", "image_pull", "image_push", "image_save", "registry_check"}
+    {"registry_check", *(f"image_{verb}" for verb in ("build", "import", "load", "prune", "pull", "push", "save"))}
 )
 #: How often a watch looks for changes that come from the leader, such as a new desired state.
 _WATCH_POLL_S: Final = 1.0

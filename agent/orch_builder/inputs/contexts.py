@@ -31,6 +31,7 @@ from orch_support.state_files import write_file
 CONTEXTS_MAX = 50
 #: The size limit for all contexts combined. A context that is in use is never evicted.
 CACHE_BYTES_MAX = 4 * 1024**3
+TOO_LARGE = f"the build context has more than {CONTEXT_BYTES_MAX >> 30} GiB; use a .dockerignore"
 _KEY = re.compile(r"[0-9a-f]{64}\Z")
 _LOCK, _INDEX, _SIZE, _TREE = "lock", "index.json", "bytes", "tree"
 _PATH_CHARACTERS_MAX = 4096
@@ -128,7 +129,7 @@ class ReceivedContext:
 
     def __init__(self, directory: Path) -> None:
         """Wraps `directory`. The caller must hold its lock."""
-        self._directory = directory
+        self.directory = directory
         self._tree = directory / _TREE
         self._old: dict[str, Entry] = {}
         self._digests: dict[str, str] = {}
@@ -164,7 +165,7 @@ class ReceivedContext:
             BuildError: the content exceeds the size limit for a context.
         """
         if self._changed or needed:
-            (self._directory / _INDEX).unlink(missing_ok=True)
+            (self.directory / _INDEX).unlink(missing_ok=True)
             if self._changed and not self._old:
                 files.remove_tree(self._tree)
             self._tree.mkdir(exist_ok=True)
@@ -206,16 +207,16 @@ class ReceivedContext:
 
     def _read_index(self) -> dict[str, Any] | None:
         try:
-            index = json.loads((self._directory / _INDEX).read_bytes())
+            index = json.loads((self.directory / _INDEX).read_bytes())
         except (FileNotFoundError, ValueError):
             return None
         return index if isinstance(index, dict) and index.get("boot") == _boot_id() else None
 
     def _write_index(self) -> None:
         size = sum(entry[3] for entry in self._entries if len(entry) == 6)
-        (self._directory / _SIZE).write_text(str(size))
+        (self.directory / _SIZE).write_text(str(size))
         index = {"boot": _boot_id(), "entries": self._entries, "digests": self._digests}
-        write_file(self._directory / _INDEX, json.dumps(index).encode(), durable=False)
+        write_file(self.directory / _INDEX, json.dumps(index).encode(), durable=False)
 
 
 def _validate_listing(entries: object) -> list[Entry]:
@@ -245,7 +246,7 @@ def _validate_listing(entries: object) -> list[Entry]:
         elif stat.S_ISREG(mode):
             total += entry[3]
     if total > CONTEXT_BYTES_MAX:
-        raise BuildError(f"the build context has more than {CONTEXT_BYTES_MAX >> 30} GiB; use a .dockerignore")
+        raise BuildError(TOO_LARGE)
     return entries
 
 
@@ -288,7 +289,7 @@ def _write(root: SafeRoot, entry: Entry, parts: Iterator[bytes], remaining_bytes
         for part in parts:
             size += len(part)
             if size > remaining_bytes:
-                raise BuildError(f"the build context has more than {CONTEXT_BYTES_MAX >> 30} GiB; use a .dockerignore")
+                raise BuildError(TOO_LARGE)
             total.update(part)
             file.write(part)
         _set_metadata(descriptor, entry)

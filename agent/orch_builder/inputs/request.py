@@ -9,6 +9,7 @@ from typing import Any
 
 from orch_builder.containers.runner import BuildNetwork, RunSettings
 from orch_builder.errors import BuildError
+from orch_images.registry.credentials import Credentials, Login
 from orch_model.builds import session as protocol
 from orch_model.limits import ULIMITS
 
@@ -79,6 +80,13 @@ class BuildRequestReader:
             return {name: base64.b64decode(text, validate=True) for name, text in self.pairs("secrets").items()}
         except binascii.Error as error:
             raise _malformed("secrets") from error
+
+    def login(self, registry: str) -> Login | None:
+        """Returns the client's credentials for a registry, if it has sent any."""
+        match self.table("logins").get(registry):
+            case [str(username), str(password), str(identity_token)]:
+                return Login(registry, Credentials(username, password, identity_token))
+        return None
 
     def listing(self, name: str) -> ContextListing:
         """Returns the listing of a named context, or of the main context if `name` is empty."""

@@ -79,6 +79,10 @@ class Job:
     #: The target platform; empty for this node's own.
     platform: str = ""
     run: RunSettings = field(default_factory=RunSettings)
+    #: Whether to behave as Docker's classic builder: stages run in order, and every instruction is a cached step.
+    classic: bool = False
+    #: Whether only `imported_steps` may be reused, as in a classic build with --cache-from.
+    only_imported: bool = False
     #: Steps from the --cache-from images, by cache key.
     imported_steps: dict[str, CachedStep] = field(default_factory=dict)
     epoch_s: int | None = None

@@ -38,18 +38,21 @@ class StepProgress:
 class StepLog:
     """The progress reporter of a whole build. It serialises calls to the callback."""
 
-    def __init__(self, progress: Progress) -> None:
-        """Sends events to `progress`."""
+    def __init__(self, progress: Progress, classic_steps: int = 0) -> None:
+        """Sends events to `progress`. A classic build gives its number of instructions."""
+        self._classic_steps = classic_steps
         self._progress = progress
         self._number = 0
         self._lock = threading.Lock()
 
-    def start_step(self, text: str) -> StepProgress:
+    def start_step(self, text: str, position: object = "") -> StepProgress:
         """Assigns the next number to a step and reports that it has started."""
         with self._lock:
             self._number += 1
             step = StepProgress(self, self._number)
-            self._progress(BuildEvent(BuildEventKind.STARTED, self._number, text))
+            if self._classic_steps:  # ONBUILD triggers add steps
+                position = f"Step {self._number}/{max(self._number, self._classic_steps)} :"
+            self._progress(BuildEvent(BuildEventKind.STARTED, self._number, f"{position} {text}".lstrip()))
         return step
 
     def emit_warning(self, text: str) -> None:

@@ -75,6 +75,8 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
                 stop=job.stop,
             )
             code = job.runner.run(command, output)
+        if code != 0 and job.classic:  # clients look for these words
+            raise StepFailed(f"The command '{' '.join(args)}' returned a non-zero code: {code}", exit_code=code)
         if code != 0:
             raise StepFailed(
                 f"{job.plan.dockerfile.file}:{item.line}: {item.text}: the command failed with exit code "

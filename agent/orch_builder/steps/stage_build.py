@@ -56,7 +56,7 @@ def build_stages(job: Job, needed: Sequence[Stage]) -> StageState:
             job.stop.set()
             raise
 
-    with ThreadPoolExecutor(PARALLEL_STAGES_MAX, thread_name_prefix="stage") as pool:
+    with ThreadPoolExecutor(1 if job.classic else PARALLEL_STAGES_MAX, thread_name_prefix="stage") as pool:
         try:
             for stage in needed:
                 futures[stage.index] = pool.submit(build_stage, stage)
@@ -95,7 +95,7 @@ class _StageBuild:
         """Executes the base image's ONBUILD triggers and then the stage's instructions."""
         stage = self._stage
         own = sum(item.keyword in _STEP_KEYWORDS for item in stage.instructions)
-        progress = self._job.log.start_step(f"{_Position(self._label, 1, 1 + own)} {stage.text}")
+        progress = self._job.log.start_step(stage.text, _Position(self._label, 1, 1 + own))
         with self._reporting_errors(progress, stage.line):
             state, triggers = self._base()
         progress.done()
@@ -104,9 +104,9 @@ class _StageBuild:
         for item in (*triggers, *stage.instructions):
             if self._job.stop.is_set():
                 raise StageStopped("another build step failed")
-            if item.keyword in _STEP_KEYWORDS:
+            if item.keyword in _STEP_KEYWORDS or self._job.classic:
                 number += 1
-                progress = self._job.log.start_step(f"{_Position(self._label, number, total)} {item.text}")
+                progress = self._job.log.start_step(item.text, _Position(self._label, number, total))
                 with self._reporting_errors(progress, item.line):
                     state = self._step(state, item, progress)
             else:
@@ -187,7 +187,12 @@ class _StageBuild:
 
     def _step(self, state: StageState, item: Instruction, progress: StepProgress) -> StageState:
         prepared: PreparedStep | None
-        if item.keyword == "WORKDIR":
+        if item.keyword not in _STEP_KEYWORDS:
+            state = replace(self._configure(state, item), history=state.history)
+            prepared = PreparedStep(
+                {"step": item.text, "env": state.variables}, lambda _directory, _lower, _output: None
+            )
+        elif item.keyword == "WORKDIR":
             state, prepared = self._workdir(state, item)
         elif item.keyword == "RUN":
             if not can_run(parse_platform().architecture, state.config.architecture):
@@ -214,7 +219,8 @@ class _StageBuild:
         key = hashlib.sha256(json.dumps(record, sort_keys=True).encode("utf-8", "surrogateescape")).hexdigest()
         used_ns = next(self._job.uses_ns)
         skip_cache = self._job.no_cache or self._stage.name in self._job.no_cache_stages
-        known = None if skip_cache else store.steps.get(key, used_ns) or self._job.imported_steps.get(key)
+        local = None if skip_cache or self._job.only_imported else store.steps.get(key, used_ns)
+        known = None if skip_cache else local or self._job.imported_steps.get(key)
         if known and (not known.diff_id or store.layers.get(known.chain_id)):
             progress.cached()
             return state.with_step(known, text, key)

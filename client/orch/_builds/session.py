@@ -47,12 +47,12 @@ def build(
             while True:
                 kind, content = session.receive()
                 if kind == protocol.EVENT and on_event is not None:
-                    on_event(_event(protocol.parse_json(content)))
+                    on_event(parse_event(protocol.parse_json(content)))
                 elif kind == protocol.NEED:
                     for directory, entry in _requested_files(protocol.parse_json(content), listings):
                         _send_file(session, directory, entry)
                 elif kind == protocol.RESULT:
-                    return _image_id(protocol.parse_json(content))
+                    return parse_image_id(protocol.parse_json(content))
                 elif kind in (protocol.AGENT_OPEN, protocol.AGENT_DATA, protocol.AGENT_CLOSE) and local.agents:
                     agents.received(kind, content)
                 elif kind == protocol.FAILURE:
@@ -106,7 +106,8 @@ def _requested_files(request: object, listings: Mapping[str, dict[str, Any]]) ->
     raise SessionBroken("the node requested a file that is not in the build context")
 
 
-def _event(fields: object) -> BuildEvent:
+def parse_event(fields: object) -> BuildEvent:
+    """Returns the validated event of an EVENT frame."""
     match fields:
         case [str(kind), int(step), str(text), int(elapsed_s) | float(elapsed_s)]:
             known = next((each for each in BuildEventKind if each.value == kind), BuildEventKind.NOTE)
@@ -121,7 +122,7 @@ def _failure(fields: object, what: str) -> OrchError:
     raise SessionBroken("the node sent an invalid failure")
 
 
-def _image_id(result: object) -> str:
+def parse_image_id(result: object) -> str:
     """Returns the validated image ID. Scripts pass it on to other commands, through --iidfile or standard output."""
     match result:
         case {"id": str(found)} if found.startswith("sha256:") and found.isascii() and found[7:].isalnum():

@@ -13,6 +13,7 @@ from typing import BinaryIO
 from orch._builds.transports import build_locally, build_through_manager
 from orch._connection.connection import Connection
 from orch._connection.reconnect import repeating
+from orch._images.classic_build import build_archive
 from orch._images.delivery import DeliveryResult, deliver, inspect_call, source_of
 from orch._images.transfer import OnProgress, TransferProgress, outputs, transfer
 from orch._node_calls import NodeResult, ask_nodes, call_nodes
@@ -296,6 +297,19 @@ class Images:
         if socket and (image_id := await build_locally(build, socket, on_event=on_event)):
             return image_id
         return await build_through_manager(self._connection, build, node, on_event)
+
+    def build_archive(
+        self, build: Build, archive: AsyncIterable[bytes], *, logins: Sequence[calls.RegistryLogin] = (), node: str = ""
+    ) -> AsyncGenerator[BuildEvent | str]:
+        """Builds as Docker's classic builder does. Yields the events and then the image ID. Closing stops the build.
+
+        Args:
+            build: the names and options. The Dockerfile is a path in the context. No local file is read.
+            archive: the chunks of the context's tar archive, unless `build.context` is a URL for the node to fetch.
+            logins: credentials for base images, which take precedence over the cluster's.
+            node: as in `build`, which also lists the errors.
+        """
+        return build_archive(self._connection, build, archive, logins, node)
 
     async def needed_builds(self, builds: Sequence[Build], *, always: bool = False) -> builtins.list[Build]:
         """Returns the builds that `build_and_deliver` would run."""

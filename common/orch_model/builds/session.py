@@ -9,6 +9,8 @@ payload. Frames are sent in this order:
     node    EVENT            JSON: progress, any number of times
     node    RESULT, FAILURE  JSON: the image or the error; this ends the stream
 
+A classic build, which serves Docker's clients, has no listing. After NEED, its client sends the context as one archive.
+
 During the build, the node may open connections to the client's SSH agent. AGENT_OPEN, AGENT_DATA and AGENT_CLOSE travel
 in both directions and start with a four-byte connection number. The build is cancelled if the client disconnects.
 
@@ -18,6 +20,7 @@ Both sides validate what they receive.
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from socket import socket
 from typing import Any
 
@@ -67,13 +70,13 @@ class BuildSession:
             SessionBroken: the peer has disconnected.
         """
         try:
-            self._connection.sendall(kind + len(content).to_bytes(_HEADER_BYTES - 1, "big") + content)
+            self._connection.sendall(frame(kind, content))
         except OSError as error:
             raise SessionBroken(f"the connection was lost: {error.strerror}") from error
 
     def send_json(self, kind: bytes, value: object) -> None:
         """Sends one frame of JSON; see `send`."""
-        self.send(kind, json.dumps(value, separators=(",", ":"), allow_nan=False).encode())
+        self.send(kind, encode_json(value))
 
     def receive(self) -> tuple[bytes, bytes]:
         """Returns the type and payload of the next frame.
@@ -138,6 +141,25 @@ class FailureFinder:
                 self.failure = parse_json(bytes(buffer[_HEADER_BYTES:end]))
             self._skipped_bytes = max(end - len(buffer), 0)
             del buffer[:end]
+
+
+def frame(kind: bytes, content: bytes = b"") -> bytes:
+    """Encodes one frame."""
+    return kind + len(content).to_bytes(_HEADER_BYTES - 1, "big") + content
+
+
+def take_frames(buffer: bytearray) -> Iterator[tuple[bytes, bytes]]:
+    """Removes the complete frames from a buffer, and yields the type and payload of each."""
+    while len(buffer) >= (end := _HEADER_BYTES + int.from_bytes(buffer[1:_HEADER_BYTES], "big")):
+        yield bytes(buffer[:1]), bytes(buffer[_HEADER_BYTES:end])
+        del buffer[:end]
+    if len(buffer) > FRAME_BYTES_MAX:
+        raise SessionBroken("the peer sent an invalid frame")
+
+
+def encode_json(value: object) -> bytes:
+    """Encodes the payload of a frame."""
+    return json.dumps(value, separators=(",", ":"), allow_nan=False).encode()
 
 
 def parse_json(content: bytes) -> Any:

@@ -22,7 +22,7 @@ from orch import (
 from orch_docker.documents import InvalidDocumentError
 from orch_gateway.backend import Backend, NoLeader
 from orch_gateway.docker import events, system, unsupported
-from orch_gateway.docker.engine import disk_usage, image_transfers, images, volumes
+from orch_gateway.docker.engine import builds, disk_usage, image_transfers, images, volumes
 from orch_gateway.docker.engine.containers.routes import CONTAINER_ROUTES
 from orch_gateway.docker.errors import error_response
 from orch_gateway.docker.polling import MIRRORS, Mirrors
@@ -35,6 +35,7 @@ from orch_support import loggers
 #: The endpoints for the objects of this node, most of which need no quorum.
 _NODE_ROUTES: Final = (
     *CONTAINER_ROUTES,
+    *builds.ROUTES,
     *images.ROUTES,
     *image_transfers.ROUTES,
     *volumes.ROUTES,
@@ -49,8 +50,8 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
     *events.ROUTES,
     *cluster.ROUTES,
     *nodes.ROUTES,
-    *_NODE_ROUTES,
     *unsupported.ROUTES,
+    *_NODE_ROUTES,
     # The first route that matches wins.
 )
 _log = loggers.get("gateway")

@@ -9,7 +9,9 @@ from aiohttp import web
 from orch import NotFound, Unimplemented, UserRole
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 
-_NO_BUILDS: Final = "orch does not build through the Docker API; use orch build, or build elsewhere and docker load"
+NO_BUILDKIT: Final = (
+    "orch does not run BuildKit or buildx; set DOCKER_BUILDKIT=0 and use docker build or docker compose"
+)
 _NO_PLUGINS: Final = "orch has no plugins; the local volume driver can mount NFS, CIFS and block devices"
 
 
@@ -31,7 +33,10 @@ def _refusal(method: str, path: str, message: str) -> ApiRoute:
 
 
 ROUTES: Final = (
-    *(_refusal("POST", path, _NO_BUILDS) for path in ("/build", "/build/cancel", "/session", "/grpc", "/commit")),
+    *(_refusal("POST", path, NO_BUILDKIT) for path in ("/build/cancel", "/session", "/grpc")),
+    # buildx looks for this container first. After a 404, it would pull BuildKit and run it with all privileges.
+    _refusal("GET", "/containers/buildx_buildkit_{id}/json", NO_BUILDKIT),
+    _refusal("POST", "/commit", "orch does not commit containers; use docker build"),
     _refusal("GET", "/images/search", "orch does not search registries; use the registry's web site"),
     _refusal("GET", "/containers/{id}/export", "orch does not export containers; use docker cp, or docker save"),
     _refusal(

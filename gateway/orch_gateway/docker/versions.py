@@ -10,7 +10,12 @@ from orch import InvalidArgument
 API_VERSION: Final = "1.45"
 MIN_API_VERSION: Final = "1.24"
 #: The headers of every response.
-API_HEADERS: Final = {"Api-Version": API_VERSION, "Docker-Experimental": "false", "Ostype": "linux"}
+API_HEADERS: Final = {
+    "Api-Version": API_VERSION,
+    "Builder-Version": "1",
+    "Docker-Experimental": "false",
+    "Ostype": "linux",
+}
 
 
 def _parse(text: str) -> tuple[int, int]:

@@ -181,4 +181,5 @@ GATEWAY_DETACHED_EXECS: Final = _group.add(
 )
 GATEWAY_KEEPALIVE_MS: Final = _group.add("time between requests", 120_000, "ms", "limit", "Go clients wait 90 s")
 GATEWAY_BODY_BYTES: Final = _group.add("size of a JSON body", 2 * MIB, "bytes", "limit", "a config in Base64")
+GATEWAY_HEADER_BYTES: Final = _group.add("size of a URL or header", 32 * KIB, "bytes", "limit", "a build's logins")
 GATEWAY_CLIENT_BODIES: Final = _group.add("JSON bodies in transit per client", 8, "count", "limit", "others wait")

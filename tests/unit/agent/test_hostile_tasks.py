@@ -106,7 +106,7 @@ def test_loaded_images_are_read_outside_the_event_loop() -> None:
         return image
 
     relay = Mock(_images=Mock(resolve=resolve), _node=NodeFacts("n", "n"))
-    asyncio.run(RelayServer._forward_image_event(relay, AsyncMock(), {"images": ["i"]}))
+    asyncio.run(RelayServer._forward_image_event(relay, AsyncMock(), {"images": [["i", []]]}))
     assert threads != [threading.current_thread()]
 
 

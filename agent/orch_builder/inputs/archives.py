@@ -1,0 +1,103 @@
+"""The context of a classic build: an uploaded archive, or the URL of an archive, a Dockerfile or a git repository.
+
+Source: Docker Engine API, `POST /build`. Links and `..` are resolved as if the context were the root.
+"""
+
+import contextlib
+import stat
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from orch_builder.containers.runner import RunSettings
+from orch_builder.errors import BuildError
+from orch_builder.inputs import fetching, git_source
+from orch_builder.inputs.contexts import TOO_LARGE, BuildContext
+from orch_images import files
+from orch_images.layers.merged import MergedTree
+from orch_images.layers.unpack import Extractor
+from orch_images.limits import UnpackLimits
+from orch_images.tar.compression import open_decompressed
+from orch_images.tar.reader import TarEntry, TarEntryKind, TarStream
+from orch_model.builds.file_patterns import IgnoreRules, PatternError
+from orch_model.builds.session import CONTEXT_BYTES_MAX, DOCKERFILE_BYTES_MAX, ENTRIES_MAX
+from orch_model.builds.spec import decode_dockerfile
+
+_LIMITS = UnpackLimits(entries=ENTRIES_MAX, unpacked_bytes=CONTEXT_BYTES_MAX)
+_UPLOAD, _IGNORE_FILE = "upload", ".dockerignore"
+
+
+class _ContextEntries(TarStream):
+    """Yields what the listing of a directory would: no owners, extended attributes or named pipes."""
+
+    def __iter__(self) -> Iterator[TarEntry]:
+        kept = (entry for entry in super().__iter__() if entry.kind is not TarEntryKind.FIFO)
+        return (replace(entry, uid=0, gid=0, xattrs={}) for entry in kept)
+
+
+def save_upload(parts: Iterable[bytes], directory: Path) -> None:
+    """Saves the client's archive for `open_context`. Raises `BuildError` or `DiskFull` if it is too large."""
+    with (directory / _UPLOAD).open("wb") as file:
+        for part in parts:
+            if file.tell() + len(part) > CONTEXT_BYTES_MAX:
+                raise BuildError(TOO_LARGE)
+            files.require_space(directory, len(part))
+            file.write(part)
+
+
+def open_context(directory: Path, url: str, dockerfile: str, run: RunSettings) -> tuple[BuildContext, str]:
+    """Unpacks the upload, or else what `url` names, in `directory`. Returns the context and its Dockerfile's text.
+
+    Raises:
+        BuildError, ImageError: the context cannot be fetched, is malformed or too large, or lacks the Dockerfile.
+    """
+    # Docker fetches from the node's network. Only those who may use that network get the same.
+    download = replace(run, network="host" if run.may_use_host_network else "default").download
+    if git_source.is_git(url):
+        source = git_source.read(url)
+        checkout = download(lambda: git_source.fetch(source, directory, keep_git=False))
+        node = MergedTree((str(checkout),)).lookup(source.directory)
+        if node is None or not node.is_directory:
+            raise BuildError(f"there is no directory {source.directory} in the repository; check the URL")
+        return _with_dockerfile(Path(node.source), dockerfile)
+    if url and not fetching.is_remote(url):
+        raise BuildError("the remote context is not an HTTP or git URL; write it as https://HOST/PATH")
+    archive = download(lambda: fetching.fetch(url, directory, checksum=""))[0] if url else directory / _UPLOAD
+    (root := directory / "tree").mkdir(mode=0o755)
+    with archive.open("rb") as file:
+        is_tar = file.peek(262)[257:262] == b"ustar"
+        compression, content = open_decompressed(file)
+        if url and compression == "none" and not is_tar:
+            archive.rename(root / "Dockerfile")
+            return _with_dockerfile(root, "")
+        Extractor(str(root), _LIMITS, whiteouts=False).extract(_ContextEntries(content, _LIMITS))
+    archive.unlink()
+    return _with_dockerfile(root, dockerfile)
+
+
+def _with_dockerfile(root: Path, name: str) -> tuple[BuildContext, str]:
+    """Reads the Dockerfile. Clients send it and .dockerignore even if they are excluded, so those are then removed."""
+    tree = MergedTree((str(root),))
+    name = name or ("Dockerfile" if tree.lookup("Dockerfile") or not tree.lookup("dockerfile") else "dockerfile")
+    if (data := _read(tree, name)) is None:
+        raise BuildError(f"Cannot locate specified Dockerfile: {name}; add it to the build context")
+    try:
+        text = decode_dockerfile(data)
+    except ValueError as error:
+        raise BuildError("cannot build with {}: {}; {}".format(name, *error.args)) from error
+    with contextlib.suppress(PatternError):  # the client has applied the patterns, and judged them
+        rules = IgnoreRules((_read(tree, _IGNORE_FILE) or b"").decode("utf-8-sig", "replace").splitlines())
+        for path in (name, _IGNORE_FILE):
+            if (node := tree.lookup(path, follow=False)) and not node.is_directory and rules.ignores(node.path[1:]):
+                Path(node.source).unlink()
+    return BuildContext(root), text
+
+
+def _read(tree: MergedTree, path: str) -> bytes | None:
+    node = tree.lookup(path)
+    if node is None or not stat.S_ISREG(node.status.st_mode):
+        return None
+    if node.status.st_size > DOCKERFILE_BYTES_MAX:
+        raise BuildError(f"{path} is larger than {DOCKERFILE_BYTES_MAX} bytes; use a smaller file")
+    with node.open() as file:
+        return file.read()

@@ -1,0 +1,116 @@
+"""``POST /build``: Docker's classic build, on this node's builder. BuildKit's protocols are refused (decision 83)."""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Final
+
+from aiohttp import web
+
+from orch import InvalidArgument, OrchError, Unimplemented, UserRole
+from orch_docker.documents import Document, Json
+from orch_gateway.docker.registry_auth import build_logins
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_gateway.docker.streams import stream_json
+from orch_gateway.docker.unsupported import NO_BUILDKIT
+from orch_model.access.image_scope import tagged_name
+from orch_model.builds.events import BuildEventKind
+from orch_model.builds.spec import Build
+from orch_proto import defaults
+
+_LINES: Final = {
+    BuildEventKind.STARTED: "{}\n",
+    BuildEventKind.CACHED: " ---> Using cache\n",
+    BuildEventKind.OUTPUT: "{}\n",
+    BuildEventKind.NOTE: "{}\n",
+    BuildEventKind.WARNING: "[Warning] {}\n",
+}
+_IGNORED: Final = "memory memswap cpushares cpusetcpus cpusetmems cpuperiod cpuquota cgroupparent"
+#: How many of its last lines a quiet build shows if it fails.
+_QUIET_LINES: Final = 100
+
+
+async def build_image(request: ApiRequest) -> web.StreamResponse:
+    """Builds an image from the archive in the body, or from the URL in ``remote``."""
+    if request.text("version") == "2" or _json(request, "outputs").children("outputs"):
+        raise Unimplemented(NO_BUILDKIT)
+    if request.flag("squash"):
+        raise Unimplemented("cannot squash the image's layers", "", "use a multi-stage build")
+    if request.text("isolation") not in ("", "default") or "securityopt" in request.http.query:
+        raise InvalidArgument("cannot build with isolation or securityopt", "they are for Windows", "leave them out")
+    return await stream_json(request, _messages(request, _read_build(request)))
+
+
+def _read_build(request: ApiRequest) -> Build:
+    query, arguments = request.http.query, _json(request, "buildargs")
+    hosts = (host.partition("=" if "=" in host else ":") for host in query.getall("extrahosts", []))
+    return Build(
+        request.text("remote"),
+        tags=[tag for tag in query.getall("t", []) if tag],
+        dockerfile=request.text("dockerfile"),
+        # A null value leaves the argument's default in place.
+        build_args={
+            name: value
+            for name, value in arguments.mapping("buildargs").items()
+            if arguments.child("buildargs").raw.get(name) is not None
+        },
+        labels=_json(request, "labels").mapping("labels"),
+        target=request.text("target"),
+        network="" if request.text("networkmode") == "bridge" else request.text("networkmode"),
+        platform=request.text("platform"),
+        no_cache=request.flag("nocache"),
+        cache_from=_json(request, "cachefrom").texts("cachefrom"),
+        pull=request.flag("pull"),
+        hosts={name: address.strip("[]") for name, _, address in hosts},
+        shm_bytes=request.integer("shmsize", 0),
+        ulimits={
+            each.text("Name"): [each.integer("Soft", -1), each.integer("Hard", -1)]
+            for each in _json(request, "ulimits").children("ulimits")
+        },
+    )
+
+
+def _json(request: ApiRequest, name: str) -> Document:
+    """Returns a document whose only field is a query parameter that holds JSON."""
+    try:
+        return Document({name: json.loads(request.text(name) or "null")})
+    except (ValueError, RecursionError) as error:
+        raise InvalidArgument(f"invalid {name}", "it is not valid JSON") from error
+
+
+async def _messages(request: ApiRequest, build: Build) -> AsyncGenerator[Json | None]:
+    """Yields Docker's messages. A failure before the first event becomes the status of the response."""
+    is_quiet = request.flag("q")
+    ignored = [name for name in _IGNORED.split() if request.flag(name)]
+    warnings = [f"[Warning] the option {name} has no effect on orch's builder\n" for name in ignored]
+    held, has_started = deque(warnings, _QUIET_LINES), False
+    archive, node_id = request.http.content.iter_chunked(defaults.RELAY_CHUNK_BYTES), await request.backend.node_id()
+    events = request.backend.client.images.build_archive(build, archive, logins=build_logins(request), node=node_id)
+    try:
+        async with aclosing(events):
+            async for event in events:
+                if isinstance(event, str):
+                    image_id = event
+                elif event.kind in _LINES:
+                    has_started = True
+                    held.append(_LINES[event.kind].format(event.text))
+                    yield None
+                    while held and not is_quiet:
+                        yield {"stream": held.popleft()}
+    except OrchError:
+        for line in held if has_started else ():
+            yield {"stream": line}
+        raise
+    if is_quiet:
+        yield {"stream": f"{image_id}\n"}
+        return
+    yield {"aux": {"ID": image_id}}
+    yield {"stream": f"Successfully built {image_id.removeprefix('sha256:')[:12]}\n"}
+    for tag in dict.fromkeys(map(tagged_name, build.tags)):
+        yield {"stream": f"Successfully tagged {tag}\n"}
+
+
+ROUTES: Final = (ApiRoute("POST", "/build", build_image, UserRole.DEPLOY),)
