@@ -29,7 +29,7 @@ from cluster.playground_driver import Playground, unique_subnet
 from gateway.clients import CACHE
 from journeys.stand_ins import base_layer, program_layer
 from process_state import in_network_namespace
-from unit.images.archives import config_of
+from unit.images.archives import config_of, directory_entry, entry, tar
 from unit.images.registries import Content, RealRegistry, image
 
 #: docker-py's tests of services, secrets, configs and nodes.
@@ -68,10 +68,12 @@ def stand_ins() -> dict[str, Content]:
     ).stdout
     python = modules, program_layer({"python": f"/usr/bin/{library.name}"})
     registry = program_layer({"registry": "docker-registry"})
+    users = b"root:x:0:0::/:/bin/sh\npostgres:x:70:70::/:/bin/sh\n"
+    alpine = tar(*map(directory_entry, ("mnt", "var", "var/opt")), entry("etc/passwd", users))
     shell = ("alpine:3.10", "alpine:latest", "busybox:latest")
     pythons = ("python:latest", "python:3.13-alpine", "python:3.14-alpine")
     return {
-        **{name: of(["/bin/sh"], Labels={"name": name}) for name in shell},
+        **{name: of(["/bin/sh"], alpine, Labels={"name": name}) for name in shell},
         **{name: of(["python"], *python, Labels={"name": name}) for name in pythons},
         "hello-world:latest": of(["echo", "Hello"]),
         "registry:2": of(["registry", "serve", "/etc/default.yml"], registry, ExposedPorts={"5000/tcp": {}}),
