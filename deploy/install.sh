@@ -52,6 +52,13 @@ chmod -R go+rX "$stage/opt/orch"
 install -m 644 deploy/orchd.service "$stage/etc/systemd/system/orchd.service"
 ln -sf /opt/orch/venv/bin/orch "$stage/usr/local/bin/orch"
 
+# `docker -H ssh://NODE` runs `docker` on the node. Provide a stub, but only while there is no real client.
+stub=$stage/usr/local/bin/docker
+if [ ! -L "$stub" ] && grep -qs "^# orch's docker stub" "$stub"; then rm "$stub"; fi
+if [ ! -e "$stub" ] && [ ! -L "$stub" ] && { [ -n "$stage" ] || ! PATH=$PATH:/usr/bin:/snap/bin command -v docker >/dev/null; }; then
+  install -m 755 deploy/docker-stub.sh "$stub"
+fi
+
 # Installs the output of a command as the file $1. A failure leaves the previous file in place.
 install_output() {
   "${@:2}" >"$scratch/output"

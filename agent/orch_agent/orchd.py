@@ -30,7 +30,7 @@ from orch_agent.daemon.manager_state import create_state, restore_state, uses_et
 from orch_agent.daemon.options import DaemonOptions, read_options
 from orch_agent.daemon.shutdown import is_host_shutting_down
 from orch_agent.gateway.activation import GatewayActivator, gateway_command
-from orch_agent.gateway.node_sockets import DOCKER_SOCKET, open_node_sockets
+from orch_agent.gateway.node_sockets import open_node_sockets, remove_node_sockets
 from orch_agent.host import systemd_notify
 from orch_agent.host.membership import NodeMembership, NodeStateFile
 from orch_agent.host.routes import watch_host
@@ -130,7 +130,7 @@ class Orchd:
                 if self._member is not None:
                     await self._stop(self._member)
         finally:
-            (self._options.run_dir / DOCKER_SOCKET).unlink(missing_ok=True)
+            remove_node_sockets(self._options.run_dir)
             await servers.stop(server, grace_s=1.0)
             log.info("orchd.stopped")
 

@@ -304,6 +304,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
                 common=True,
             ),
             "df": Subcommand("image.disk:DF", "Show disk usage on the nodes"),
+            "dial-stdio": Subcommand("context:DIAL_STDIO", "Serve a client that comes through ssh", hidden=True),
             "events": Subcommand("events:EVENTS", "Follow cluster events", shortcuts=("events",), common=True),
             "inspect": Subcommand("inspect:ANY", "Show details of any object", shortcuts=("inspect",), common=True),
             "prune": Subcommand("image.disk:PRUNE", "Remove unused images and the build cache"),

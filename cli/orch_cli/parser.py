@@ -66,7 +66,7 @@ def global_parser() -> Parser:
         "--host",
         default="",
         metavar="HOST|CONTEXT",
-        help="the manager to use: unix:///PATH, tcp://HOST:PORT or the name of a context",
+        help="the manager to use: unix:///PATH, ssh://USER@HOST, tcp://HOST:PORT or the name of a context",
     )
     parser.add_argument(
         "--stale",

@@ -20,6 +20,7 @@ from orch._convergence.wait import NotConvergedError, Outcome, Progress
 from orch._daemon import Daemon, connect_daemon
 from orch._datastore import Datastore
 from orch._deployments import Deployment, ServiceVersion, StackRemoval
+from orch._dial_stdio import dial_stdio
 from orch._examination import Examination
 from orch._images.delivery import DeliveryResult
 from orch._images.handle import BuildStatus, Images
@@ -158,6 +159,7 @@ __all__ = [
     "connect_daemon",
     "container_spec",
     "default_host",
+    "dial_stdio",
     "find_target",
     "load_stack",
     "repeat_if_out_of_date",

@@ -17,6 +17,7 @@ from orch._connection.contexts import Context
 from orch._connection.failover import PROBE_TIMEOUT_S, FailoverChannel
 from orch._connection.notices import NoticeHandler, log_notice
 from orch._connection.principal import Principal, acting_as
+from orch._connection.ssh import ssh_channel
 from orch._connection.targets import MANAGER_SOCKET, find_target
 from orch._containers.handle import Containers
 from orch._daemon import connect_daemon
@@ -95,9 +96,10 @@ async def connect(
     `Cancelled`.
 
     Args:
-        host: ``unix:///PATH`` of a manager's socket, ``tcp://HOST:PORT``, the name of a saved context, or a `Context`.
-            The default is the first of ``$ORCH_HOST``, ``$ORCH_CONTEXT``, the current context and this machine's
-            manager, as for the ``orch`` command. A TCP address takes its certificate from a saved context.
+        host: ``unix:///PATH`` of a manager's socket, ``ssh://[USER@]HOST[:PORT]``, ``tcp://HOST:PORT``, the name of a
+            saved context, or a `Context`. The default is the first of ``$ORCH_HOST``, ``$ORCH_CONTEXT``, the current
+            context and this machine's manager, as for the ``orch`` command. A TCP address takes its certificate from
+            a saved context.
             A list names the sockets of several managers on this machine.
         stale: accept reads from a manager without a quorum. They may be out of date.
         on_notice: receives problems that do not end a call, such as a reconnection. The default logs them as
@@ -106,28 +108,27 @@ async def connect(
     Raises:
         InvalidArgument: `host` is not a valid address, or its context is damaged.
         NotFound: there is no such context.
-        Unavailable: no manager listens on the socket. An unreachable remote manager fails the first call instead.
+        Unavailable: no manager listens on the socket, or ssh fails. An unreachable TCP address fails the first call.
         PermissionDenied: the user may not open the socket.
         Unauthenticated: the context's certificate has expired.
     """
     target = host if isinstance(host, list) else find_target(host)
     if isinstance(target, str):
-        await _check_manager_socket(target)
-    async with AsyncExitStack() as stack:
-        channels = {name: await stack.enter_async_context(channel) for name, channel in _channels(target).items()}
+        await check_manager_socket(target)
+    async with _open_channels(target, on_notice) as (channels, login):
         failover = FailoverChannel(channels, stale=stale, on_notice=on_notice)
         await failover.select()  # if no manager answers, the first call reports the reason
         local_socket = target if isinstance(target, str) else ""
-        metadata = (*(STALE_METADATA if stale else ()), *([(LOGIN_KEY, _login())] if local_socket else ()))
+        metadata = (*(STALE_METADATA if stale else ()), *([(LOGIN_KEY, os.fsencode(login))] if login else ()))
         yield Client(Connection(failover, metadata, on_notice=on_notice, local_socket=local_socket))
 
 
-def _login() -> bytes:
+def own_login() -> str:
     """Returns the name of this process's user, as the Docker API finds it too."""
     try:
-        return os.fsencode(pwd.getpwuid(os.geteuid()).pw_name)
+        return pwd.getpwuid(os.geteuid()).pw_name
     except KeyError:
-        return b"%d" % os.geteuid()
+        return str(os.geteuid())
 
 
 @asynccontextmanager
@@ -136,8 +137,22 @@ async def connect_control(host: str | Context = "") -> AsyncIterator[ControlAsyn
 
     It calls the first manager of `host` (as in `connect`), does not fail over, and raises gRPC's own errors.
     """
-    async with next(iter(_channels(find_target(host)).values())) as channel:
-        yield ControlStub(channel)
+    async with _open_channels(find_target(host), log_notice) as (channels, _):
+        yield ControlStub(next(iter(channels.values())))
+
+
+@asynccontextmanager
+async def _open_channels(
+    target: str | Context | list[Path], on_notice: NoticeHandler
+) -> AsyncIterator[tuple[dict[str, grpc.aio.Channel], str]]:
+    """Yields a channel for each manager, and the user's name on the node unless a certificate names them."""
+    async with AsyncExitStack() as stack:
+        if isinstance(target, Context) and target.ssh_url:
+            channel, login = await stack.enter_async_context(ssh_channel(target.ssh_url, on_notice))
+            yield {target.ssh_url: channel}, login
+        else:
+            channels = {name: await stack.enter_async_context(each) for name, each in _channels(target).items()}
+            yield channels, own_login() if isinstance(target, str) else ""
 
 
 def _channels(target: str | Context | list[Path]) -> dict[str, grpc.aio.Channel]:
@@ -151,7 +166,7 @@ def _channels(target: str | Context | list[Path]) -> dict[str, grpc.aio.Channel]
     return {endpoint: tls_channel(address, credentials) for endpoint, address in addresses.items()}
 
 
-async def _check_manager_socket(path: str) -> None:
+async def check_manager_socket(path: str) -> None:
     """Raises `Unavailable` if no manager listens, with the daemon's explanation if the daemon answers."""
     try:
         check_socket(path, "the manager", _MANAGER_ADVICE)

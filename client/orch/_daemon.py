@@ -10,7 +10,10 @@ from contextlib import asynccontextmanager
 from typing import BinaryIO, Final
 
 from orch._connection.connection import CALL_TIMEOUT_S, Connection, check_socket, closing_call
-from orch._connection.targets import daemon_socket
+from orch._connection.contexts import Context
+from orch._connection.notices import log_notice
+from orch._connection.ssh import ssh_channel
+from orch._connection.targets import daemon_socket, find_target
 from orch._datastore import Datastore, FilePath, absolute_path
 from orch_proto import daemon_pb2 as daemon
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
@@ -182,17 +185,21 @@ class Daemon:
 
 @asynccontextmanager
 async def connect_daemon(host: str = "", *, wait_s: float = 0.0) -> AsyncIterator[Daemon]:
-    """Connects to the daemon on this machine, for example to create or join a cluster.
+    """Connects to the daemon on this machine or at an ssh address, for example to create or join a cluster.
 
     Args:
         host: as in `connect`. The daemon's socket is next to the manager's.
         wait_s: how many seconds to wait for the socket of a daemon that is still starting.
 
     Raises:
-        InvalidArgument: `host` is a remote manager.
+        InvalidArgument: `host` is a remote manager that is not reached through ssh.
         Unavailable: the daemon is not running.
         PermissionDenied: the user may not open its socket.
     """
+    if isinstance(target := find_target(host), Context) and target.ssh_url:
+        async with ssh_channel(target.ssh_url, log_notice, daemon=True) as (channel, _):
+            yield Daemon(Connection(channel))
+        return
     deadline_s = time.monotonic() + wait_s
     # The path changes when a rootless daemon starts.
     while not os.access(path := daemon_socket(host), os.F_OK) and time.monotonic() < deadline_s:  # noqa: ASYNC110

@@ -48,10 +48,11 @@ SESSION_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
 )
 
 
-def unix_channel(path: Path | str) -> grpc.aio.Channel:
+def unix_channel(path: Path | str, overrides: Iterable[tuple[str, int]] = ()) -> grpc.aio.Channel:
     """Returns a channel to a Unix socket. It connects on first use, and the caller must close it."""
     # Connecting is cheap, and a long backoff would fail calls to a process that has already restarted.
     options = dict(CLIENT_OPTIONS) | {"grpc.max_reconnect_backoff_ms": defaults.AGENT_BACKOFF_FIRST_MS}
+    options.update(overrides)
     return grpc.aio.insecure_channel(f"unix:{Path(path).absolute()}", options=list(options.items()))
 
 

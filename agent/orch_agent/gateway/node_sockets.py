@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 import socket
+from contextlib import suppress
 from pathlib import Path
 
 from orch_agent.gateway.activation import GatewayActivator
@@ -13,11 +16,21 @@ from orch_support import loggers
 
 log = loggers.get("gateway")
 DOCKER_SOCKET = "docker.sock"
+#: Where Docker's clients look by default, and the socket of the system's daemon, which is linked there.
+_WELL_KNOWN = Path("/run", DOCKER_SOCKET)
+_SYSTEM_SOCKET = Path("/run/orch", DOCKER_SOCKET)
+_DOCKERD_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/docker/current/bin"
 
 
 def open_node_sockets(gateway: GatewayActivator, run_dir: Path, group: str, tls: Address | None) -> None:
     """Opens the sockets. An unusable TLS address is only logged, because the node's tasks do not depend on it."""
     gateway.add(GatewayListener("local"), unix_listener(run_dir / DOCKER_SOCKET, group=group))
+    if run_dir / DOCKER_SOCKET == _SYSTEM_SOCKET:
+        _remove_link()
+        # A stopped Docker keeps its path. One that is installed later replaces the link when it starts.
+        if not shutil.which("dockerd", path=os.pathsep.join([_DOCKERD_PATH, *os.get_exec_path()])):
+            with suppress(OSError):  # something else is there
+                _WELL_KNOWN.symlink_to(_SYSTEM_SOCKET)
     if tls is None:
         return
     try:
@@ -26,6 +39,19 @@ def open_node_sockets(gateway: GatewayActivator, run_dir: Path, group: str, tls:
         log.warning("docker_tls.not_listening", why=str(error), advice="change --docker-tls and restart orchd")
     else:
         gateway.add(GatewayListener("tls"), listening)
+
+
+def remove_node_sockets(run_dir: Path) -> None:
+    """Removes the files that `open_node_sockets` created."""
+    (run_dir / DOCKER_SOCKET).unlink(missing_ok=True)
+    if run_dir / DOCKER_SOCKET == _SYSTEM_SOCKET:
+        _remove_link()
+
+
+def _remove_link() -> None:
+    with suppress(OSError):
+        if _WELL_KNOWN.readlink() == _SYSTEM_SOCKET:
+            _WELL_KNOWN.unlink()
 
 
 def tcp_listener(address: Address) -> socket.socket:

@@ -9,8 +9,9 @@ import shlex
 import sys
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlsplit
 
-from orch import DEFAULT_CONTEXT, Context, ContextStore, OrchError, default_host
+from orch import DEFAULT_CONTEXT, Context, ContextStore, OrchError, default_host, dial_stdio
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, note, print_error
 from orch_cli.handler import CommandHandler
 from orch_cli.output.contexts import write_context
@@ -47,6 +48,8 @@ def _row(store: ContextStore, name: str, current: str) -> dict[str, str]:
     try:
         context = store.load(name)
         row |= {"Description": context.description, "Endpoint": ",".join(context.endpoints)}
+        if context.ssh_url:
+            return row
         identity = _identity(context)
         row |= {
             "User": f"{identity.name} ({identity.role.removeprefix('orch-user-')})",
@@ -77,16 +80,23 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         required=True,
-        metavar="HOST[:PORT]",
-        help="manager address (repeatable)",
+        metavar="ADDRESS",
+        help="a manager's HOST[:PORT] (repeatable), or ssh://[USER@]HOST[:PORT], which needs no certificate",
     )
-    parser.add_argument("--cert", required=True, metavar="FILE", help="user certificate (PEM)")
-    parser.add_argument("--key", required=True, metavar="FILE", help="private key (PEM)")
-    parser.add_argument("--ca", required=True, metavar="FILE", help="root certificate of the cluster (PEM)")
+    parser.add_argument("--cert", metavar="FILE", help="user certificate (PEM)")
+    parser.add_argument("--key", metavar="FILE", help="private key (PEM)")
+    parser.add_argument("--ca", metavar="FILE", help="root certificate of the cluster (PEM)")
     parser.add_argument("--description", default="", metavar="TEXT")
 
 
 def _run_create(arguments: argparse.Namespace) -> int:
+    context = Context(arguments.name, tuple(arguments.endpoint), description=arguments.description)
+    files = (arguments.cert, arguments.key, arguments.ca)
+    if any(files) if context.ssh_url else not all(files):
+        why = "a TCP address needs --cert, --key and --ca, and an ssh address takes none of them"
+        raise UsageError(f"cannot create the context {context.name}", why, "see `orch context create --help`")
+    if context.ssh_url:
+        return _save(context, replace=False)
     context = Context(
         name=arguments.name,
         endpoints=tuple(str(parse_address(each.removeprefix("tcp://"))) for each in arguments.endpoint),
@@ -99,13 +109,13 @@ def _run_create(arguments: argparse.Namespace) -> int:
 
 
 def _save(context: Context, *, replace: bool) -> int:
-    identity = _identity(context)  # checks that the key, certificate and roots match
-    ContextStore().save(
-        dataclasses.replace(context, expires_at_unix_ms=identity.facts.not_after_unix_ms), replace=replace
-    )
+    if not (user := context.ssh_url):
+        identity = _identity(context)  # checks that the key, certificate and roots match
+        context = dataclasses.replace(context, expires_at_unix_ms=identity.facts.not_after_unix_ms)
+        user = f"{identity.name} of cluster {identity.cluster_id}"
+    ContextStore().save(context, replace=replace)
     print(context.name)
-
-    note(f"{identity.name} of cluster {identity.cluster_id}; use it with: orch context use {context.name}")
+    note(f"{user}; use it with: orch context use {context.name}")
     return EXIT_OK
 
 
@@ -173,12 +183,12 @@ def _run_inspect(arguments: argparse.Namespace) -> int:
             shown.append({"Name": DEFAULT_CONTEXT, "Endpoints": [default_host()]})
             continue
         context = store.load(name)
+        shown.append({"Name": name, "Description": context.description, "Endpoints": list(context.endpoints)})
+        if context.ssh_url:
+            continue
         identity = _identity(context)
-        shown.append(
+        shown[-1].update(
             {
-                "Name": name,
-                "Description": context.description,
-                "Endpoints": list(context.endpoints),
                 "User": identity.name,
                 "Role": identity.role.removeprefix("orch-user-"),
                 "StackPrefix": identity.facts.subject.stack_prefix,
@@ -205,13 +215,21 @@ def _run_export(arguments: argparse.Namespace) -> int:
 
 def _configure_docker_env(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME")
-    parser.add_argument("directory", metavar="DIRECTORY", type=Path, help="where to write ca.pem, cert.pem and key.pem")
+    where = "where to write ca.pem, cert.pem and key.pem; not needed for an ssh context"
+    parser.add_argument("directory", metavar="DIRECTORY", type=Path, nargs="?", help=where)
     parser.add_argument("--port", type=int, help="the port of orchd --docker-tls, if it is not the default")
     parser.add_argument("--replace", action="store_true", help="overwrite other certificates in the directory")
 
 
 def _run_docker_env(arguments: argparse.Namespace) -> int:
-    context, directory = ContextStore().load(arguments.name), arguments.directory.absolute()
+    context = ContextStore().load(arguments.name)
+    if context.ssh_url:
+        print(f"export DOCKER_HOST={shlex.quote(_docker_url(context.ssh_url))}")
+        print("unset DOCKER_TLS_VERIFY DOCKER_CERT_PATH")
+        return EXIT_OK
+    if arguments.directory is None:
+        raise UsageError(f"the context {context.name} has a certificate", "", "name a directory to write it to")
+    directory = arguments.directory.absolute()
     files = {
         directory / "ca.pem": context.roots,
         directory / "cert.pem": context.certificate,
@@ -233,6 +251,17 @@ def _run_docker_env(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
+def _docker_url(ssh_url: str) -> str:
+    """Returns the address of the Docker API. A socket in an ssh address is the manager's, which is next to it."""
+    path = urlsplit(ssh_url).path
+    return ssh_url.removesuffix(path) + (f"{os.path.dirname(path)}/docker.sock" if path.strip("/") else "")
+
+
+def _configure_dial_stdio(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--daemon", action="store_true", help="connect to the node's daemon instead of its manager")
+
+
+DIAL_STDIO: Final = CommandHandler(_configure_dial_stdio, lambda given: dial_stdio(given.host, daemon=given.daemon))
 CREATE: Final = CommandHandler(_configure_create, _run_create)
 LS: Final = CommandHandler(add_list_options, _run_ls)
 USE: Final = CommandHandler(_configure_name, _run_use)

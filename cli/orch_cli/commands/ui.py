@@ -48,7 +48,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         url = ""
     if url:
         _show(url, code, arguments, "MANAGER" if is_remote else _this_machine())
-    elif is_remote and arguments.user:
+    elif not isinstance(target, str) and not target.ssh_url and arguments.user:
         why = "a page that runs with your certificate serves only you"
         raise CliError(f"cannot make an address for {arguments.user}", why, "use a manager's page: see orchd --ui")
     else:

@@ -32,4 +32,5 @@ def write_context(context: Context, path: str) -> None:
         return
     write_file(Path(path), context.to_json().encode())
     print(path)
-    note("this file contains a private key (mode 0600); anyone who has it can act as this user")
+    if context.key:
+        note("this file contains a private key (mode 0600); anyone who has it can act as this user")

@@ -1,4 +1,4 @@
-"""Stores contexts. A context holds the manager addresses and the user certificate for one cluster.
+"""Stores contexts. A context holds the manager addresses and the user certificate for one cluster, or an ssh address.
 
 The files are in ``$ORCH_CONFIG``, or ``~/.config/orch`` by default::
 
@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Self
 
+from orch._connection.ssh import SSH_SCHEME, ssh_arguments
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OrchError, Unauthenticated
 from orch_support.clock import now_unix_ms
 from orch_support.state_files import write_file
@@ -37,19 +38,19 @@ class Context:
     """The addresses of a cluster and the user's credentials for it.
 
     Raises:
-        InvalidArgument: the name is invalid or reserved.
+        InvalidArgument: the name is invalid or reserved, or the ssh address is invalid.
     """
 
     #: Up to 63 letters, digits, ``_``, ``.`` and ``-``.
     name: str
-    #: ``host:port`` of managers, tried in order.
+    #: ``host:port`` of managers, tried in order. Or one ``ssh://[USER@]HOST[:PORT]``, which needs no certificate.
     endpoints: tuple[str, ...]
     #: The user certificate (PEM).
-    certificate: str
+    certificate: str = ""
     #: The private key (PEM).
-    key: str = field(repr=False)
+    key: str = field(default="", repr=False)
     #: The trusted root certificates (PEM).
-    roots: str
+    roots: str = ""
     #: Free text for ``orch context ls``.
     description: str = ""
     #: When the certificate expires, in milliseconds since the Unix epoch, or 0 if that is unknown.
@@ -57,6 +58,16 @@ class Context:
 
     def __post_init__(self) -> None:
         _check_name(self.name)
+        if self.ssh_url:
+            ssh_arguments(self.ssh_url)
+            if len(self.endpoints) > 1 or self.certificate or self.key or self.roots:
+                why = "an ssh address cannot be combined with other addresses or a certificate"
+                raise InvalidArgument(f"invalid context {self.name!r}", why, "create a context for each")
+
+    @property
+    def ssh_url(self) -> str:
+        """The ssh address, or an empty string if the context uses a certificate."""
+        return next((each for each in self.endpoints if each.startswith(SSH_SCHEME)), "")
 
     def check_valid(self) -> None:
         """Raises `Unauthenticated` if the certificate has expired."""

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from orch._connection.contexts import DEFAULT_CONTEXT, Context, ContextStore
+from orch._connection.ssh import SSH_SCHEME
 from orch_rpc.addresses import parse_address
 from orch_rpc.errors import InvalidArgument, NotFound
 
@@ -31,7 +32,7 @@ def default_host() -> str:
 
 
 def find_target(host: str | Context = "") -> str | Context:
-    """Returns the path of a local manager's socket, or the context of remote managers.
+    """Returns the path of a local manager's socket, or the context of remote managers or of an ssh address.
 
     Args:
         host: as in `orch.connect`.
@@ -49,6 +50,8 @@ def find_target(host: str | Context = "") -> str | Context:
     text = default_host() if text == DEFAULT_CONTEXT else text
     if (path := text.removeprefix("unix://")).startswith("/"):
         return path
+    if text.startswith(SSH_SCHEME):
+        return Context("ssh", (text,))
     scheme, separator, address = text.partition("://")
     if separator and scheme == "tcp":
         return _context_for(address, contexts)
@@ -57,7 +60,7 @@ def find_target(host: str | Context = "") -> str | Context:
     raise InvalidArgument(
         f"cannot use the host {text!r}",
         f"{scheme} is not supported" if separator else "it is neither an address nor the name of a context",
-        "use unix:///path/to/manager.sock, tcp://HOST:2377 or the name of a context",
+        "use unix:///path/to/manager.sock, ssh://USER@HOST, tcp://HOST:2377 or the name of a context",
     )
 
 
@@ -72,7 +75,7 @@ def daemon_socket(host: str | Context = "") -> str:
         raise InvalidArgument(
             "this command must run on the node itself",
             f"the context {target.name!r} refers to a remote manager",
-            f"log in to that node, or select this host with: orch --host {default_host()} ...",
+            f"select that node with --host ssh://USER@NODE, or this host with: orch --host {default_host()} ...",
         )
     return os.path.join(os.path.dirname(target), DAEMON_SOCKET)
 
@@ -84,7 +87,7 @@ def _current(contexts: ContextStore) -> str:
 def _context_for(address: str, contexts: ContextStore) -> Context:
     """Returns the context for an address: one that lists it, or else the current one, or else the only one."""
     endpoint = str(parse_address(address))
-    candidates, current = contexts.load_intact(), _current(contexts)
+    candidates, current = [each for each in contexts.load_intact() if not each.ssh_url], _current(contexts)
     found = (
         [each for each in candidates if endpoint in each.endpoints and each.name == current]
         or [each for each in candidates if endpoint in each.endpoints]

@@ -36,7 +36,7 @@ async def _accept(listening: socket.socket, page: PageServer) -> None:
 async def _serve(listening: socket.socket, options: argparse.Namespace) -> None:
     target = options.sockets or find_target(options.host)
     async with connect(target) as client:
-        sessions = Sessions(client, has_certificate=isinstance(target, Context))
+        sessions = Sessions(client, has_certificate=isinstance(target, Context) and not target.ssh_url)
         page = PageServer(sessions, Origins())
         tokens = page.tokens = set()
         async with page.running():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import re
 from collections.abc import Iterable
 from contextlib import suppress
@@ -43,6 +44,7 @@ async def _list(kinds: list[str], words: list[str]) -> set[str]:
     if kinds == ["context"]:
         return {"default", *orch.ContextStore().names()}
     options, _ = parse_global_options(words)
+    os.environ.update(SSH_ASKPASS_REQUIRE="force", SSH_ASKPASS="false")  # ssh must not prompt in the middle of a line
     # Stale reads need no leader, so names also complete while the user repairs a cluster.
     async with orch.connect(options.host, stale=True, on_notice=lambda _: None) as cluster:
         return {name for kind in kinds if kind in CLUSTER_KINDS for name in await _names(cluster, kind)}

@@ -1,0 +1,153 @@
+"""Reaches a node's Unix sockets through the system's ``ssh`` (decision 84).
+
+gRPC connects to a socket in a private directory. That connection becomes the standard input and output of ssh, which
+runs ``orch system dial-stdio`` on the node. The command first reports its outcome, as a line of JSON on standard error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shlex
+import shutil
+import socket
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from typing import Final
+
+import grpc.aio
+
+from orch._connection.notices import Notice, NoticeHandler
+from orch_proto import defaults
+from orch_rpc.channels import unix_channel
+from orch_rpc.errors import InvalidArgument, OrchError, PermissionDenied, Unavailable
+
+SSH_SCHEME: Final = "ssh://"
+#: Precedes the JSON, to tell it from the messages of ssh and of the user's shell.
+REPORT_MARK: Final = "orch-dial-stdio: "
+#: No part can be taken for an option, or has a meaning for the shell that runs a ProxyCommand.
+_URL: Final = re.compile(
+    r"ssh://(?:(?P<user>\w[\w.@+-]*)@)?(?:(?P<host>\w[\w.-]*)|\[(?P<ipv6>[\w:.%]+)\])(?::(?P<port>\d{1,5}))?"
+    r"(?:/|(?P<path>/[\w./+-]+))?",
+    re.ASCII,
+)
+#: Ctrl-C reaches the whole process group, and ``orch run`` needs the connection to pass it on.
+_IGNORING_INTERRUPTS: Final = ("/bin/sh", "-c", 'trap "" INT QUIT; exec "$@"', "sh")
+#: These undo settings that are meant for interactive logins.
+_SSH_OPTIONS: Final = ("-T", "-x", "-oClearAllForwardings=yes", "-oRemoteCommand=none", "-oPermitLocalCommand=no")
+#: A login may wait for a password, and servers ban clients that retry quickly.
+_CHANNEL_OPTIONS: Final = (
+    ("grpc.min_reconnect_backoff_ms", 600_000),
+    ("grpc.initial_reconnect_backoff_ms", 1_000),
+    ("grpc.max_reconnect_backoff_ms", defaults.AGENT_BACKOFF_LAST_MS),
+)
+_PATIENCE_S: Final = 1.0
+_COMMAND_NOT_FOUND: Final = 127
+
+
+def ssh_arguments(url: str, *, daemon: bool = False) -> list[str]:
+    """Returns the arguments of ssh for an address, or raises `InvalidArgument`."""
+    if (match := _URL.fullmatch(url)) is None:
+        raise InvalidArgument(f"{url!r} is not a valid ssh address", "", "use ssh://[USER@]HOST[:PORT]")
+    options = [f"{flag}{match[part]}" for flag, part in (("-l", "user"), ("-p", "port")) if match[part]]
+    remote = ["orch", *(["--host", match["path"]] if match["path"] else []), "system", "dial-stdio"]
+    return [*_SSH_OPTIONS, *options, "--", match["host"] or match["ipv6"], shlex.join(remote + ["--daemon"] * daemon)]
+
+
+@asynccontextmanager
+async def ssh_channel(
+    url: str, on_notice: NoticeHandler, *, daemon: bool = False
+) -> AsyncIterator[tuple[grpc.aio.Channel, str]]:
+    """Yields a channel to a node's manager or daemon, and the user's name there. It logs in again if it must.
+
+    Raises:
+        Unavailable: the login failed, or the node has no orch or no such socket.
+        PermissionDenied: the user may not open the socket.
+    """
+    if (program := shutil.which("ssh")) is None:
+        raise Unavailable(f"cannot connect to {url}", "there is no ssh on PATH", "install an OpenSSH client")
+    with tempfile.TemporaryDirectory(prefix="orch-") as directory, socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(path := f"{directory}/ssh.sock")
+        listener.listen()
+        listener.settimeout(0)
+        tunnel = _Tunnel(url, [program, *ssh_arguments(url, daemon=daemon)], listener, on_notice)
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(tunnel.close)
+            channel = await stack.enter_async_context(unix_channel(path, _CHANNEL_OPTIONS))
+            channel.get_state(try_to_connect=True)
+            login = await tunnel.open()
+            reopening = asyncio.create_task(tunnel.keep_reopening(), name="ssh")
+            stack.push_async_callback(asyncio.wait, [reopening])
+            stack.callback(reopening.cancel)
+            yield channel, login
+
+
+class _Tunnel:
+    """Runs one ssh process at a time, for the latest connection to a listener."""
+
+    def __init__(self, url: str, command: list[str], listener: socket.socket, on_notice: NoticeHandler) -> None:
+        self._what = f"cannot connect to {url}"
+        self._command = command
+        self._listener = listener
+        self._on_notice = on_notice
+        self._ssh: asyncio.subprocess.Process | None = None
+
+    async def open(self) -> str:
+        """Gives the next connection to a new ssh process, and returns the user's name on the node."""
+        connection, _ = await asyncio.get_running_loop().sock_accept(self._listener)
+        # Not a pipe, which asyncio would wait for: a ControlPersist process may keep it open.
+        ours, theirs = socket.socketpair()
+        with ours:
+            with connection, theirs:
+                await self.close()
+                self._ssh = await asyncio.create_subprocess_exec(
+                    *_IGNORING_INTERRUPTS, *self._command, stdin=connection, stdout=connection, stderr=theirs
+                )
+            messages, writer = await asyncio.open_unix_connection(sock=ours)
+            with closing(writer):
+                return await self._read_report(self._ssh, messages)
+
+    async def keep_reopening(self) -> None:
+        """Serves gRPC's attempts to reconnect."""
+        while True:
+            try:
+                await self.open()
+            except OrchError as error:
+                self._on_notice(Notice(error.what, error.why))
+
+    async def close(self) -> None:
+        """Ends ssh. It exits by itself once gRPC has closed the connection, unless it is stuck or still logging in."""
+        if self._ssh is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_PATIENCE_S):
+                    await self._ssh.wait()
+            with suppress(ProcessLookupError):
+                self._ssh.terminate()
+            await self._ssh.wait()
+
+    async def _read_report(self, ssh: asyncio.subprocess.Process, messages: asyncio.StreamReader) -> str:
+        lines: list[str] = []
+        while not messages.at_eof():
+            try:
+                async with asyncio.timeout(_PATIENCE_S):
+                    line = (await messages.readline()).decode(errors="replace")
+            except TimeoutError:
+                if ssh.returncode is not None:
+                    break
+                if lines:  # ssh may wait for something that it has asked for, such as a touch of a security key
+                    self._on_notice(Notice("\n".join(lines)))
+                    lines.clear()
+                continue
+            if text := line.partition(REPORT_MARK)[2]:
+                report = json.loads(text)
+                if "login" in report:
+                    return str(report["login"])
+                error = PermissionDenied if report["is_denied"] else Unavailable
+                raise error(self._what, report["why"], report["advice"])
+            lines += filter(None, [line.strip()])
+        if await ssh.wait() == _COMMAND_NOT_FOUND:
+            raise Unavailable(self._what, "orch is not installed there, or not on PATH", "run deploy/install.sh on it")
+        why = "; ".join(lines[-5:]) or f"ssh exited with {ssh.returncode}"
+        raise Unavailable(self._what, why, "check that you can log in there with ssh, and run `orch version`")

@@ -1,0 +1,27 @@
+"""Connects standard input and output to a socket, for clients that come through ssh."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+from contextlib import suppress
+
+_CHUNK_BYTES = 256 * 1024
+
+
+def relay(peer: socket.socket) -> None:
+    """Copies in both directions until the peer closes. The end of the input is passed on, and the output continues."""
+
+    def send() -> None:
+        with suppress(OSError):
+            while data := os.read(0, _CHUNK_BYTES):
+                peer.sendall(data)
+        with suppress(OSError):
+            peer.shutdown(socket.SHUT_WR)
+
+    threading.Thread(target=send, daemon=True).start()
+    with suppress(ConnectionError):
+        while data := peer.recv(_CHUNK_BYTES):
+            while data:
+                data = data[os.write(1, data) :]
