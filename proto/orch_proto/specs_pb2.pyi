@@ -784,6 +784,7 @@ class StandaloneConfig(_message.Message):
     COLUMNS_FIELD_NUMBER: _builtins.int
     ALWAYS_FIELD_NUMBER: _builtins.int
     STAYS_STOPPED_FIELD_NUMBER: _builtins.int
+    LIKE_SERVICE_ID_FIELD_NUMBER: _builtins.int
     auto_remove: _builtins.bool
     """Remove the container when it exits."""
     stdin_once: _builtins.bool
@@ -798,6 +799,10 @@ class StandaloneConfig(_message.Message):
     """The restart policy was given as "always", not as "unless-stopped"."""
     stays_stopped: _builtins.bool
     """The user has sent the stop signal, so the restart policy does not apply until the next start."""
+    like_service_id: _builtins.str
+    """The service that the container was modelled on. If its creator may run commands in that service's tasks, the
+    container may have the service's networks, pinned images and volume passwords.
+    """
     def __init__(
         self,
         *,
@@ -809,10 +814,11 @@ class StandaloneConfig(_message.Message):
         columns: _builtins.int = ...,
         always: _builtins.bool = ...,
         stays_stopped: _builtins.bool = ...,
+        like_service_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms", "stop_grace_ms", b"stop_grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms", "always", b"always", "auto_remove", b"auto_remove", "columns", b"columns", "rows", b"rows", "stays_stopped", b"stays_stopped", "stdin_once", b"stdin_once", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms", "always", b"always", "auto_remove", b"auto_remove", "columns", b"columns", "like_service_id", b"like_service_id", "rows", b"rows", "stays_stopped", b"stays_stopped", "stdin_once", b"stdin_once", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__stop_grace_ms: _TypeAlias = _typing.Literal["stop_grace_ms"]  # noqa: Y015
     _WhichOneofArgType__stop_grace_ms: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms"]  # noqa: Y015

@@ -177,7 +177,8 @@ def remove(manager: Host, worker: Host) -> None:
     for host, leave in ((worker, "orch cluster leave"), (manager, "orch cluster leave --force")):
         host.run(f"{leave} && systemctl disable --now orchd")
         host.run("rm -r /opt/orch /usr/local/bin/orch /etc/systemd/system/orchd.service* /run/orch /var/lib/orch")
-        host.run(f"rm {SHELL_FILES} && systemctl daemon-reload && groupdel orch && userdel orch-proxy")
+        host.run(f"rm {SHELL_FILES} /usr/local/bin/docker && test ! -L /run/docker.sock")
+        host.run("systemctl daemon-reload && groupdel orch && userdel orch-proxy")
         state = host.run(
             "ps -eo args; cat /proc/mounts; find /sys/fs/cgroup -type d; ip link; nft list tables; systemctl --all"
         )

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import argparse
-import os
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from orch_cli.errors import UsageError
+from orch_cli.service_flags import values
 from orch_compose.syntax.short_forms import parse_ports
+from orch_docker.documents import Document
+from orch_docker.service_from_docker import read_service_spec
+from orch_proto.specs_pb2 import ContainerSpec
 from orch_support.units import parse_nano_cpus, parse_size_bytes
 
 
@@ -21,12 +25,6 @@ class _RunOption(NamedTuple):
     metavar: str
     help: str
     convert: Callable[[Any], object] = lambda value: value
-
-
-def _environment(entries: list[str]) -> list[str]:
-    return [
-        text if "=" in text else f"{text}={os.environ[text]}" for text in entries if "=" in text or text in os.environ
-    ]
 
 
 def _pairs(separator: str) -> Callable[[list[str]], dict[str, str]]:
@@ -55,7 +53,6 @@ _OPTIONS: Final = (
     _RunOption("-i --interactive", "OpenStdin", "", "send standard input to the container"),
     _RunOption("-t --tty", "Tty", "", "allocate a pseudo-terminal"),
     _RunOption("--rm", ".AutoRemove", "", "remove the container when it exits"),
-    _RunOption("-e --env", "Env", "NAME[=VALUE]...", "set an environment variable", _environment),
     _RunOption("-l --label", "Labels", "NAME=VALUE...", "set a label", _pairs("=")),
     _RunOption("-v --volume", ".Binds", "[SOURCE:]TARGET[:ro]...", "mount a volume or a path of the node", _binds),
     _RunOption("--tmpfs", ".Tmpfs", "TARGET[:OPTIONS]...", "mount a tmpfs", _pairs(":")),
@@ -89,13 +86,20 @@ def add_run_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-d", "--detach", action="store_true", help="run in the background and print the ID")
     parser.add_argument("--network", "--net", action="append", default=[], help="an attachable network, host or none")
     parser.add_argument("--network-alias", action="append", metavar="NAME", help="add a DNS name")
+    repeatable = partial(parser.add_argument, action="append", default=[])
+    repeatable("-e", "--env", metavar="NAME[=VALUE]", help="set an environment variable")
+    repeatable("--env-file", metavar="FILE", help="read environment variables from a file; --env wins")
+    repeatable("--secret", metavar="NAME|source=NAME,target=PATH", help="mount a secret")
+    parser.add_argument(
+        "--like", metavar="SERVICE", help="use a service's image, environment, secrets, networks and mounts; omit IMAGE"
+    )
     for option in _OPTIONS:
         if option.metavar:
             action, metavar = "append" if option.metavar.endswith("...") else "store", option.metavar.rstrip(".")
             parser.add_argument(*option.flags.split(), action=action, metavar=metavar, help=option.help)
         else:
             parser.add_argument(*option.flags.split(), action="store_true", help=option.help)
-    parser.add_argument("image", metavar="IMAGE", help="the image, which is pulled if no node has it")
+    parser.add_argument("image", metavar="IMAGE", nargs="?", help="the image, which is pulled if no node has it")
     parser.add_argument("command", metavar="COMMAND", nargs=argparse.REMAINDER, help="the program and its arguments")
 
 
@@ -107,9 +111,17 @@ def create_request(arguments: argparse.Namespace) -> dict[str, object]:
     """
     networks = arguments.network or ["default"]
     host: dict[str, object] = {"NetworkMode": networks[0]}
+    image, command = arguments.image, arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command
+    if arguments.like:
+        image, command = "replaced", arguments.command if image is None else [image, *arguments.command]
+    elif image is None:
+        raise UsageError("`orch run` needs an image", "", "name one, or use a service's with --like SERVICE")
+    files = _parsed("--env-file", arguments.env_file, values.env_file)
+    variables = (entry for group in (*files, *_parsed("--env", arguments.env, values.variable)) for entry in group)
     body = {
-        "Image": arguments.image,
-        "Cmd": arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command,
+        "Image": image,
+        "Cmd": command,
+        "Env": list({entry.partition("=")[0]: entry for entry in variables}.values()),
         "StdinOnce": arguments.interactive and not arguments.detach,
         "HostConfig": host,
         "NetworkingConfig": {"EndpointsConfig": {name: {"Aliases": arguments.network_alias} for name in networks}},
@@ -122,3 +134,20 @@ def create_request(arguments: argparse.Namespace) -> dict[str, object]:
             except ValueError as error:
                 raise UsageError(f"invalid {flag}", str(error), "see `orch run --help`") from error
     return body
+
+
+def add_secrets(arguments: argparse.Namespace, container: ContainerSpec) -> None:
+    """Adds those of ``--secret``. In Docker's API, only services have secrets."""
+    secrets = _parsed("--secret", arguments.secret, partial(values.file_reference, "Secret"))
+    service = {"Name": "run", "TaskTemplate": {"ContainerSpec": {"Image": container.image, "Secrets": secrets}}}
+    container.secrets.extend(read_service_spec(Document(service))[0].task.container.secrets)
+
+
+def _parsed(flag: str, texts: list[str], parse: Callable[[str], Any]) -> list[Any]:
+    parsed = []
+    for text in texts:
+        try:
+            parsed.append(parse(text))
+        except ValueError as error:
+            raise UsageError(f"invalid {flag} {text}", str(error), "see `orch run --help`") from error
+    return parsed

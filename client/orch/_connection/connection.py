@@ -135,8 +135,6 @@ def check_socket(path: str, peer: str, advice: str) -> None:
         raise Unavailable(what, f"there is no socket {path}", advice) from error
     except PermissionError as error:
         why = f"permission denied for the socket {path}"
-        raise PermissionDenied(
-            what, why, "run it as root, or join the group orch: usermod -aG orch USER"
-        ) from error
+        raise PermissionDenied(what, why, "run it as root, or join the group orch: usermod -aG orch USER") from error
     except OSError as error:
         raise Unavailable(what, f"nothing is listening on {path} ({error.strerror or error})", advice) from error

@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from orch._connection.connection import Connection
 from orch._connection.reconnect import repeating
 from orch._containers.container import Container, ContainerNotStartedError, watch_container
+from orch._containers.like import spec_like
 from orch._containers.networks import resolve_network, set_attachment
 from orch._networks import Networks
 from orch._objects import require_lists
@@ -18,6 +19,7 @@ from orch._tasks.process import ExecResult
 from orch_docker.documents import Document
 from orch_docker.standalone import random_name, read_standalone_spec
 from orch_model.services.modes import is_standalone
+from orch_proto import defaults
 from orch_proto.control_pb2 import CreateRequest, Spec
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
@@ -56,7 +58,7 @@ class Containers:
 
     async def run(
         self,
-        image: str,
+        image: str | ServiceSpec,
         command: Sequence[str] = (),
         *,
         env: Mapping[str, str] | None = None,
@@ -64,13 +66,14 @@ class Containers:
     ) -> ExecResult:
         """Runs a container to its end on any node, removes it, and returns its exit code and output.
 
-        `input` is its standard input, and the other arguments are as in `container_spec`.
+        `input` is its standard input, and the other arguments are as in `container_spec`. Instead of them, pass a
+        spec as `image`, such as one from `like`.
 
         Raises:
             ContainerNotStartedError: no node can run it, or its command could not be started.
             ResourceExhausted: the output exceeds 16 MiB.
         """
-        spec = container_spec(image, command, env=env)
+        spec = container_spec(image, command, env=env) if isinstance(image, str) else copy.deepcopy(image)
         spec.task.standalone.auto_remove = True
         spec.task.standalone.stdin_once = spec.task.container.open_stdin = bool(input)
         async with self.create(spec) as container:
@@ -80,6 +83,31 @@ class Containers:
                     return await process.communicate(input)
             finally:
                 await container.remove(force=True)
+
+    async def like(
+        self, service: str, command: Sequence[str] = (), *, name: str = "", overrides: ServiceSpec | None = None
+    ) -> ServiceSpec:
+        """Returns the spec of a one-off container for `run` or `create`, with the settings of a service.
+
+        It has the service's pinned image, environment, secrets, configs, networks, mounts, limits and placement, but
+        not its ports, routes, aliases, health check, hooks or restart policy.
+
+        Args:
+            service: the service's name or ID.
+            command: replaces the service's command, but not its entrypoint.
+            name: the container's name. The default is ``SERVICE-run-`` and a random suffix.
+            overrides: a `container_spec`, in place of `command`. Its settings win, except for its image and name.
+
+        Raises:
+            NotFound: there is no such service.
+        """
+        found = await Services(self._connection).get(service)
+        spec = spec_like(found, overrides or container_spec(found.spec.task.container.image, command))
+        suffix = random_name("-run")
+        spec.annotations.name = (
+            name or found.spec.annotations.name[: defaults.SERVICE_NAME_LENGTH - len(suffix)] + suffix
+        )
+        return spec
 
     @asynccontextmanager
     async def create(self, spec: ServiceSpec, *, stack_prefix: str = "") -> AsyncIterator[Container]:

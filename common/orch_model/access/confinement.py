@@ -198,7 +198,9 @@ _SERVICES: Final[_Table] = {
         **_allowed("force_update disconnect_grace_ms standalone"),
         **_allowed("grants"),  # the manager overwrites them
     },
-    "StandaloneConfig": _allowed("auto_remove stdin_once stop_grace_ms stop_signal rows columns always stays_stopped"),
+    "StandaloneConfig": _allowed(
+        "auto_remove stdin_once stop_grace_ms stop_signal rows columns always stays_stopped like_service_id"
+    ),
     "RestartPolicy": {
         **_allowed("condition delay_ms delay_remainder_ns max_attempts window_ms"),
         "max_delay_ms": _unless(

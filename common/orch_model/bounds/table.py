@@ -100,7 +100,12 @@ _SERVICES: Final[_Table] = {
         "force_update": SERIAL,
         "disconnect_grace_ms": DURATION,
     },
-    "StandaloneConfig": {"stop_grace_ms": DURATION, "stop_signal": SIGNAL, **_fields(CELLS, "rows columns")},
+    "StandaloneConfig": {
+        "stop_grace_ms": DURATION,
+        "stop_signal": SIGNAL,
+        **_fields(CELLS, "rows columns"),
+        "like_service_id": WORD,
+    },
     "RestartPolicy": {
         **_fields(DURATION, "delay_ms window_ms max_delay_ms"),
         "max_attempts": COUNT,

@@ -22,7 +22,7 @@ from orch_manager.admission.policies import PolicyCheck
 from orch_manager.admission.ports import PortCheck
 from orch_manager.admission.reservations import ReservationCheck
 from orch_manager.admission.routes import RequestContext, admit_routes
-from orch_manager.admission.standalone import check_ports_on_node, check_standalone, is_starting
+from orch_manager.admission.standalone import check_ports_on_node, check_standalone, is_starting, model_of
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import TakenAddresses, check_attachments
 from orch_manager.state.containers import is_stopped_container
@@ -106,7 +106,7 @@ def completed_spec(
         route.certificate_id, name = find(Secret, route.certificate_id, route.certificate)
         route.certificate = route.certificate or name
     inherit_drivers(reader, container, defined=defined_volumes)
-    restore_passwords(container, (current or Service()).spec.task.container)
+    restore_passwords(container, (model_of(reader, spec, current) or Service()).spec.task.container)
     return spec
 
 
@@ -135,11 +135,12 @@ def admit_services(
         OrchError: a service is refused.
     """
     networks, ports, reservations = dict(new_networks or {}), PortCheck(reader), ReservationCheck(reader)
-    for write in writes:
+    models = [model_of(reader, write.spec, write.current) for write in writes]
+    for write, model in zip(writes, models, strict=True):
         previous = write.current.spec if write.current else None
         if write.current:
             _check_change(write.current, write.spec, what)
-        check_standalone(reader, write.spec, what)
+        check_standalone(reader, write.spec, model, what)
         ports.check(write.spec, write.current, what)
         if write.current and is_starting(write.spec, write.current):
             check_ports_on_node(reader, write.current, what)
@@ -148,8 +149,10 @@ def admit_services(
     _check_networks(reader, writes, networks, what)
     _check_dependencies(reader, writes, what)
     policies = PolicyCheck(reader, networks)
-    for write in writes:
-        policies.set_grants(write.spec, write.current, from_file=write.from_file, restored=write.restored)
+    for write, model in zip(writes, models, strict=True):
+        # An administrator who runs a container like a deployer's service does not adopt what the deployer wrote.
+        restored = model.spec if model and not write.current else write.restored
+        policies.set_grants(write.spec, write.current, from_file=write.from_file, restored=restored)
     # A service must be able to shrink after its privileges have been withdrawn.
     policies.check(((write.spec, write.current) for write in writes if not write.only_scales), what)
     warnings = admit_routes(reader, [(write.spec, write.current) for write in writes], what, request)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import is_visible
+from orch_manager.authorization.protection import Protection
 from orch_manager.control_loops.scheduler.nodes import host_ports
 from orch_manager.state import task_states
 from orch_manager.state.containers import has_claims
@@ -12,11 +14,30 @@ from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Network, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE
+from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 
 
-def check_standalone(reader: StoreReader, spec: ServiceSpec, what: str) -> None:
+def model_of(reader: StoreReader, spec: ServiceSpec, current: Service | None) -> Service | None:
+    """Returns the service whose networks, pins and passwords a spec may keep.
+
+    That is its stored version. For a new container, it is the service that the container is like, if any.
+
+    Raises:
+        NotFound: there is no such service among the caller's.
+        PermissionDenied: the caller may not run commands in its tasks.
+    """
+    if current is not None or not spec.task.standalone.like_service_id:
+        return current
+    service: Service = resolve(reader, Service, spec.task.standalone.like_service_id)
+    Protection(reader, current_call().caller).check_model(service)
+    return service
+
+
+def check_standalone(reader: StoreReader, spec: ServiceSpec, model: Service | None, what: str) -> None:
     """Checks the spec of a standalone container, whose networks must be given by ID. Other specs pass.
+
+    It may have the networks of its `model_of`, even if they are not attachable.
 
     Raises:
         InvalidArgument: its settings contradict each other.
@@ -28,13 +49,15 @@ def check_standalone(reader: StoreReader, spec: ServiceSpec, what: str) -> None:
         raise InvalidArgument(what, "standalone_state must be READY, RUNNING or SHUTDOWN")
     if spec.task.standalone.auto_remove and spec.task.restart.condition != RESTART_CONDITION_NONE:
         raise InvalidArgument(what, "--rm and --restart contradict each other", "use only one of them")
+    permitted = {attachment.target for attachment in (model or Service()).spec.task.networks}
     for attachment in spec.task.networks:
-        network = reader.get(Network, attachment.target)
+        network = None if attachment.target in permitted else reader.get(Network, attachment.target)
         if network is not None and network.spec.driver in ("", "overlay") and not network.spec.attachable:
             raise PermissionDenied(
                 what,
                 f"network {network.spec.annotations.name} is not manually attachable",
-                "use a network created with --attachable, or with attachable: true in its stack file",
+                "use a network created with --attachable, or with attachable: true in its stack file; "
+                "or run the container like one of the network's services: orch run --like SERVICE",
             )
 
 

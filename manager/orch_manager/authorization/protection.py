@@ -197,6 +197,13 @@ class Protection:
             why = f"it has {', '.join(refused)}, which its node does not allow deployers"
             raise PermissionDenied(what, why, how_to_grant(refused, stack), denial=Denial.PRIVILEGES)
 
+    def check_model(self, service: Service) -> None:
+        """Checks the service that a new container is to be like."""
+        what = f"cannot run a container like service {name_of(service)}"
+        if self._is_protected(service.id):
+            raise self._denial(what, name_of(service))
+        self._check_mounts(service.spec.task.container, what)
+
     def check_node_call(self, call: NodeCall) -> None:
         """Checks a short call to the nodes."""
         if call.HasField("volume_remove"):

@@ -13,7 +13,7 @@ from orch_manager.admission.quotas import check_new_quotas, check_quotas
 from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.admission.routes import RequestContext, check_domain_grants
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
-from orch_manager.admission.standalone import is_starting
+from orch_manager.admission.standalone import is_starting, model_of
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.protection import Protection
 from orch_manager.authorization.scope import rechecked
@@ -212,7 +212,7 @@ class ObjectApi:
             if current is None:
                 check_name_is_free(self._store, spec, what)
             Protection(self._store, current_call().caller).check_pins(
-                spec.task.container, (current or Service()).spec.task.container
+                spec.task.container, (model_of(self._store, spec, current) or Service()).spec.task.container
             )
             write = ServiceWrite(copy_spec(respelled(spec, current)), current)
             return spec, admit_services(self._store, [write], what, RequestContext(self._clock.unix_ms()))

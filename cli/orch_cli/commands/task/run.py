@@ -11,7 +11,7 @@ from typing import Final
 import orch
 from orch_cli.connection import apply_to_references, connect
 from orch_cli.containers.keys import DetachKeys, add_detach_keys, parse_keys
-from orch_cli.containers.run_options import add_run_options, create_request
+from orch_cli.containers.run_options import add_run_options, add_secrets, create_request
 from orch_cli.containers.session import forward_streams
 from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
 from orch_cli.handler import CommandHandler
@@ -50,6 +50,9 @@ async def _create_and_start(arguments: argparse.Namespace) -> int:
         node_id = (await cluster.nodes.get(arguments.node)).id if arguments.node else ""
         spec, warnings = read_standalone_spec(body, arguments.name or random_name(), node_id)
         spec.task.container.pull_policy = arguments.pull
+        add_secrets(arguments, spec.task.container)
+        if arguments.like:
+            spec = await cluster.containers.like(arguments.like, name=arguments.name, overrides=spec)
         warn(*warnings)
         async with cluster.containers.create(spec) as container:
             warn(*container.warnings)

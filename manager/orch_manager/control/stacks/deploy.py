@@ -499,6 +499,7 @@ class DeploymentPlanner:
             for service in self._reader.find(Service, stack_id=self._result.stack_id)
             if service.spec.annotations.name not in desired
             and not (service.pending_delete or (self._restored and is_standalone(service)))
+            and not service.spec.task.standalone.like_service_id
         ]
 
     def _handle_undeclared(self) -> None:

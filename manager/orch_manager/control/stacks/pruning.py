@@ -67,10 +67,10 @@ def marked_contents(owned: Collection[Secret | Config], declared: Collection[str
 
 
 def outside_users(reader: StoreReader, stack_id: str) -> dict[str, str]:
-    """Returns the name of a service outside the stack for each object ID that such a service uses."""
+    """Returns the name of a user for each object ID that other stacks or the one-off containers of this one use."""
     return {
         object_id: service.spec.annotations.name
         for service in reader.all(Service)
-        if service.stack_id != stack_id and not service.pending_delete
+        if (service.stack_id != stack_id or service.spec.task.standalone.like_service_id) and not service.pending_delete
         for object_id in used_ids(service.spec)
     }

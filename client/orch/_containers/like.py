@@ -1,0 +1,82 @@
+"""Derives a one-off container from a service, as ``docker compose run`` does."""
+
+from __future__ import annotations
+
+import copy
+import posixpath
+from collections.abc import Callable, MutableSequence
+from operator import attrgetter
+from typing import Any
+
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.services.container_settings import SECRETS_DIRECTORY
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Service
+from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, TaskSpec
+
+
+def spec_like(service: Service, overrides: ServiceSpec) -> ServiceSpec:
+    """Returns the spec of a container with a service's settings. Those that a container's spec sets replace them."""
+    spec, model = copy.deepcopy(overrides), service.spec.task
+    task = spec.task
+    task.standalone.like_service_id = service.id
+    # The stack's grants, quota and registry credentials apply.
+    if stack := service.spec.annotations.labels.get(NAMESPACE_LABEL):
+        spec.annotations.labels[NAMESPACE_LABEL] = stack
+    task.container.CopyFrom(_container(model.container, overrides.task.container))
+    task.resources.limits.CopyFrom(model.resources.limits)
+    task.resources.reservations.generic.extend(model.resources.reservations.generic)
+    task.resources.MergeFrom(overrides.task.resources)
+    task.placement.CopyFrom(model.placement)
+    task.placement.constraints[:] = overrides.task.placement.constraints or model.placement.constraints
+    if model.HasField("log_driver") and not task.HasField("log_driver"):
+        task.log_driver.CopyFrom(model.log_driver)
+    if [each.target for each in task.networks] == [defaults.STANDALONE_NETWORK]:
+        _join_networks(task, model)
+    elif task.networks:
+        task.container.namespaces.network = ""
+    return spec
+
+
+def _container(model: ContainerSpec, overrides: ContainerSpec) -> ContainerSpec:
+    container, given = copy.deepcopy(model), copy.deepcopy(overrides)
+    for name in ("tty", "open_stdin", "healthcheck", "post_start", "pre_stop", "mac_address", "pull_policy"):
+        container.ClearField(name)
+    if given.entrypoint_set:
+        container.ClearField("entrypoint")
+    if given.entrypoint_set or given.args:
+        container.ClearField("args")
+        container.ClearField("args_set")
+    given.ClearField("image")
+    if given.pull_policy == "always":
+        container.ClearField("image_digest")
+    if given.privileges.allow_new_privileges:  # the default
+        given.privileges.ClearField("allow_new_privileges")
+    _drop_replaced(container.env, given.env, lambda entry: entry.partition("=")[0])
+    _drop_replaced(container.mounts, given.mounts, lambda mount: posixpath.normpath(mount.target))
+    _drop_replaced(container.hosts, given.hosts, attrgetter("hostname"))
+    _drop_replaced(container.secrets, given.secrets, lambda each: posixpath.join(SECRETS_DIRECTORY, each.file.path))
+    container.MergeFrom(given)
+    container.dns.nameservers[:] = given.dns.nameservers or model.dns.nameservers
+    container.env.sort(key=lambda entry: entry.partition("=")[0])
+    container.healthcheck.test[:] = container.healthcheck.test or ["NONE"]
+    return container
+
+
+def _drop_replaced(items: MutableSequence[Any], given: MutableSequence[Any], key: Callable[[Any], str]) -> None:
+    replaced = set(map(key, given))
+    for item in [item for item in items if key(item) in replaced]:
+        items.remove(item)
+
+
+def _join_networks(task: TaskSpec, model: TaskSpec) -> None:
+    """Replaces the default network with the service's networks, without the service's aliases and addresses."""
+    aliases = task.networks.pop().aliases
+    for each in model.networks:
+        task.networks.add(
+            target=each.target,
+            aliases=aliases,
+            driver_options=each.driver_options,
+            interface_name=each.interface_name,
+            priority=each.priority,
+        )

@@ -1,0 +1,32 @@
+"""Addresses that become arguments of ssh."""
+
+from __future__ import annotations
+
+import pytest
+
+import orch
+from orch._connection.ssh import ssh_arguments
+
+
+@pytest.mark.parametrize(
+    ("url", "end"),
+    [
+        ("ssh://node-1/", ["--", "node-1", "orch system dial-stdio"]),
+        ("ssh://ann@corp@[fd00::1]:22", ["-lann@corp", "-p22", "--", "fd00::1", "orch system dial-stdio"]),
+        ("ssh://node/run/x/manager.sock", ["--", "node", "orch --host /run/x/manager.sock system dial-stdio"]),
+    ],
+)
+def test_parts_of_an_address(url: str, end: list[str]) -> None:
+    """The user, the port and the socket are optional."""
+    assert ssh_arguments(url)[-len(end) :] == end
+
+
+@pytest.mark.parametrize(
+    "rest", ["", "-oProxyCommand=x", "-F@node", "a@-F", "`x`", "$(x)@node", "a:secret@node", "node:x", "node/;x", "a\n"]
+)
+def test_no_address_injects_an_option_or_a_command(rest: str) -> None:
+    """That holds for a context from someone else's file too."""
+    with pytest.raises(orch.InvalidArgument):
+        orch.find_target(f"ssh://{rest}")
+    with pytest.raises(orch.InvalidArgument):
+        orch.Context("imported", (f"ssh://{rest}",))
