@@ -224,7 +224,7 @@ def test_docker_through_the_stub(server: Server, version: int) -> None:
     """Docker's client deploys, names a socket in the address, and gets output after it has closed its input."""
     docker, env = DockerCli(server.playground, version), server.env | {"DOCKER_HOST": "ssh://node"}
     docker("stack", "deploy", "--detach", "-c", server.playground.file(STACK), "piped", env=env)
-    assert "local:ann" in server.orch("stack", "history", "piped").stdout
+    assert "local:root" in server.orch("stack", "history", "piped").stdout
     docker("stack", "rm", "--detach=false", "piped", env=env)
     assert docker("run", "--rm", "-i", "test:1", "wc", "-c", stdin="x" * 10**6, env=env).stdout == "1000000\n"
     worker = f"ssh://node{server.playground.node_layout(2).docker_socket}"

@@ -113,7 +113,7 @@ def create_request(arguments: argparse.Namespace) -> dict[str, object]:
     host: dict[str, object] = {"NetworkMode": networks[0]}
     image, command = arguments.image, arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command
     if arguments.like:
-        image, command = "replaced", arguments.command if image is None else [image, *arguments.command]
+        image, command = "replaced", [image, *arguments.command] if image else arguments.command
     elif image is None:
         raise UsageError("`orch run` needs an image", "", "name one, or use a service's with --like SERVICE")
     files = _parsed("--env-file", arguments.env_file, values.env_file)

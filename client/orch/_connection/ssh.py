@@ -102,8 +102,9 @@ class _Tunnel:
         with ours:
             with connection, theirs:
                 await self.close()
+                stream = connection.fileno()
                 self._ssh = await asyncio.create_subprocess_exec(
-                    *_IGNORING_INTERRUPTS, *self._command, stdin=connection, stdout=connection, stderr=theirs
+                    *_IGNORING_INTERRUPTS, *self._command, stdin=stream, stdout=stream, stderr=theirs.fileno()
                 )
             messages, writer = await asyncio.open_unix_connection(sock=ours)
             with closing(writer):
