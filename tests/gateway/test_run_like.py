@@ -116,6 +116,38 @@ def test_others_cannot_use_it(shop: Playground, tmp_path: Path) -> None:
     shop.orch("stack", "rm", "root")
 
 
+def test_the_manager_checks_the_claim(shop: Playground, tmp_path: Path) -> None:
+    """Naming a service opens only that service's networks, and only to those who own it."""
+    _user(shop, tmp_path, "mona", "--role=deploy", "--stack-prefix=mine")
+    shop.orch("network", "create", "mine_closed")
+    spec = orch.container_spec("test:1", name="mine_box")
+    spec.task.networks[0].target = "mine_closed"
+    spec.task.standalone.like_service_id = shop.services()["shop_web"].id
+
+    async def run(host: str | orch.Context) -> None:
+        async with orch.connect(host) as cluster:
+            await cluster.containers.run(spec)
+
+    with pytest.raises(orch.NotFound, match="cannot find service"):
+        asyncio.run(run(orch.ContextStore(tmp_path).load("mona")))
+    with pytest.raises(orch.PermissionDenied, match="not manually attachable"):
+        asyncio.run(run(str(shop.node.manager_socket)))
+    shop.orch("network", "rm", "mine_closed")
+
+
+def test_service_outside_a_stack(shop: Playground) -> None:
+    """It needs no network and no task. A volume's password reaches the node, but not the user."""
+    shop.orch("service", "create", "-d", "--name=plain", "--replicas=0", "test:1", "echo", "own command")
+    assert shop.orch("run", "--rm", "--like=plain").stdout == "own command\n"
+    mount = 'dst=/share,src=share,volume-opt=type=cifs,volume-opt=device=//127.0.0.1/x,"volume-opt=o=password=sesame"'
+    shop.orch("service", "update", "-d", "--mount-add", mount, "plain")
+    failure = shop.orch("run", "--rm", "--like=plain", ok=False).stderr
+    assert "cannot mount volume share (cifs" in failure
+    assert "sesame" not in failure
+    shop.orch("service", "rm", "plain")
+    shop.orch("volume", "rm", "share", ok=False)
+
+
 def test_an_admin_does_not_adopt_privileges(shop: Playground, tmp_path: Path) -> None:
     """What a deployer may no longer use, an administrator's container like their service does not get."""
     env = _user(shop, tmp_path, "dirk", "--role=deploy")
