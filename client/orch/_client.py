@@ -39,7 +39,7 @@ from orch_proto.specs_pb2 import NODE_ROLE_WORKER
 from orch_rpc.addresses import parse_address
 from orch_rpc.callers import LOGIN_KEY, PAGE_KEY
 from orch_rpc.channels import STALE_METADATA, tls_channel, unix_channel
-from orch_rpc.errors import OrchError, Unavailable
+from orch_rpc.errors import OrchError, PermissionDenied, Unavailable
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
@@ -176,6 +176,8 @@ async def check_manager_socket(path: str) -> None:
         try:
             async with connect_daemon(path) as daemon:
                 info = await daemon.info(timeout_s=PROBE_TIMEOUT_S)
+        except PermissionDenied:
+            raise
         except OrchError:
             raise error from None
         raise Unavailable(error.what, *_missing_manager_reason(info)) from error

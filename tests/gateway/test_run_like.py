@@ -141,6 +141,7 @@ def test_service_outside_a_stack(shop: Playground) -> None:
     assert shop.orch("run", "--rm", "--like=plain").stdout == "own command\n"
     mount = 'dst=/share,src=share,volume-opt=type=cifs,volume-opt=device=//127.0.0.1/x,"volume-opt=o=password=sesame"'
     shop.orch("service", "update", "-d", "--mount-add", mount, "plain")
+    shop.orch("service", "update", "-d", "--env-add=KEEPS=password", "plain")
     failure = shop.orch("run", "--rm", "--like=plain", ok=False).stderr
     assert "cannot mount volume share (cifs" in failure
     assert "sesame" not in failure

@@ -161,6 +161,7 @@ def test_errors_name_their_cause(server: Server) -> None:
         "ssh://nobody-here@node": "Permission denied (publickey",
         "ssh://bare@node": "orch is not installed there",
         "ssh://bob@node": "join the group orch",
+        worker.replace("//", "//bob@", 1): "join the group orch",
         worker: "this node is a worker",
     }.items():
         assert cause in server.orch("node", "ls", host=host, ok=False).stderr

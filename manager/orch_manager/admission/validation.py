@@ -33,7 +33,7 @@ from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_pr
 from orch_model.services.modes import JOB_MODES, concurrent_tasks
 from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import first_unknown_placeholder, inserted_label_bytes, placeholder_length
-from orch_model.volumes.drivers import VOLUME_NAME
+from orch_model.volumes.drivers import REDACTED, VOLUME_NAME
 from orch_proto import defaults
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.specs_pb2 import (
@@ -142,7 +142,11 @@ def service(spec: ServiceSpec) -> Problems:
     elif (length := placeholder_length(spec)) > (limit := defaults.SERVICE_PLACEHOLDER_LENGTH):
         yield f"its placeholders have {length} characters and the limit is {limit}: use a templated config"
     else:
-        yield from path_problems(sample_task(spec), SAMPLE_NODE)
+        task = sample_task(spec)
+        for driver in (mount.volume.driver for mount in task.spec.container.mounts):
+            if "o" in driver.options:  # `restore_passwords` decides whether a hidden password can be kept
+                driver.options["o"] = driver.options["o"].replace(REDACTED, "")
+        yield from path_problems(task, SAMPLE_NODE)
     unsupported = {
         "autoscale": spec.HasField("autoscale"),
         "schedule": spec.HasField("schedule"),
