@@ -9,11 +9,13 @@ from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
 from orch_manager.state.queries import redacted
+from orch_manager.state.volume_options import restore_passwords
 from orch_model.access import privileges
 from orch_model.access.confinement import escalations
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node, NodeStatus, Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
+from orch_rpc.errors import InvalidArgument
 
 
 def mounting(driver: str = "local", **options: str) -> ServiceSpec:
@@ -44,10 +46,20 @@ def test_file_systems_need_policies(kind: str, device: str, options: str, needed
     assert bool(list(escalations(container))) == (kind != "tmpfs")
 
 
-@pytest.mark.parametrize(("options", "message"), [("bind", "needs a bind mount"), ("pass=(hidden)", "the password")])
-def test_unusable_options_are_refused(options: str, message: str) -> None:
-    """An API client can neither disguise a bind mount nor write a redacted password back."""
-    assert message in str(list(validation.service(mounting(type="cifs", device="/etc", o=options))))
+def test_a_bind_mount_cannot_be_disguised() -> None:
+    """An API client cannot pass one off as a volume."""
+    assert "needs a bind mount" in str(list(validation.service(mounting(type="cifs", device="/etc", o="bind"))))
+
+
+def test_a_hidden_password_is_restored_or_refused() -> None:
+    """A client can send back what it has read, but can neither store the placeholder nor redirect the password."""
+    stored = mounting(type="cifs", device="//files/x", o="pass=sesame").task.container
+    same, moved = (mounting(type="cifs", device=device, o="pass=(hidden)") for device in ("//files/x", "//mine/x"))
+    assert "password" not in str(list(validation.service(same)))
+    restore_passwords(same.task.container, stored)
+    assert same.task.container == stored
+    with pytest.raises(InvalidArgument, match="password is hidden"):
+        restore_passwords(moved.task.container, stored)
 
 
 @pytest.mark.parametrize("secret", ["password=s3cret", "pass=a,,s3cret", "user=me%s3cret", "x=1,,secret=s3cret"])
