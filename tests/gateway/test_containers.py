@@ -136,6 +136,18 @@ def test_exec_with_terminal(docker: DockerCli, web: str) -> None:
 
 
 @pytest.mark.long
+def test_detach_keys(docker: DockerCli, api: ApiClient, web: str) -> None:
+    """The keys end the connection of a client that does not watch for them itself, and the command keeps running."""
+    body = {"Cmd": ["sleep", "778"], "AttachStdin": True, "Tty": True}
+    assert api.request("POST", f"/containers/{web}/exec", body | {"DetachKeys": "ctrl-ü"}).status == 400
+    exec_id = api.request("POST", f"/containers/{web}/exec", body | {"DetachKeys": "ctrl-x,y"}).json()["Id"]
+    with upgrade(api, f"/exec/{exec_id}/start") as client:
+        read_until(client, b"\r\n\r\n")
+        client.sendall(b"\x18y")
+        assert client.recv(100) == b""
+    assert "sleep 778" in docker("top", web).stdout
+
+
 def test_command_outlives_its_client(playground: Playground, docker: DockerCli, api: ApiClient, web: str) -> None:
     """The gateway notices a client that has left a silent command, and the command keeps running."""
     path = create_exec(api, web, "echo started; exec sleep 777")

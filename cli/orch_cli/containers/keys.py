@@ -1,60 +1,21 @@
-"""Parses and detects detach keys, which end a session but leave its process running."""
+"""The option for the keys that end a session but leave its process running."""
 
 from __future__ import annotations
 
 import argparse
 
 from orch_cli.errors import UsageError
+from orch_support.detach_keys import DEFAULT_KEYS, DetachKeys, parse_keys
 
 
 def add_detach_keys(parser: argparse.ArgumentParser) -> None:
-    """Adds ``--detach-keys``, whose value `parse_keys` reads."""
-    parser.add_argument("--detach-keys", default="ctrl-p,ctrl-q", metavar="KEYS", help="key sequence for detaching")
+    """Adds ``--detach-keys``, which `detach_keys_of` reads."""
+    parser.add_argument("--detach-keys", default=DEFAULT_KEYS, metavar="KEYS", help="key sequence for detaching")
 
 
-def parse_keys(text: str) -> bytes:
-    """Converts Docker's key notation, such as ``ctrl-p,ctrl-q``, to the bytes that a terminal sends.
-
-    Raises:
-        UsageError: a key is unknown.
-    """
-    keys = bytearray()
-    for word in text.split(",") if text else []:
-        name = word.strip()
-        letter = name.removeprefix("ctrl-").upper()
-        if len(name) == 1 and name.isascii():
-            keys += name.encode()
-        elif name.startswith("ctrl-") and len(letter) == 1 and "@" <= letter <= "_":
-            keys.append(ord(letter) - 64)
-        else:
-            raise UsageError(
-                f"invalid detach keys {text!r}",
-                f"{name!r} is not a valid key",
-                "use a comma-separated list of letters, ctrl-a to ctrl-z, ctrl-@, ctrl-[, ctrl-], ctrl-^ or ctrl-_",
-            )
-    return bytes(keys)
-
-
-class DetachKeys:
-    """A detector for a key sequence that may span several reads.
-
-    Args:
-        keys: the sequence; empty to disable detaching.
-    """
-
-    def __init__(self, keys: bytes) -> None:
-        self._keys = keys
-        self._held = b""
-
-    def feed(self, typed: bytes) -> tuple[bytes, bool]:
-        """Returns the bytes to forward and whether the sequence occurred. A partial match is held back."""
-        if not self._keys:
-            return typed, False
-        data = self._held + typed
-        place = data.find(self._keys)
-        if place >= 0:
-            self._held = b""
-            return data[:place], True
-        held = next((length for length in range(len(self._keys) - 1, 0, -1) if data.endswith(self._keys[:length])), 0)
-        self._held = data[len(data) - held :]
-        return data[: len(data) - held], False
+def detach_keys_of(arguments: argparse.Namespace) -> DetachKeys:
+    """Returns a detector for the keys of ``--detach-keys``. Raises `UsageError` if one is unknown."""
+    try:
+        return DetachKeys(parse_keys(arguments.detach_keys))
+    except ValueError as error:
+        raise UsageError(f"invalid detach keys {arguments.detach_keys!r}", str(error)) from error

@@ -7,8 +7,8 @@ import signal
 from contextlib import ExitStack, aclosing
 
 from orch import Process
-from orch_cli.containers.keys import DetachKeys
 from orch_cli.terminal import handling_signals, raw_terminal, standard_input, terminal_size, write_output
+from orch_support.detach_keys import DetachKeys
 
 
 async def forward_streams(process: Process, keys: DetachKeys, *, detach_at_end: bool = False) -> int | None:

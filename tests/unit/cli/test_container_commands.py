@@ -12,11 +12,11 @@ import pytest
 from orch_cli.commands.task.copy import CopyLocation, parse_location
 from orch_cli.commands.task.stats import cpu_percent, stats_rows
 from orch_cli.containers.archive import Unpacker, is_local_directory, pack, source_name
-from orch_cli.containers.keys import DetachKeys, parse_keys
 from orch_cli.dispatch import parse
-from orch_cli.errors import CliError, UsageError
+from orch_cli.errors import CliError
 from orch_proto.node_pb2 import TaskStats
 from orch_proto.objects_pb2 import Node, Task
+from orch_support.detach_keys import DetachKeys, parse_keys
 
 # ---- keys ------------------------------------------------------------------------------------------------------------
 
@@ -26,7 +26,7 @@ def test_detach_key_notation() -> None:
     assert parse_keys("ctrl-p,ctrl-q") == b"\x10\x11"
     assert parse_keys("a,ctrl-@,ctrl-]") == b"a\x00\x1d"
     assert parse_keys("") == b""
-    with pytest.raises(UsageError, match="detach keys"):
+    with pytest.raises(ValueError, match="ctrl-a to ctrl-z"):
         parse_keys("ctrl-P1")
 
 

@@ -7,7 +7,7 @@ from contextlib import nullcontext
 from typing import Final
 
 from orch_cli.connection import connect
-from orch_cli.containers.keys import DetachKeys, add_detach_keys, parse_keys
+from orch_cli.containers.keys import add_detach_keys, detach_keys_of
 from orch_cli.containers.session import forward_streams
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
@@ -28,7 +28,7 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-    keys = DetachKeys(parse_keys(arguments.detach_keys))
+    keys = detach_keys_of(arguments)
     async with (
         connect(arguments) as cluster,
         cluster.tasks.attach(arguments.target, stdin=not arguments.no_stdin, size=terminal_size()) as process,

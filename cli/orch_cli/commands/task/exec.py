@@ -11,7 +11,7 @@ from typing import Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.containers.keys import DetachKeys, add_detach_keys, parse_keys
+from orch_cli.containers.keys import add_detach_keys, detach_keys_of
 from orch_cli.containers.session import forward_streams
 from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
@@ -55,7 +55,7 @@ async def _run_exec(arguments: argparse.Namespace) -> int:
             "start it with /",
         )
 
-    keys = DetachKeys(parse_keys(arguments.detach_keys))
+    keys = detach_keys_of(arguments)
     env = dict(map(_variable, arguments.env))
     if arguments.tty and os.environ.get("TERM"):
         env.setdefault("TERM", os.environ["TERM"])

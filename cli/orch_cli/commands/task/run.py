@@ -10,7 +10,7 @@ from typing import Final
 
 import orch
 from orch_cli.connection import apply_to_references, connect
-from orch_cli.containers.keys import DetachKeys, add_detach_keys, parse_keys
+from orch_cli.containers.keys import add_detach_keys, detach_keys_of
 from orch_cli.containers.run_options import add_run_options, add_secrets, create_request
 from orch_cli.containers.session import forward_streams
 from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
@@ -18,6 +18,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.terminal import forwarding_signals, terminal_size
 from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.standalone import random_name, read_standalone_spec
+from orch_support.detach_keys import DetachKeys
 
 _EXIT_NOT_RUN: Final = orch.ContainerNotStartedError.exit_code
 #: The client gives up on a container that has ignored this many signals.
@@ -45,7 +46,7 @@ async def _run(arguments: argparse.Namespace) -> int:
 async def _create_and_start(arguments: argparse.Namespace) -> int:
     if arguments.tty and arguments.interactive and not arguments.detach and not os.isatty(0):
         raise UsageError("-t needs a terminal", "standard input is not a terminal", "omit -t")
-    keys, body = DetachKeys(parse_keys(arguments.detach_keys)), Document(create_request(arguments))
+    keys, body = detach_keys_of(arguments), Document(create_request(arguments))
     async with connect(arguments) as cluster:
         node_id = (await cluster.nodes.get(arguments.node)).id if arguments.node else ""
         spec, warnings = read_standalone_spec(body, arguments.name or random_name(), node_id)

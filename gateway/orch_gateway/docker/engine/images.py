@@ -133,7 +133,19 @@ def _removals(result: calls.ImageRemoveResult | calls.ImagePruneResult) -> list[
 
 async def prune_build_cache(request: ApiRequest) -> web.Response:
     """Clears the build cache. It cannot be pruned in part, so a request for that removes nothing."""
-    keys = ("label", "label!", "until", "unused-for")
+    keys = (
+        "label",
+        "label!",
+        "until",
+        "unused-for",
+        "id",
+        "parent",
+        "type",
+        "description",
+        "inuse",
+        "shared",
+        "private",
+    )
     freed_bytes = 0
     # An error would fail `docker system prune --filter`, after it has removed everything else.
     if not any(map(request.filters(*keys).values, keys)) and not request.integer("keep-storage", 0):

@@ -168,7 +168,7 @@ async def prune_networks(request: ApiRequest) -> web.Response:
     conditions = request.filters("label", "label!", "until").prune_filter()
     request.backend.require_leader()
     removed = await request.backend.client.networks.prune(only=conditions) if request.backend.is_manager else []
-    return web.json_response({"NetworksDeleted": removed})
+    return web.json_response({"NetworksDeleted": removed or None})
 
 
 ROUTES: Final = (

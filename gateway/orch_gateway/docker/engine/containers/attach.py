@@ -11,7 +11,7 @@ from orch import UserRole
 from orch_docker.container_state import has_ended
 from orch_gateway.docker.engine.containers import standalone
 from orch_gateway.docker.engine.containers.lookup import find_container, running_container
-from orch_gateway.docker.engine.containers.processes import forward_streams, requested_size
+from orch_gateway.docker.engine.containers.processes import forward_streams, requested_keys, requested_size
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import FrameKind, HijackedConnection, hijack
 from orch_model.services.modes import is_standalone
@@ -20,6 +20,7 @@ from orch_proto.objects_pb2 import Task
 
 async def attach_container(request: ApiRequest) -> web.StreamResponse:
     """Sends earlier output (``logs``), and connects the client to the process until it exits (``stream``)."""
+    keys = requested_keys(request.text("detachKeys"))
     task = await find_container(request.backend, request.reference)
     if is_standalone(task) and has_ended(task) and request.flag("stream") and not request.flag("logs"):
         task = await standalone.next_run(request.backend, task)  # docker start --attach
@@ -36,7 +37,7 @@ async def attach_container(request: ApiRequest) -> web.StreamResponse:
             if request.flag("logs"):
                 await _send_log(request, task, connection)
             if process is not None:
-                await forward_streams(process, connection, **streams)
+                await forward_streams(process, connection, keys, **streams)
 
         return await hijack(request, serve, tty=task.spec.container.tty)
 

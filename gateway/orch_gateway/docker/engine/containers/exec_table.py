@@ -21,6 +21,7 @@ class ExecInstance:
     command: ExecCall
     stdout: bool = True
     stderr: bool = True
+    detach_keys: bytes = b""
     is_started: bool = False
     #: The connection to the command while it runs.
     process: Process | None = None

@@ -14,7 +14,12 @@ from orch_docker.documents import Document
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.exec_table import ExecInstance, ExecTable
 from orch_gateway.docker.engine.containers.lookup import running_container
-from orch_gateway.docker.engine.containers.processes import MAX_TERMINAL_SIZE, forward_streams, requested_size
+from orch_gateway.docker.engine.containers.processes import (
+    MAX_TERMINAL_SIZE,
+    forward_streams,
+    requested_keys,
+    requested_size,
+)
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import HijackedConnection, hijack
@@ -46,7 +51,12 @@ async def create_exec(request: ApiRequest) -> web.Response:
     )
     _read_console_size(body, command)
     instance = ExecInstance(
-        request.backend.principal, container_id(task), command, body.flag("AttachStdout"), body.flag("AttachStderr")
+        request.backend.principal,
+        container_id(task),
+        command,
+        body.flag("AttachStdout"),
+        body.flag("AttachStderr"),
+        requested_keys(body.text("DetachKeys")),
     )
     return web.json_response({"Id": _table.add(instance)}, status=201)
 
@@ -77,7 +87,12 @@ async def start_exec(request: ApiRequest) -> web.StreamResponse:
     async def serve(connection: HijackedConnection) -> None:
         async with _running(request.backend, instance) as process:
             await forward_streams(
-                process, connection, stdin=process.has_stdin, stdout=instance.stdout, stderr=instance.stderr
+                process,
+                connection,
+                instance.detach_keys,
+                stdin=process.has_stdin,
+                stdout=instance.stdout,
+                stderr=instance.stderr,
             )
             instance.exit_code = process.exit_code
 

@@ -8,16 +8,17 @@ from typing import Final
 from orch import InvalidArgument, Process
 from orch_gateway.docker.routing import ApiRequest
 from orch_gateway.docker.streams import FrameKind, HijackedConnection
+from orch_support.detach_keys import DEFAULT_KEYS, DetachKeys, parse_keys
 
 MAX_TERMINAL_SIZE: Final = 65535
 
 
 async def forward_streams(
-    process: Process, connection: HijackedConnection, *, stdin: bool, stdout: bool, stderr: bool
+    process: Process, connection: HijackedConnection, keys: bytes, *, stdin: bool, stdout: bool, stderr: bool
 ) -> None:
-    """Connects the selected streams of a process to a client until the process exits."""
+    """Connects the selected streams of a process to a client until the process exits or the client types `keys`."""
     if stdin:
-        process.feed(_forward_input(process, connection))
+        process.feed(_forward_input(process, connection, DetachKeys(keys if process.has_terminal else b"")))
     async for chunk in process.output():
         if stdout and chunk.stdout:
             await connection.write(FrameKind.STDOUT, chunk.stdout)
@@ -25,11 +26,23 @@ async def forward_streams(
             await connection.write(FrameKind.STDERR, chunk.stderr)
 
 
-async def _forward_input(process: Process, connection: HijackedConnection) -> None:
+async def _forward_input(process: Process, connection: HijackedConnection, keys: DetachKeys) -> None:
     with suppress(OSError):  # `hijack` notices the broken connection
-        while data := await connection.read():
+        while typed := await connection.read():
+            data, is_detached = keys.feed(typed)
             await process.write(data)
+            if is_detached:
+                process.detach()
+                return
         await process.close_input()
+
+
+def requested_keys(text: str) -> bytes:
+    """Returns the detach keys of a request, or the default ones. Raises `InvalidArgument` if one is unknown."""
+    try:
+        return parse_keys(text or DEFAULT_KEYS)
+    except ValueError as error:
+        raise InvalidArgument("invalid detach keys", str(error)) from error
 
 
 def requested_size(request: ApiRequest) -> tuple[int, int]:

@@ -1,0 +1,55 @@
+"""Parses and detects detach keys, which end a session but leave its process running."""
+
+from __future__ import annotations
+
+from typing import Final
+
+DEFAULT_KEYS: Final = "ctrl-p,ctrl-q"
+_MOST_KEYS: Final = 16
+
+
+def parse_keys(text: str) -> bytes:
+    """Converts Docker's key notation, such as ``ctrl-p,ctrl-q``, to the bytes that a terminal sends.
+
+    Raises:
+        ValueError: a key is unknown.
+    """
+    keys = bytearray()
+    if text.count(",") >= _MOST_KEYS:
+        raise ValueError(f"there are more than {_MOST_KEYS} keys")
+    for word in text.split(",") if text else []:
+        name = word.strip()
+        letter = name.removeprefix("ctrl-").upper()
+        if len(name) == 1 and name.isascii():
+            keys += name.encode()
+        elif name.startswith("ctrl-") and len(letter) == 1 and "@" <= letter <= "_":
+            keys.append(ord(letter) - 64)
+        else:
+            advice = "use a comma-separated list of letters, ctrl-a to ctrl-z, ctrl-@, ctrl-[, ctrl-], ctrl-^ or ctrl-_"
+            raise ValueError(f"{name!r} is not a valid key; {advice}")
+    return bytes(keys)
+
+
+class DetachKeys:
+    """A detector for a key sequence that may span several reads.
+
+    Args:
+        keys: the sequence; empty to disable detaching.
+    """
+
+    def __init__(self, keys: bytes) -> None:
+        self._keys = keys
+        self._held = b""
+
+    def feed(self, typed: bytes) -> tuple[bytes, bool]:
+        """Returns the bytes to forward and whether the sequence occurred. A partial match is held back."""
+        if not self._keys:
+            return typed, False
+        data = self._held + typed
+        place = data.find(self._keys)
+        if place >= 0:
+            self._held = b""
+            return data[:place], True
+        held = next((length for length in range(len(self._keys) - 1, 0, -1) if data.endswith(self._keys[:length])), 0)
+        self._held = data[len(data) - held :]
+        return data[: len(data) - held], False
