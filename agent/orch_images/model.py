@@ -102,6 +102,8 @@ class ConfigDocument:
     diff_ids: tuple[str, ...]
     history: tuple[HistoryEntry, ...]
     created: str
+    #: The ID of the image whose container was committed.
+    parent: str = ""
 
 
 def timestamp() -> str:
@@ -148,7 +150,8 @@ def read_config(raw: bytes) -> ConfigDocument:
     )
     history = tuple(_read_history(reader, entry) for entry in reader.sequence(top.get("history"), "history"))
     diff_ids = tuple(reader.strings(rootfs.get("diff_ids"), "rootfs.diff_ids") or ())
-    return ConfigDocument(config, diff_ids, history, reader.string(top.get("created"), "created"))
+    created, parent = (reader.string(top.get(name), name) for name in ("created", "parent"))
+    return ConfigDocument(config, diff_ids, history, created, parent)
 
 
 def write_config(document: ConfigDocument) -> bytes:
@@ -170,6 +173,7 @@ def write_config(document: ConfigDocument) -> bytes:
     }
     top: dict[str, Any] = {
         "created": document.created,
+        "parent": document.parent,
         "author": config.author,
         "architecture": config.architecture,
         "variant": config.variant,

@@ -44,7 +44,7 @@ def image_document(found: ImageInspectResult, version: tuple[int, int]) -> Json:
     image, config = found.image, json.loads(found.config_json)
     return {
         **_common_fields(image, version),
-        "Parent": "",
+        "Parent": config.get("parent", ""),
         "Comment": (config.get("history") or [{}])[-1].get("comment", ""),
         "Created": timestamp_ms(image.created_at_unix_ms),
         "DockerVersion": "",

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.access.task_access import PREFIX_LABEL, socket_access
-from orch_model.nodes import READ_ONLY_CALLS
+from orch_model.nodes import FILE_CALLS, READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_rpc.actions import kind_name, transfer_name
@@ -126,7 +126,7 @@ _NODE_CALLS: Final = {
 _INPUT: Final = "input"
 #: Calls about a task go through Exec only, where the manager resolves the task and fills in its ID.
 _TASK_RELAYS: Final = dict.fromkeys(
-    ("exec", "attach", "copy_in", "copy_out", "path_stat", "changes", "kill", "pause", "processes", _INPUT),
+    ("exec", "attach", *sorted(FILE_CALLS), "kill", "pause", "processes", _INPUT),
     Callers.DEPLOYERS,
 )
 _NODE_RELAYS: Final = {

@@ -59,6 +59,7 @@ _TASK_CALLS: Final = {
     "attach": "attach to",
     "copy_in": "copy files to",
     "copy_out": "copy files from",
+    "export": "export the files of",
     "path_stat": "examine a path in",
     "changes": "list the changed files of",
     "processes": "list the processes of",
@@ -125,6 +126,8 @@ def task_action(start: control.ExecStart, task: Task | None = None, hostname: st
         verb = "unpause"
     elif kind == "kill" and call.kill.stop:
         verb = "stop"
+    elif kind == "image_commit":
+        verb = f"commit {call.image_commit.reference or 'an image'} from"
     if task is None:
         return AuditAction(f"{verb} {start.target}", f"task {start.target}")
     return AuditAction(f"{verb} {slot_name(task)} on {hostname}", f"task {slot_name(task)}", task.id)

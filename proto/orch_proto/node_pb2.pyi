@@ -2636,6 +2636,72 @@ class ChangesCall(_message.Message):
 Global___ChangesCall: _TypeAlias = ChangesCall  # noqa: Y015
 
 @_typing.final
+class ExportCall(_message.Message):
+    """Returns the root file system as a tar archive in data frames, without mounts and the files that the node added."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExportCall: _TypeAlias = ExportCall  # noqa: Y015
+
+@_typing.final
+class ImageCommitCall(_message.Message):
+    """Creates an image on the container's node from its image, its writable layer and its settings."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    AUTHOR_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    PAUSE_FIELD_NUMBER: _builtins.int
+    CONFIG_JSON_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    reference: _builtins.str
+    """The image's name. It may be empty."""
+    author: _builtins.str
+    message: _builtins.str
+    pause: _builtins.bool
+    """Pause a running container while its changes are read."""
+    config_json: _builtins.str
+    """Settings that override the container's: the object `config` of an OCI image configuration, or empty."""
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in ImageImportCall. They are applied last."""
+
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        reference: _builtins.str = ...,
+        changes: _abc.Iterable[_builtins.str] | None = ...,
+        author: _builtins.str = ...,
+        message: _builtins.str = ...,
+        pause: _builtins.bool = ...,
+        config_json: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "changes", b"changes", "config_json", b"config_json", "message", b"message", "pause", b"pause", "reference", b"reference", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageCommitCall: _TypeAlias = ImageCommitCall  # noqa: Y015
+
+@_typing.final
 class FileChange(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2768,6 +2834,8 @@ class RelayCall(_message.Message):
     KILL_FIELD_NUMBER: _builtins.int
     PATH_STAT_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
+    EXPORT_FIELD_NUMBER: _builtins.int
+    IMAGE_COMMIT_FIELD_NUMBER: _builtins.int
     LOGS_FIELD_NUMBER: _builtins.int
     EXEC_FIELD_NUMBER: _builtins.int
     IMAGE_LOAD_FIELD_NUMBER: _builtins.int
@@ -2803,6 +2871,10 @@ class RelayCall(_message.Message):
     def path_stat(self) -> Global___PathStatCall: ...
     @_builtins.property
     def changes(self) -> Global___ChangesCall: ...
+    @_builtins.property
+    def export(self) -> Global___ExportCall: ...
+    @_builtins.property
+    def image_commit(self) -> Global___ImageCommitCall: ...
     @_builtins.property
     def logs(self) -> Global___LogsCall: ...
     @_builtins.property
@@ -2843,6 +2915,8 @@ class RelayCall(_message.Message):
         kill: Global___KillCall | None = ...,
         path_stat: Global___PathStatCall | None = ...,
         changes: Global___ChangesCall | None = ...,
+        export: Global___ExportCall | None = ...,
+        image_commit: Global___ImageCommitCall | None = ...,
         logs: Global___LogsCall | None = ...,
         exec: Global___ExecCall | None = ...,
         image_load: Global___ImageLoadCall | None = ...,
@@ -2857,11 +2931,11 @@ class RelayCall(_message.Message):
         volume_read: Global___VolumeReadCall | None = ...,
         volume_write: Global___VolumeWriteCall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "client", b"client", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "stack_prefix", b"stack_prefix", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "client", b"client", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "stack_prefix", b"stack_prefix", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["copy_out", "copy_in", "processes", "pause", "attach", "kill", "path_stat", "changes", "logs", "exec", "image_load", "image_import", "image_build", "image_pull", "image_push", "image_save", "image_fetch", "registry_check", "image_prune", "volume_read", "volume_write"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["copy_out", "copy_in", "processes", "pause", "attach", "kill", "path_stat", "changes", "export", "image_commit", "logs", "exec", "image_load", "image_import", "image_build", "image_pull", "image_push", "image_save", "image_fetch", "registry_check", "image_prune", "volume_read", "volume_write"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 

@@ -17,6 +17,7 @@ import pytest
 from cluster import ordinary_user
 from cluster.ordinary_user import SUBORDINATE_FIRST, UID
 from cluster.playground_driver import Result, wait_for
+from gateway.clients import ApiClient
 
 TOOLS = ("newuidmap", "slirp4netns")
 MISSING = [tool for tool in TOOLS if shutil.which(tool) is None]
@@ -198,3 +199,16 @@ def test_unsupported_operations_are_refused(user: User) -> None:
     second = user.run("orchd")
     assert second.status == 1
     assert "another orchd uses" in second.stderr
+
+
+@pytest.mark.long
+def test_files_of_a_stopped_container(user: User) -> None:
+    """A user can copy from a container after its exit, export it and commit it."""
+    script = "rm -r /www; mkdir /www; echo new >/www/new"
+    user.orch("run", "--name=ended", "test:1", "sh", "-c", script)
+    assert "new\n" in user.orch("cp", "ended:/www/new", "-")
+    api = ApiClient(user.directory / "run" / "orch" / "docker.sock")
+    assert b"www/new" in api.request("GET", "/containers/ended/export").body
+    assert api.request("POST", "/commit", container="ended", repo="made").status == 201
+    assert user.orch("run", "--rm", "made", "ls", "/www") == "new\n"
+    user.orch("rm", "ended")

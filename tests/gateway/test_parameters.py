@@ -37,7 +37,6 @@ def test_time_beyond_64_bits(api: ApiClient) -> None:
             client.recv(1)
 
 
-@pytest.mark.parametrize(("method", "verb"), [("GET", "export"), ("GET", "attach/ws")])
-def test_unsupported_container_command(api: ApiClient, method: str, verb: str) -> None:
+def test_unsupported_container_command(api: ApiClient) -> None:
     """The status is not 404, which clients would take for a missing container."""
-    assert api.request(method, f"/containers/any/{verb}").status == 501
+    assert api.request("GET", "/containers/any/attach/ws").status == 501

@@ -1,9 +1,9 @@
 """A helper process that creates or extracts a tar archive inside a container's root.
 
 It takes one JSON argument. ``{"root": fd, "work": "out", "path", "follow_link"}`` writes an archive to standard output.
-``{"root": fd, "work": "in", "path", "source_name", "contents_only", "source_is_directory", "keep_owners", "cgroups"}``
-joins the cgroups and reads one from standard input. On failure it prints ``{"error": …, "code": …}`` to standard error
-and exits with status 1.
+``{"root": fd, "work": "in", "path", "source_name", "contents_only", "source_is_directory", "keep_owners", "cgroups",
+"quota_cgroups"}`` joins the container's cgroups, or else its quota's, and reads one from standard input. On failure it
+prints ``{"error": …, "code": …}`` to standard error and exits with status 1.
 
 The container keeps running and may change its files at any time. The kernel therefore resolves every path inside the
 root (openat2, RESOLVE_IN_ROOT, no magic links), and each file is checked and accessed through the same descriptor.
@@ -18,11 +18,13 @@ import stat
 import sys
 import tarfile
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, BinaryIO
 
-from orch_agent.charging import charge_to
+from orch_agent.charging import charge_to, limit_memory
 from orch_agent.containers import attributes
 from orch_agent.id_ranges import IdShift
 from orch_kernel import KernelError
@@ -53,7 +55,7 @@ def _resolve(root: int, path: str, flags: int) -> int:
         raise CopyFailedError("FAILED_PRECONDITION", f"{path}: {os.strerror(error.number)}") from error
 
 
-def _id_shift(root: int) -> IdShift:
+def id_shift(root: int) -> IdShift:
     """Returns the container's ID range, which always includes the owner of its root directory."""
     return IdShift.containing(os.fstat(root).st_uid)
 
@@ -101,7 +103,7 @@ class Packer:
                 info.type = tarfile.DIRTYPE
                 self._tar.addfile(info)
                 if depth < MAX_DEPTH and not (depth and _is_kernel_filesystem(descriptor)):
-                    self._add_entries(descriptor, name, depth)
+                    self.add_entries(descriptor, name, depth)
             elif stat.S_ISLNK(status.st_mode):
                 info.type, info.linkname = tarfile.SYMTYPE, os.readlink("", dir_fd=descriptor)
                 self._tar.addfile(info)
@@ -125,7 +127,8 @@ class Packer:
         with Path(f"/proc/self/fd/{descriptor}").open("rb", buffering=0) as file:
             self._tar.addfile(info, _FixedSizeReader(file, status.st_size))  # type: ignore[arg-type]  # it is only read
 
-    def _add_entries(self, descriptor: int, name: str, depth: int) -> None:
+    def add_entries(self, descriptor: int, name: str, depth: int) -> None:
+        """Adds the content of a directory whose own name in the archive may be empty."""
         directory = os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             for entry in sorted(os.listdir(directory)):  # noqa: PTH208 -- a descriptor has no path
@@ -133,9 +136,14 @@ class Packer:
                     child = os.open(entry, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
                 except FileNotFoundError:
                     continue  # Removed since the listing.
-                self.add(child, f"{name}/{entry}", depth + 1)
+                self.add(child, f"{name}/{entry}" if name else entry, depth + 1)
         finally:
             os.close(directory)
+
+
+def open_archive(output: BinaryIO) -> tarfile.TarFile:
+    """Starts a tar archive in a stream."""
+    return tarfile.open(fileobj=output, mode="w|", format=tarfile.PAX_FORMAT, bufsize=COPY_BYTES, encoding="utf-8")
 
 
 def copy_out(root: int, request: dict[str, Any], output: BinaryIO) -> None:
@@ -147,10 +155,8 @@ def copy_out(root: int, request: dict[str, Any], output: BinaryIO) -> None:
     path = str(request["path"])
     follow = request["follow_link"] or path.endswith(("/", "/."))
     descriptor = _resolve(root, path, os.O_PATH | (0 if follow else os.O_NOFOLLOW))
-    with tarfile.open(
-        fileobj=output, mode="w|", format=tarfile.PAX_FORMAT, bufsize=COPY_BYTES, encoding="utf-8"
-    ) as tar:
-        Packer(tar, _id_shift(root)).add(descriptor, "." if request.get("contents_only") else base_name(path))
+    with open_archive(output) as tar:
+        Packer(tar, id_shift(root)).add(descriptor, "." if request.get("contents_only") else base_name(path))
 
 
 # ---- in --------------------------------------------------------------------------------------------------------------
@@ -222,7 +228,7 @@ class ContainerUnpacker:
     def __init__(self, root: int, target: Destination, *, keep_owners: bool) -> None:
         self._root = root
         self._destination = target
-        self._shift = _id_shift(root)
+        self._shift = id_shift(root)
         self._keep_owners = keep_owners
         self._directories: list[tuple[str, tarfile.TarInfo]] = []
         self._skipped_devices: set[str] = set()
@@ -399,15 +405,21 @@ def copy_in(root: int, request: dict[str, Any], source: BinaryIO) -> None:
         raise CopyFailedError("INVALID_ARGUMENT", f"not a valid tar archive: {error}") from error
 
 
-def main() -> None:
-    """Performs the copy described by the command-line argument."""
-    request = json.loads(sys.argv[1])
-    try:
-        if request["work"] == "out":
-            copy_out(request["root"], request, sys.stdout.buffer)
-        else:
+def _copy(request: dict[str, Any]) -> None:
+    if request["work"] == "out":
+        copy_out(request["root"], request, sys.stdout.buffer)
+    else:
+        limit_memory()
+        charge_to(request["quota_cgroups"])
+        with suppress(FileNotFoundError):  # The container may have exited meanwhile.
             charge_to(request["cgroups"])
-            copy_in(request["root"], request, sys.stdin.buffer)
+        copy_in(request["root"], request, sys.stdin.buffer)
+
+
+def serve(work: Callable[[dict[str, Any]], None]) -> None:
+    """Passes the request in the command-line argument to `work`, and reports a failure."""
+    try:
+        work(json.loads(sys.argv[1]))
         sys.stdout.flush()
     except (CopyFailedError, KernelError, OSError) as error:
         code = error.code if isinstance(error, CopyFailedError) else "FAILED_PRECONDITION"
@@ -416,4 +428,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    serve(_copy)

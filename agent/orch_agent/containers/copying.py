@@ -1,84 +1,45 @@
-"""Copies files into and out of a running container (`orch cp`) with a helper process."""
+"""Copies files into and out of a container (`orch cp`) with a helper process."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import os
 import signal
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Self
+from typing import Any, Self
 
 from orch_agent.client_stream import ClientStream
-from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import RelayFailed
 from orch_kernel.interpreter import python_module
-from orch_proto import node_pb2 as calls
-from orch_runtime import names
-from orch_runtime.protocol import STATUS_PAUSED, STATUS_RUNNING
 
 FRAME_BYTES = 128 * 1024
 EXIT_TIMEOUT_S = 5.0
 MAX_STDERR_BYTES = 65536
 
 
-async def open_root(container_id: str, supervisor: SupervisorConnection) -> int:
-    """Opens the container's root directory, as seen from its mount namespace, and returns the descriptor.
-
-    Raises:
-        RelayFailed: the container is not running.
-    """
-    pid = await _container_pid(container_id, supervisor)
-    try:
-        root = os.open(f"/proc/{pid}/root", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    except OSError as error:
-        raise RelayFailed("FAILED_PRECONDITION", "the container has just exited; check it with orch ps -a") from error
-    same = False
-    try:
-        # Check again: the PID may have been reused before it was opened.
-        same = await _container_pid(container_id, supervisor) == pid
-    finally:
-        if not same:
-            os.close(root)
-    if not same:
-        raise RelayFailed("FAILED_PRECONDITION", "the container has just exited; check it with orch ps -a")
-    return root
-
-
-async def _container_pid(container_id: str, supervisor: SupervisorConnection) -> int:
-    state = await supervisor.call(names.OP_STATE, {"id": container_id})
-    if state["status"] not in (STATUS_RUNNING, STATUS_PAUSED):
-        raise RelayFailed(
-            "FAILED_PRECONDITION", f"the container is {state['status']}; files can only be copied while it is running"
-        )
-    return int(state["pid"])
-
-
 class Copy:
     """A copy in progress. Leaving the context kills its helper process.
 
     Args:
-        root: a descriptor for the container's root directory. This object closes it.
-        request: the request for `orch_agent.containers.copy_worker`.
+        request: the request for the helper, with the descriptor ``root`` or ``namespace``.
+        helper: the helper's module in this package.
     """
 
-    def __init__(self, root: int, request: dict[str, object]) -> None:
-        self._root = root
+    def __init__(self, request: dict[str, Any], helper: str = "copy_worker") -> None:
         self._request = request
+        self._helper = helper
         self._process: asyncio.subprocess.Process | None = None
 
     async def __aenter__(self) -> Self:
-        try:
-            self._process = await asyncio.create_subprocess_exec(
-                *python_module("orch_agent.containers.copy_worker", json.dumps({**self._request, "root": self._root})),
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.PIPE,
-                pass_fds=(self._root,),
-                start_new_session=True,
-            )
-        finally:
-            os.close(self._root)
+        self._process = await asyncio.create_subprocess_exec(
+            *python_module(f"orch_agent.containers.{self._helper}", json.dumps(self._request)),
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE,
+            pass_fds=[self._request[name] for name in ("root", "namespace") if name in self._request],
+            start_new_session=True,
+        )
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -89,8 +50,8 @@ class Copy:
             async with asyncio.timeout(EXIT_TIMEOUT_S):
                 await process.communicate()  # unread output would keep its pipes open, and `wait` from returning
 
-    async def send_archive(self, client: ClientStream) -> None:
-        """Streams the archive to the client.
+    async def send_archive(self, send: Callable[[bytes], Awaitable[object]]) -> None:
+        """Passes the archive to `send` in chunks.
 
         Raises:
             RelayFailed: the helper could not create it.
@@ -98,7 +59,7 @@ class Copy:
         assert self._process is not None
         assert self._process.stdout is not None
         while data := await self._process.stdout.read(FRAME_BYTES):
-            await client.send(calls.RelayOutput(data=data))
+            await send(data)
         await self._check()
 
     async def receive_archive(self, client: ClientStream) -> None:

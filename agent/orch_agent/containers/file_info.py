@@ -1,4 +1,4 @@
-"""Inspects the files of a running container. The container may modify them at any time."""
+"""Inspects the files of a container, which may modify them at any time."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from orch_proto.node_pb2 import FileChange, PathStat
 _MAX_DEPTH: Final = 200
 #: Keeps the list small enough to fit in one message.
 _MAX_CHANGES_BYTES: Final = 3 << 20
-_INIT_FILES: Final = ("/.dockerenv", "/etc/mtab")
+INIT_FILES: Final = ("/.dockerenv", "/etc/mtab")
 _DIRECTORY_FLAGS: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def stat_path(root: int, path: str) -> PathStat:
-    """Describes a path inside the directory `root`, and closes that descriptor.
+    """Describes a path inside the directory with the descriptor `root`.
 
     Raises:
         RelayFailed: the path cannot be resolved.
@@ -40,8 +40,6 @@ def stat_path(root: int, path: str) -> PathStat:
     except KernelError as error:
         code = "NOT_FOUND" if error.number == errno.ENOENT else "FAILED_PRECONDITION"
         raise RelayFailed(code, f"{path} in the container: {os.strerror(error.number)}") from error
-    finally:
-        os.close(root)
     modified_ms = status.st_mtime_ns // 10**6
     return PathStat(
         mode=status.st_mode, size_bytes=status.st_size, modified_at_unix_ms=modified_ms, link_target=_printable(target)
@@ -73,7 +71,7 @@ def list_changes(upper: Path, lower: Sequence[str], mounted: Collection[str]) ->
     """
     changes, size_bytes = [], 0
     original = MergedTree(lower).root() if lower else None
-    for change in _compare(str(upper), "", original, {*mounted, *_INIT_FILES}, is_replaced=False):
+    for change in _compare(str(upper), "", original, {*mounted, *INIT_FILES}, is_replaced=False):
         size_bytes += change.ByteSize() + 5
         if size_bytes > _MAX_CHANGES_BYTES:
             raise RelayFailed("RESOURCE_EXHAUSTED", "too many files have changed; run find in the container instead")

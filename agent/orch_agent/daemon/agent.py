@@ -16,6 +16,7 @@ from typing import Protocol
 import grpc
 
 from orch_agent.assignments import AssignedObjects
+from orch_agent.containers.file_calls import FileCalls
 from orch_agent.daemon.shutdown import NodeShutdown
 from orch_agent.doctor.network_check import NetworkDoctor
 from orch_agent.errors import LinkLost, LinkRefused
@@ -164,8 +165,7 @@ class Agent:
         self._node = NodeFacts(membership.node_id, hostname, "linux", description.platform.architecture)
         # `ImageGarbageCollector` cleans up the store later.
         self._images = ImageStore(paths.state_dir / "images", sweep=False)
-        uploads = paths.state_dir / "uploads"
-        files.remove_tree(uploads)  # Left over from interrupted uploads.
+        files.remove_tree(uploads := paths.state_dir / "uploads")  # Left over from interrupted uploads.
         self._snapshots = Snapshots(paths.state_dir / "snapshots")
         self._volumes = VolumeStore(paths.state_dir / "volumes")
         self._containers = KeptContainers(paths.state_dir / "containers")
@@ -237,15 +237,17 @@ class Agent:
             daemon_dirs=(str(paths.state_dir), str(paths.run_dir)),
         )
         self._group = asyncio.TaskGroup()
+        context = TaskContext(
+            node_id=membership.node_id,
+            runtime=self._runtime,
+            preparer=self._preparer,
+            records=self._records,
+            finished_jobs=FinishedJobs(paths.state_dir / "finished-jobs"),
+            report=self._report,
+            open_layers=self._containers.open_layers,
+        )
         self._worker: Worker = Worker(
-            context=TaskContext(
-                node_id=membership.node_id,
-                runtime=self._runtime,
-                preparer=self._preparer,
-                records=self._records,
-                finished_jobs=FinishedJobs(paths.state_dir / "finished-jobs"),
-                report=self._report,
-            ),
+            context=context,
             preparer=self._preparer,
             records=self._records,
             reporter=self._reporter,
@@ -289,6 +291,7 @@ class Agent:
             peers=peers,
             collection=self._collection,
             volumes=VolumeTransfers(self._volumes, self._mounting_tasks),
+            files=FileCalls(self._worker, context, self._node),
             record_event=self._record_event,
         )
         self._usage = UsageRecorder(self._runtime, self._worker.controllers, paths.state_dir / "usage")

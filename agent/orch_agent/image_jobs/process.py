@@ -1,4 +1,4 @@
-"""The fork server that runs image jobs outside the daemon: pull, push, load, save, import and build.
+"""The fork server that runs image jobs outside the daemon: pull, push, load, save, import, commit and build.
 
 The server is single-threaded, imports everything once and forks for each job. A fork takes a few milliseconds, whereas
 a new interpreter takes hundreds. Standard input is a socket over which `ImageWorkers` passes one connection per job:
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import io
 import json
 import os
 import signal
@@ -25,10 +26,10 @@ import threading
 import time
 from collections.abc import Callable, Collection
 from dataclasses import asdict
-from functools import partial
+from functools import partial, reduce
 from pathlib import Path
 from types import FrameType
-from typing import Any, BinaryIO, NoReturn
+from typing import Any, NoReturn
 
 from orch_agent.charging import MEMORY_BYTES_MAX, limit_memory
 from orch_agent.image_jobs import sandbox
@@ -38,10 +39,11 @@ from orch_builder.containers.network import RoutedBuildNetwork
 from orch_builder.dockerfile.changes import apply_changes
 from orch_builder.errors import BuildError
 from orch_builder.inputs.secret_files import private_directory
+from orch_images.commit import commit, overridden
 from orch_images.errors import ImageError, ImageNotFound, InvalidReference, NotPermitted
 from orch_images.export import ArchiveWriter
 from orch_images.manifests import Descriptor
-from orch_images.model import ImageInfo
+from orch_images.model import ImageInfo, read_config
 from orch_images.registry.credentials import decode_login
 from orch_images.registry.errors import NotInRegistry
 from orch_images.registry.meter import Transfer
@@ -148,7 +150,7 @@ def _execute(store: ImageStore, request: dict[str, Any], emit: Callable[..., Non
     def on_pushed(manifest: Descriptor) -> None:
         emit(pushed={"digest": manifest.digest, "size_bytes": manifest.size_bytes, "media_type": manifest.media_type})
 
-    def open_upload() -> BinaryIO:
+    def open_upload() -> io.BufferedReader:
         return outside(lambda: Path(request["upload"]).open("rb"))
 
     match request["work"]:
@@ -186,18 +188,21 @@ def _execute(store: ImageStore, request: dict[str, Any], emit: Callable[..., Non
         case "load":
             with open_upload() as upload:
                 return list(store.load(upload))
-        case "import":
+        case "import" | "commit":
             with open_upload() as upload:
-                return [
-                    store.import_rootfs(
-                        upload,
-                        request["reference"],
-                        configure=lambda config: apply_changes(config, request["changes"]),
-                        platform=request.get("platform", ""),
-                    )
-                ]
+                return [_create(store, upload, request)]
         case other:
             raise ImageError(f"this node does not support the image job {other!r}; upgrade it")
+
+
+def _create(store: ImageStore, tar: io.BufferedReader, request: dict[str, Any]) -> ImageInfo:
+    name, configure = request["reference"], partial(apply_changes, lines=request["changes"])
+    if request["work"] == "import":
+        return store.import_rootfs(tar, name, configure=configure, platform=request.get("platform", ""))
+    parent = store.resolve(request["parent"])
+    configs = (read_config(json.dumps(document).encode()).config for document in request["configs"])
+    config = configure(reduce(overridden, configs, parent.config))
+    return commit(store, parent, tar, name, config=config, message=request["message"])
 
 
 # ---- builds ----------------------------------------------------------------------------------------

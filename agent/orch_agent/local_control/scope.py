@@ -39,7 +39,7 @@ _SCOPED_METHODS: Final = frozenset(
     }
 )
 _NAME_CHANGES: Final = frozenset(
-    {"image_build", "image_import", "image_load", "image_remove", "image_tag", "volume_remove"}
+    {"image_build", "image_commit", "image_import", "image_load", "image_remove", "image_tag", "volume_remove"}
 )
 
 

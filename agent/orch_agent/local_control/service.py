@@ -140,6 +140,7 @@ class LocalControlService:
         call = start.task_call if start.task_call.WhichOneof("call") else RelayCall(exec=start.call)
         kind, task = call.WhichOneof("call") or "exec", controller.task
         current_call().action = task_action(start, task, view.node.description.hostname)
+        require_admin_for_names(kind)
         require_confined(controller)
         require_unprotected(task, (other.task for other in view.controllers.values()), view.policy())
         getattr(call, kind).task_id = task.id

@@ -1,6 +1,6 @@
 """Serves streaming calls such as logs, image transfers and builds. The agent opens a relay stream for each.
 
-Calls that target a running container are served by `orch_agent.containers`.
+Calls that target a container are served by `orch_agent.containers`.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import grpc
 
 from orch_agent.client_stream import FLUSH_TIMEOUT_S, ClientStream, Stream
 from orch_agent.client_threads import run_for_client
+from orch_agent.containers.file_calls import FileCalls
 from orch_agent.containers.service import KINDS, ContainerCalls
 from orch_agent.errors import RelayFailed
 from orch_agent.image_jobs.build_server import BuildServer
@@ -68,6 +69,7 @@ class RelayServer:
         peers: fetches images from other nodes.
         collection: removes unused images.
         volumes: reads and writes whole volumes.
+        files: serves the calls about a container's files.
     """
 
     def __init__(
@@ -84,6 +86,7 @@ class RelayServer:
         peers: ImagePeers,
         collection: ImageGarbageCollector,
         volumes: VolumeTransfers,
+        files: FileCalls,
         record_event: EventSink,
     ) -> None:
         self._volumes = volumes
@@ -96,7 +99,8 @@ class RelayServer:
         self._builds = builds
         self._peers = peers
         self._collection = collection
-        self._containers = ContainerCalls(runtime_socket, controllers, record_event)
+        self._containers = ContainerCalls(runtime_socket, controllers, files, record_event)
+        self._files = files
         self._image_slots = FairSlots(defaults.IMAGE_JOBS)
 
     async def serve(self, relay_id: str, channel: grpc.aio.Channel) -> None:
@@ -147,8 +151,8 @@ class RelayServer:
         match call.WhichOneof("call"):
             case "logs":
                 await self._serve_logs(call.logs, stream)
-            case "image_load":
-                await self._serve_image_job(stream, {"work": "load", **scope})
+            case "image_load" | "image_commit" as kind:
+                await self._serve_image_job(stream, {"work": kind.removeprefix("image_"), **scope}, call)
             case "image_pull" | "image_push" as kind:
                 job: dict[str, object] = {
                     "work": kind.removeprefix("image_"),
@@ -254,14 +258,19 @@ class RelayServer:
 
     # ---- images ------------------------------------------------------------------------------------
 
-    async def _serve_image_job(self, stream: Stream, job: dict[str, object]) -> None:
-        """Saves the upload to a file, runs the job in a worker process and streams its progress and result."""
+    async def _serve_image_job(
+        self, stream: Stream, job: dict[str, object], call: calls.RelayCall | None = None
+    ) -> None:
+        """Saves the upload or a container's changes to a file, runs the job in a worker and streams its events."""
         self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
         # The worker starts up while the upload is being received.
         async with self._workers.worker() as worker:
             with tempfile.NamedTemporaryFile(dir=self._scratch, prefix="upload-") as upload:
                 await _send(stream, calls.RelayOutput(ready=True))
-                await _receive_upload(stream, upload.fileno())
+                if call is not None and call.HasField("image_commit"):
+                    job |= await self._files.write_changes(call.image_commit, upload.fileno())
+                else:
+                    await _receive_upload(stream, upload.fileno())
                 job = {**job, "root": str(self._images.root), "upload": upload.name}
                 async for event in run_job(worker, job):
                     await self._forward_image_event(stream, event)

@@ -11,8 +11,7 @@ import asyncio
 import signal
 import time
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, replace
-from pathlib import Path
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
@@ -26,6 +25,7 @@ from orch_agent.task.health import HealthView, run_next_probe
 from orch_agent.task.hooks import run_hooks
 from orch_agent.task.limits import set_limits
 from orch_agent.task.log_reader import last_output
+from orch_agent.task.open_layers import OpenLayers
 from orch_agent.task.preparation import PreparedTask, TaskPreparer
 from orch_agent.task.record import TaskRecord, TaskRecords
 from orch_agent.task.start_gate import StartGate
@@ -56,6 +56,7 @@ class TaskContext:
     records: TaskRecords
     finished_jobs: FinishedJobs
     report: Callable[[str, types.TaskStatus], None]
+    open_layers: OpenLayers = field(default_factory=OpenLayers)
 
 
 class TaskController:
@@ -89,6 +90,7 @@ class TaskController:
         self.start_gate = StartGate()
         self._kill_reason: TaskFailure | None = None
         self._is_written = True
+        self._is_waiting = False
         self._prepared_version = task.limits_version
         #: What the container has been given. Only standalone containers keep it up to date.
         self._resources = task.spec.resources
@@ -128,9 +130,10 @@ class TaskController:
         """The ID of the task's image. Empty until the task is prepared."""
         return self.prepared.image_id if self.prepared is not None else ""
 
-    def layers(self) -> tuple[Path, tuple[str, ...]]:
-        """Returns the container's writable layer and its image's layers, topmost first. Reads from disk."""
-        return self._context.preparer.layers(self.task)
+    @property
+    def uses_layer(self) -> bool:
+        """Whether this run may write to the container's writable layer, or have it mounted."""
+        return not self.is_cleaned_up and not self._is_waiting
 
     def update(self, task: objects.Task) -> None:
         """Applies a new desired state or new limits."""
@@ -257,18 +260,23 @@ class TaskController:
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped while it was being prepared")
             return False
         self.tracker.advance(types.TASK_STATE_READY, "ready to start")
+        self._is_waiting = True
         while self.task.desired_state < types.TASK_STATE_RUNNING:
             self._desired_changed.clear()
             await self._desired_changed.wait()
+        while container_key(self.task) in self._context.open_layers and not self._should_stop():
+            await self._run_until_stopped(self._context.open_layers.wait(container_key(self.task)))
         if self._should_stop():
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
             return False
+        self._is_waiting = False
         return True
 
     async def _prepare(self) -> PreparedTask:
         # Use the recorded dependencies. A restarted agent has no assignments until the leader connects, and a repeated
         # preparation must produce the same result.
         assert self._dependencies is not None
+        await self._context.open_layers.wait(container_key(self.task))
         self._prepared_version, self._resources = self.task.limits_version, self.task.spec.resources
         return await self._context.preparer.prepare(self.task, self._dependencies)
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from orch_agent.faults import FaultBoundary
+from orch_agent.task.open_layers import OpenLayers
 from orch_support.loggers import report_damage
 from orch_support.state_files import write_file
 
@@ -46,6 +47,7 @@ class KeptContainers:
         self.records = {path.name: _read(path) for path in root.iterdir() if not path.name.startswith(".")}
         #: The ID of the task that has each container's files, and the event of their release.
         self._holders: dict[str, tuple[str, asyncio.Event]] = {}
+        self.open_layers = OpenLayers()
         self._removals: dict[str, asyncio.Task[None]] = {}
 
     def save(self, key: str, container: KeptContainer) -> None:
@@ -76,6 +78,7 @@ class KeptContainers:
 
     async def _remove(self, key: str, delete: _Delete) -> None:
         await self.acquire(key, "")
+        await self.open_layers.wait(key)
         with FaultBoundary(key):
             kept = self.records[key] = replace(self.records[key], volumes=[])
             await asyncio.to_thread(delete, key, kept)

@@ -161,16 +161,19 @@ class TaskPreparer:
         """Returns a task's dependencies from the current assignments."""
         return select_dependencies(task, self._assigned_objects())
 
-    async def prepare(self, task: objects.Task, dependencies: TaskDependencies) -> PreparedTask:
+    async def prepare(self, task: Task, dependencies: TaskDependencies, *, files_only: bool = False) -> PreparedTask:
         """Prepares a task. Idempotent for the same dependencies.
+
+        With `files_only`, it gets no network, and the caller must ensure that no run has the writable layer mounted.
 
         Raises:
             TaskFailure: something that the task needs is missing or not valid.
         """
         if problem := next(path_problems(task, self._node), ""):
             raise TaskFailure(problem, types.FAILURE_REASON_START)
-        await self._containers.acquire(container_key(task), task.id)
-        attaching = asyncio.get_running_loop().create_task(self._attach(task, dependencies))
+        if not files_only:
+            await self._containers.acquire(container_key(task), task.id)
+        attaching = asyncio.create_task(asyncio.sleep(0) if files_only else self._attach(task, dependencies))
         try:
             image = await self._ensure_image(task)
             if is_standalone(task):
@@ -337,12 +340,12 @@ class TaskPreparer:
 
     # ---- in a thread -------------------------------------------------------------------------------
 
-    def layers(self, task: objects.Task) -> tuple[Path, tuple[str, ...]]:
-        """Returns a running task's writable layer and its image's layers, topmost first."""
+    def layers(self, task: objects.Task) -> tuple[Path, tuple[str, ...], str]:
+        """Returns a prepared task's writable layer, its image's layers, topmost first, and its image's ID."""
         upper = self._snapshots.upper(container_key(task))
         if not upper.exists():
             upper = self._mount_points.layer_point(container_key(task)) / upper.name
-        return upper, self._images.lower_dirs(self._resolve(task))
+        return upper, self._images.lower_dirs(image := self._resolve(task)), image.id
 
     def policy(self) -> Policy:
         """Returns this node's current policy."""

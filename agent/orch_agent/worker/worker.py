@@ -14,6 +14,7 @@ from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import JsonObject
 from orch_agent.runtime import ContainerView, exit_from_event
 from orch_agent.task.controller import TaskContext, TaskController
+from orch_agent.task.open_layers import STAND_IN_PREFIX
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.quota_groups import group_limits
 from orch_agent.task.record import TaskRecord, TaskRecords
@@ -405,9 +406,9 @@ class Worker:
             self._start_or_update(list(self.assigned.tasks))
 
     async def _remove_leftovers(self, containers: dict[str, ContainerView]) -> None:
-        """Removes the build containers and root file systems that a killed agent left behind."""
+        """Removes the build containers, stand-ins and root file systems that a killed agent left behind."""
         for container_id in containers:
-            if step_containers.is_abandoned(container_id):
+            if step_containers.is_abandoned(container_id) or container_id.startswith(STAND_IN_PREFIX):
                 await self._context.runtime.delete_now(container_id)
         await asyncio.to_thread(self._preparer.sweep, set(self.controllers))
         self._group.create_task(self._preparer.sweep_mounts(self.controllers))

@@ -16,7 +16,7 @@ from orch_images.errors import StoreCorrupt
 from orch_images.layers.safe_path import OPAQUE_XATTR, OVERLAY_PREFIX, SafeRoot, is_whiteout, opened_entry
 from orch_images.layers.unpack import OPAQUE_NAME, WHITEOUT_PREFIX
 
-_MEANINGFUL_OVERLAY = (f"{OVERLAY_PREFIX}redirect", f"{OVERLAY_PREFIX}metacopy")
+MEANINGFUL_OVERLAY = (f"{OVERLAY_PREFIX}redirect", f"{OVERLAY_PREFIX}metacopy")
 _OMITTED_XATTRS = ("trusted.", "user.overlay.", "security.selinux")
 _END_BYTES = 1024
 
@@ -113,7 +113,7 @@ def _whiteout(name: str) -> tarfile.TarInfo:
 
 def _xattrs(path: str) -> dict[str, bytes]:
     names = os.listxattr(path, follow_symlinks=False)
-    bad = [name for name in names if name in _MEANINGFUL_OVERLAY]
+    bad = [name for name in names if name in MEANINGFUL_OVERLAY]
     if bad:
         raise StoreCorrupt(
             f"{path} was written with overlayfs's {bad[0]} feature, which a layer cannot hold; "

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterable, Mapping, Sequence
+import json
+from collections.abc import AsyncGenerator, AsyncIterable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 
 from orch._node_stream import NodeStream, task_stream
@@ -21,7 +22,8 @@ class Tasks(Objects[Task]):
 
     A `target` is a task's name (``shop_web.2``) or ID, or a service or standalone container. A service stands for its
     running task with the lowest slot, but `pause`, `unpause`, `kill`, `stop` and `copy_to` refuse one that runs
-    several. Methods raise `NotFound` for an unknown target, and `FailedPrecondition` if it is not running.
+    several. Methods raise `NotFound` for an unknown target, and `FailedPrecondition` if it is not running. The
+    methods for files also work on a standalone container that does not run.
     """
 
     _type = Task
@@ -171,7 +173,7 @@ class Tasks(Objects[Task]):
         call = RelayCall(attach=calls.AttachCall(rows=size[0], columns=size[1], no_stdin=not stdin))
         return Process(self._stream(target, call, "attach to"))
 
-    async def copy_from(
+    def copy_from(
         self, target: str, path: str, *, follow_link: bool = False, contents_only: bool = False
     ) -> AsyncGenerator[bytes]:
         """Yields a tar archive of a file or directory in chunks. It comes from the node: do not trust its names.
@@ -183,10 +185,37 @@ class Tasks(Objects[Task]):
             contents_only: start the names with ``.`` instead.
         """
         call = RelayCall(copy_out=calls.CopyOutCall(path=path, follow_link=follow_link, contents_only=contents_only))
-        async with self._stream(target, call, "copy from") as stream:
-            async for output in stream:
-                if data := output.data:
-                    yield data
+        return self._download(target, call, "copy from")
+
+    def export(self, target: str) -> AsyncGenerator[bytes]:
+        """Yields a tar archive of a task's root file system in chunks, without volumes, secrets or configs."""
+        return self._download(target, RelayCall(export=calls.ExportCall()), "export")
+
+    async def commit(
+        self,
+        target: str,
+        reference: str = "",
+        *,
+        changes: Iterable[str] = (),
+        author: str = "",
+        message: str = "",
+        pause: bool = True,
+        config: Mapping[str, object] | None = None,
+    ) -> calls.ImageSummary:
+        """Creates an image on a task's node from its files and settings. Volumes, secrets and configs are left out.
+
+        Args:
+            target: the task.
+            reference: the image's name, if any.
+            changes: Dockerfile instructions for its configuration, such as ``CMD ["/bin/sh"]``.
+            author: its author.
+            message: the comment in its history.
+            pause: pause the task while its files are read.
+            config: settings that override the task's, as in an image's configuration, such as ``{"User": "app"}``.
+        """
+        call = calls.ImageCommitCall(reference=reference, changes=changes, author=author, message=message, pause=pause)
+        call.config_json = json.dumps(config or {})
+        return (await self._call(target, RelayCall(image_commit=call), "commit")).images[0]
 
     async def copy_to(
         self,
@@ -281,6 +310,12 @@ class Tasks(Objects[Task]):
 
     def _stream(self, target: str, call: RelayCall, verb: str) -> NodeStream:
         return task_stream(self._connection, ExecStart(target=target, task_call=call), f"{verb} {target}")
+
+    async def _download(self, target: str, call: RelayCall, verb: str) -> AsyncGenerator[bytes]:
+        async with self._stream(target, call, verb) as stream:
+            async for output in stream:
+                if data := output.data:
+                    yield data
 
     async def _call(self, target: str, call: RelayCall, verb: str) -> RelayResult:
         async with self._stream(target, call, verb) as stream:

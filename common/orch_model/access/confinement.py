@@ -319,7 +319,7 @@ _CALLS: Final[_Table] = {
     },
     "RelayCall": {
         **_allowed("client stack_prefix reserved_images"),  # the server overwrites these
-        **_allowed("exec attach copy_in copy_out path_stat changes kill pause processes"),
+        **_allowed("exec attach copy_in copy_out path_stat changes export image_commit kill pause processes"),
         **_allowed("image_build image_fetch image_import image_load image_pull registry_check"),
         **_forbidden("logs image_push image_save image_prune volume_read volume_write"),
     },
@@ -351,6 +351,8 @@ _CALLS: Final[_Table] = {
     "PauseCall": _allowed("task_id paused"),
     "ProcessesCall": _allowed("task_id"),
     "ChangesCall": _allowed("task_id"),
+    "ExportCall": _allowed("task_id"),
+    "ImageCommitCall": _allowed("task_id reference changes author message pause config_json"),
 }
 
 FIELD_CLASSES: Final[_Table] = {**_CONTAINERS, **_SERVICES, **_OTHER_SPECS, **_REQUESTS, **_CALLS}

@@ -344,6 +344,13 @@ _CALLS: Final[_Table] = {
     "KillCall": {**_fields(WORD, "task_id signal"), "grace_ms": DURATION},
     "ProcessesCall": {"task_id": WORD},
     "ChangesCall": {"task_id": WORD},
+    "ExportCall": {"task_id": WORD},
+    "ImageCommitCall": {
+        "task_id": WORD,
+        "reference": REFERENCE,
+        "changes": Many(256, Text(64 * KIB)),
+        **_fields(Text(64 * KIB), "author message config_json"),
+    },
     "PauseCall": {"task_id": WORD},
 }
 _RESULTS: Final[_Table] = {

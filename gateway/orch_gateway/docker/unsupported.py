@@ -36,9 +36,7 @@ ROUTES: Final = (
     *(_refusal("POST", path, NO_BUILDKIT) for path in ("/build/cancel", "/session", "/grpc")),
     # buildx looks for this container first. After a 404, it would pull BuildKit and run it with all privileges.
     _refusal("GET", "/containers/buildx_buildkit_{id}/json", NO_BUILDKIT),
-    _refusal("POST", "/commit", "orch does not commit containers; use docker build"),
     _refusal("GET", "/images/search", "orch does not search registries; use the registry's web site"),
-    _refusal("GET", "/containers/{id}/export", "orch does not export containers; use docker cp, or docker save"),
     _refusal(
         "GET", "/containers/{id}/attach/ws", "orch does not attach over WebSocket; use POST /containers/ID/attach"
     ),

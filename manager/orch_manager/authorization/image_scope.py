@@ -28,7 +28,7 @@ def confine_image_call(reader: StoreReader, caller: Caller, call: RelayCall) -> 
     call.reserved_images[:] = scope.reserved
     if call.HasField("image_pull"):
         protection.check_image(call.image_pull.reference, "replace", only_local=True)
-    name = call.image_import.reference or call.image_fetch.reference
+    name = call.image_import.reference or call.image_commit.reference or call.image_fetch.reference
     if name and (refusal := scope.refusal(name)):
         raise PermissionDenied(*refusal, denial=Denial.SCOPE)
     if call.HasField("image_fetch") and not is_admin(caller):

@@ -38,6 +38,7 @@ from orch_model.ids import ID_LENGTH
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import PortIndex, host_port_of
+from orch_model.services.modes import is_standalone
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -226,7 +227,7 @@ class StackScope:
             return
         # A command inherits all the privileges of its task, which an admin may have deployed.
         for task in self._target(prefix, request.start.target):
-            if task_states.should_run(task) or task.id == request.start.target:
+            if task_states.should_run(task) or task.id == request.start.target or is_standalone(task):
                 stack = task.service_labels.get(NAMESPACE_LABEL, "")
                 self._task(prefix, task.spec, f"cannot access task {name_of(task)}", stack, [task.spec])
 

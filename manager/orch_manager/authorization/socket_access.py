@@ -11,6 +11,7 @@ from orch_manager.state import task_states
 from orch_manager.state.queries import kind_of, name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.task_access import ROLE_LABEL, socket_access
+from orch_model.services.modes import is_standalone
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
@@ -43,7 +44,7 @@ def check_socket_access(reader: StoreReader, caller: Caller, request: Any) -> No
             raise PermissionDenied(what, why, advice, denial=Denial.PRIVILEGES)
     if isinstance(request, control.ExecRequest) and request.HasField("start"):
         for task in find_target(reader, request.start.target)[1]:
-            if task.status.state <= task_states.RUNNING or task_states.should_run(task):
+            if task.status.state <= task_states.RUNNING or task_states.should_run(task) or is_standalone(task):
                 require_socket_access(caller, task.spec.container, f"cannot access task {name_of(task)}")
 
 

@@ -23,6 +23,7 @@ from orch_manager.state.queries import name_of
 from orch_manager.state.registry_credentials import add_credentials
 from orch_manager.store.store import Store
 from orch_model.log_cursor import LogCursor
+from orch_model.nodes import FILE_CALLS
 from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayOutput
@@ -193,13 +194,17 @@ class StreamApi:
         kind = first.start.task_call.WhichOneof("call")
 
         def admitted_task() -> Task:
-            task = self._running_task(first.start.target, exactly_one=kind in ("pause", "kill", "copy_in"))
+            task = self._running_task(first.start.target, kind)
             current_call().action = task_action(first.start, task, self._hostname(task.node_id))
             check_again(self._store, first)
             Protection(self._store, current_call().caller).check_entry(task)
+            if kind == "image_commit":
+                confine_image_call(self._store, current_call().caller, first.start.task_call)
             return task
 
         task = await in_thread(self._store, admitted_task)
+        if kind == "image_commit":
+            await record_source(self._store, task.node_id, first.start.task_call)
         call = RelayCall(exec=first.start.call)
         if kind is not None:
             call = first.start.task_call
@@ -207,22 +212,25 @@ class StreamApi:
         async for output in self._pipe(context, task.node_id, call):
             yield output
 
-    def _running_task(self, target: str, *, exactly_one: bool) -> Task:
-        """Returns the target's running task with the lowest slot. With `exactly_one`, several matches are an error.
+    def _running_task(self, target: str, kind: str | None) -> Task:
+        """Returns the target's running task with the lowest slot. Some kinds of call refuse several matches.
 
-        A task that is shutting down is found only by its full ID.
+        A task that is shutting down is found only by its full ID. Any run of a standalone container leads to its files.
         """
         what = f"cannot reach '{target}'"
         service_id, tasks = find_target(self._store, target)
         if (service := self._store.get(Service, service_id)) and service.idle_since_unix_ms:
             raise FailedPrecondition(what, "it is idle", "a request to one of its routes starts it")
+        runs = (task for task in tasks if is_standalone(task) and task.node_id)
+        if kind in FILE_CALLS and (run := task_states.newest(runs)):
+            return run
         tasks = [task for task in tasks if task_states.should_run(task) or task.id == target]
         running = [task for task in tasks if task.status.state in (task_states.RUNNING, task_states.STARTING)]
         # A client attaches to a standalone container before it starts.
         running = running or [task for task in tasks if is_standalone(task) and task.status.state == task_states.READY]
         if not running:
             raise FailedPrecondition(what, "none of its tasks is running", "check them with orch ps")
-        if exactly_one and len(running) > 1:
+        if kind in ("pause", "kill", "copy_in") and len(running) > 1:
             names = ", ".join(name_of(task) for task in running[:3])
             raise FailedPrecondition(what, f"it runs {len(running)} tasks", f"name one of them: {names}")
         return min(running, key=lambda task: task.slot)

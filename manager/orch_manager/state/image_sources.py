@@ -27,9 +27,10 @@ async def record_source(store: Store, node_id: str, call: RelayCall) -> None:
     if call.HasField("image_build") or call.HasField("image_load"):
         entry = call.stack_prefix + _ANY  # only the node sees the names
     elif call.stack_prefix:
-        entry = call.stack_prefix + _ANY if call.HasField("image_import") else ""
+        entry = call.stack_prefix + _ANY if call.HasField("image_import") or call.HasField("image_commit") else ""
     else:
-        entry = repository_of(call.image_pull.reference or call.image_import.reference).rstrip(_ANY)[:255]
+        name = call.image_pull.reference or call.image_import.reference or call.image_commit.reference
+        entry = repository_of(name).rstrip(_ANY)[:255]
     node = store.get(Node, node_id)
     if not entry or node is None or node.role == NodeRole.NODE_ROLE_MANAGER or entry in node.image_sources:
         return

@@ -41,7 +41,7 @@ def serve_logs(
             preparer=cast("Any", SimpleNamespace(log_path=lambda _task_id: directory / "log")),
             controllers={"t": cast("Any", SimpleNamespace(output_closed=over, task=TASK))},
             images=nothing, scratch=directory, runtime_socket=directory, workers=nothing, builds=nothing, peers=nothing,
-            collection=nothing, volumes=nothing,
+            collection=nothing, volumes=nothing, files=nothing,
         )  # fmt: skip
         server = grpc.aio.server()
         add_RelayServicer_to_server(Manager(), server)

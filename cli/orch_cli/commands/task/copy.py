@@ -1,4 +1,4 @@
-"""``orch cp``: copies files between the client and a running task on any node."""
+"""``orch cp``: copies files between the client and a running task or a standalone container on any node."""
 
 from __future__ import annotations
 

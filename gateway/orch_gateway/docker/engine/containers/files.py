@@ -1,4 +1,4 @@
-"""Copies files into and out of running containers, and lists their changes. Readers are denied: files hold secrets."""
+"""Copies, compares, exports and commits the files of containers. Readers are denied: files hold secrets."""
 
 from __future__ import annotations
 
@@ -12,10 +12,15 @@ from typing import Final
 from aiohttp import web
 
 from orch import Cancelled, InvalidArgument, UserRole
+from orch_docker.container_state import is_running
 from orch_docker.documents import timestamp_ms
-from orch_gateway.docker.engine.containers.lookup import running_container
+from orch_gateway.docker.engine.containers.lookup import find_container
+from orch_gateway.docker.engine.images import with_tag
+from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_bytes
+from orch_model.services.modes import is_standalone
+from orch_model.templates.placeholders import task_name
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
 from orch_support.text import base_name
@@ -35,19 +40,19 @@ _GO_FLAGS: Final = {stat.S_ISUID: 1 << 23, stat.S_ISGID: 1 << 22, stat.S_ISVTX: 
 
 async def stat_path(request: ApiRequest) -> web.Response:
     """Describes a path in a header."""
-    return web.Response(headers=await _stat_header(request, await running_container(request)))
+    return web.Response(headers=await _stat_header(request, await _container(request)))
 
 
 async def get_archive(request: ApiRequest) -> web.StreamResponse:
     """Sends a file or directory as a tar archive."""
-    task, path = await running_container(request), _path(request)
+    task, path = await _container(request), _path(request)
     chunks = request.backend.client.tasks.copy_from(task.id, path, contents_only=path.endswith("/."))
     return await stream_bytes(request, chunks, "application/x-tar", headers=await _stat_header(request, task))
 
 
 async def put_archive(request: ApiRequest) -> web.Response:
     """Extracts a tar archive into a directory. As in Docker, the files keep the archive's owners."""
-    task = await running_container(request)
+    task = await _container(request)
     await request.backend.client.tasks.copy_to(task.id, _path(request), _body(request), keep_owners=True)
     return web.Response()
 
@@ -67,9 +72,37 @@ async def _body(request: ApiRequest) -> AsyncGenerator[bytes]:
 
 async def list_changes(request: ApiRequest) -> web.Response:
     """Lists the paths that differ from the image."""
-    task = await running_container(request)
+    task = await _container(request)
     changes = await request.backend.client.tasks.changes(task.id)
     return web.json_response([{"Path": change.path, "Kind": change.kind} for change in changes])
+
+
+async def export_container(request: ApiRequest) -> web.StreamResponse:
+    """Sends the root file system as a tar archive."""
+    task = await _container(request)
+    return await stream_bytes(request, request.backend.client.tasks.export(task.id), "application/x-tar")
+
+
+async def commit_container(request: ApiRequest) -> web.Response:
+    """Creates an image from a container."""
+    task, name = await _container(request, request.text("container")), request.text("repo")
+    image = await request.backend.client.tasks.commit(
+        task.id,
+        name and with_tag(name, request.text("tag")),
+        changes=[line for change in request.http.query.getall("changes", []) for line in change.splitlines()],
+        author=request.text("author"),
+        message=request.text("comment"),
+        pause=request.flag("pause", default=True),
+        config=(await request.document()).raw,
+    )
+    return web.json_response({"Id": image.id}, status=201)
+
+
+async def _container(request: ApiRequest, reference: str | None = None) -> Task:
+    task = await find_container(request.backend, request.reference if reference is None else reference)
+    if not (is_standalone(task) or is_running(task)):
+        raise ApiError(409, f"container {task_name(task)} is not running, and a service's task keeps no files")
+    return task
 
 
 def _path(request: ApiRequest) -> str:
@@ -98,4 +131,6 @@ ROUTES: Final = (
     ApiRoute("GET", "/containers/{id}/archive", get_archive, UserRole.DEPLOY),
     ApiRoute("PUT", "/containers/{id}/archive", put_archive, UserRole.DEPLOY),
     ApiRoute("GET", "/containers/{id}/changes", list_changes, UserRole.DEPLOY),
+    ApiRoute("GET", "/containers/{id}/export", export_container, UserRole.DEPLOY),
+    ApiRoute("POST", "/commit", commit_container, UserRole.DEPLOY),
 )

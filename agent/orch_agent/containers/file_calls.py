@@ -1,0 +1,138 @@
+"""Serves the calls about a container's files: copies, changes, exports and commits."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+from orch_agent.client_stream import ClientStream
+from orch_agent.containers.copying import Copy
+from orch_agent.containers.file_info import INIT_FILES, list_changes, stat_path
+from orch_agent.containers.roots import ContainerRoot, ContainerRoots
+from orch_agent.errors import LinkRefused, RelayFailed
+from orch_agent.task.controller import TaskContext
+from orch_agent.task.quota_groups import group_of
+from orch_agent.worker.worker import Worker
+from orch_images.files import require_space
+from orch_model.enums import enum_word
+from orch_model.templates.placeholders import NodeFacts, expand
+from orch_proto import node_pb2 as calls
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Task
+from orch_runtime import names
+
+
+class FileCalls:
+    """Reads and writes the files of this node's containers. Its methods raise as `ContainerRoots.open` does."""
+
+    def __init__(self, worker: Worker, context: TaskContext, node: NodeFacts) -> None:
+        self._roots = ContainerRoots(worker, context, node)
+        self._context = context
+        self._node = node
+
+    async def serve(self, kind: str, call: calls.RelayCall, client: ClientStream) -> None:
+        """Serves a call other than a commit, which is an image job."""
+        result = calls.RelayResult()
+        async with self._roots.open(getattr(call, kind).task_id) as root:
+            match kind:
+                case "copy_out":
+                    request = _fields(call.copy_out, "path follow_link contents_only")
+                    await _send_archive(Copy({"work": "out", "root": root.directory, **request}), client)
+                case "copy_in":
+                    request = _fields(call.copy_in, "path source_name contents_only source_is_directory keep_owners")
+                    request |= await self._cgroups(root)
+                    async with Copy({"work": "in", "root": root.directory, **request}) as copy:
+                        await client.send(calls.RelayOutput(ready=True))
+                        await copy.receive_archive(client)
+                case "export":
+                    await _send_archive(_pack(root, namespace=root.namespace), client)
+                case "path_stat":
+                    result.path_stat.CopyFrom(await asyncio.to_thread(stat_path, root.directory, call.path_stat.path))
+                case _:
+                    upper, lower, _ = await asyncio.to_thread(self._context.preparer.layers, root.task)
+                    result.changes.extend(await asyncio.to_thread(list_changes, upper, lower, root.mount_points))
+        await client.send(calls.RelayOutput(result=result))
+
+    async def write_changes(self, call: calls.ImageCommitCall, descriptor: int) -> dict[str, object]:
+        """Writes a container's changes to a file as a layer, and returns the fields of the job that commits it."""
+
+        def write(data: bytes) -> None:
+            require_space(descriptor, len(data))
+            os.write(descriptor, data)
+
+        try:
+            given = json.loads(call.config_json or "{}")
+        except (ValueError, RecursionError) as error:
+            raise RelayFailed("INVALID_ARGUMENT", f"the configuration is not valid JSON: {error}") from error
+        async with self._roots.open(call.task_id) as root, self._paused(root, is_wanted=call.pause):
+            upper, _, parent = await asyncio.to_thread(self._context.preparer.layers, root.task)
+            directory = os.open(upper, os.O_PATH | os.O_DIRECTORY)
+            try:
+                async with _pack(root, root=directory) as copy:
+                    await copy.send_archive(lambda data: asyncio.to_thread(write, data))
+            finally:
+                os.close(directory)
+        configs = [{"config": _settings(root.task, self._node)}, {"config": given, "author": call.author}]
+        return {**_fields(call, "reference message"), "changes": [*call.changes], "parent": parent, "configs": configs}
+
+    @asynccontextmanager
+    async def _paused(self, root: ContainerRoot, *, is_wanted: bool) -> AsyncIterator[None]:
+        async def set_paused(operation: str) -> None:
+            if is_needed and (run := root.run):
+                with suppress(LinkRefused):  # It has exited.
+                    await self._context.runtime.link.call(operation, {"id": run.task.id}, retry=True)
+                    run.tracker.record_pause(paused=operation == names.OP_PAUSE)
+
+        async with root.lock:
+            is_needed = is_wanted and root.run and not root.run.tracker.paused
+            try:
+                await set_paused(names.OP_PAUSE)
+                yield
+            finally:
+                await set_paused(names.OP_RESUME)
+
+    async def _cgroups(self, root: ContainerRoot) -> dict[str, list[str]]:
+        """Returns the cgroups that pay for the memory which a copy fills."""
+        runtime, own = self._context.runtime, []
+        if root.run:
+            with suppress(LinkRefused):  # It has exited.
+                own = (await runtime.link.call(names.OP_HELPER_CGROUPS, {"id": root.run.task.id}))["paths"]
+        group = group_of(self._context.records.policy.quotas, root.task.owner_name)
+        return {"cgroups": own, "quota_cgroups": await runtime.helper_cgroups(group)}
+
+
+def _fields(call: object, fields: str) -> dict[str, object]:
+    return {name: getattr(call, name) for name in fields.split()}
+
+
+def _pack(container: ContainerRoot, **source: int) -> Copy:
+    return Copy({**source, "omitted": [*container.mount_points, *INIT_FILES]}, "pack_worker")
+
+
+async def _send_archive(copy: Copy, client: ClientStream) -> None:
+    async with copy:
+        await copy.send_archive(lambda data: client.send(calls.RelayOutput(data=data)))
+
+
+def _settings(task: Task, node: NodeFacts) -> dict[str, object]:
+    """Returns the settings of a container that an image can hold, in the form of an image's configuration."""
+    spec, health = task.spec.container, task.spec.container.healthcheck
+    times_ms = {"Interval": health.interval_ms, "Timeout": health.timeout_ms, "StartPeriod": health.start_period_ms}
+    times = {name: time_ms * 10**6 for name, time_ms in {**times_ms, "StartInterval": health.start_interval_ms}.items()}
+    anonymous = (mount for mount in spec.mounts if mount.type == types.MOUNT_TYPE_VOLUME and not mount.source)
+    ports = (f"{port.target_port}/{enum_word(types.PortProtocol, port.protocol)}" for port in task.endpoint.ports)
+    return {
+        "Env": [expand(entry, task, node) for entry in spec.env if "=" in entry],
+        "Entrypoint": [*spec.entrypoint] if spec.entrypoint_set else None,
+        "Cmd": [*spec.args],
+        "User": spec.user,
+        "WorkingDir": spec.working_dir,
+        "ExposedPorts": dict.fromkeys(ports),
+        "Volumes": dict.fromkeys(mount.target for mount in anonymous),
+        "Labels": dict(spec.labels),
+        "StopSignal": spec.stop_signal,
+        "Healthcheck": {"Test": [*health.test], "Retries": health.retries, **times},
+    }

@@ -1,0 +1,175 @@
+"""Opens the files of a container, whether it runs or not (docs/decisions/0080-files-of-stopped-containers.md).
+
+A writable layer must never be mounted twice. All calls for one container therefore share one `ContainerRoot`, and its
+next run waits until the last of them has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import os
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
+from typing import Final
+
+from orch_agent.containers.file_info import mount_targets
+from orch_agent.errors import LinkRefused, RelayFailed
+from orch_agent.task.controller import TaskContext, TaskController
+from orch_agent.task.dependencies import TaskDependencies
+from orch_agent.task.open_layers import POLL_S, STAND_IN_PREFIX
+from orch_agent.worker.worker import Worker
+from orch_model.ids import new_id
+from orch_model.services.modes import is_standalone
+from orch_model.templates.placeholders import NodeFacts, container_key, expand
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Config, Secret, Task
+from orch_proto.types_pb2 import MOUNT_TYPE_TMPFS, TASK_STATE_REMOVE
+from orch_runtime import names
+
+_WAIT_S: Final = 60.0
+#: Settings that only the program needs. They must not keep its files from being opened.
+_PROGRAM_SETTINGS: Final = ("devices", "sysctls", "ulimits", "groups", "tty", "open_stdin", "shm_size_bytes")
+
+
+@dataclass(slots=True)
+class ContainerRoot:
+    """The mounts of a container. They stay in place while this is open, even if the container exits."""
+
+    task: Task
+    #: Descriptors of the root directory and of the mount namespace.
+    directory: int = -1
+    namespace: int = -1
+    mount_points: set[str] = field(default_factory=set)
+    #: The run that the mounts belong to. None if the container was not running.
+    run: TaskController | None = None
+    #: Held while the root is being opened, and while a commit keeps the container paused.
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    users: int = 0
+    cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
+
+
+class ContainerRoots:
+    """The open roots of this node's containers."""
+
+    def __init__(self, worker: Worker, context: TaskContext, node: NodeFacts) -> None:
+        self._worker = worker
+        self._context = context
+        self._node = node
+        self._roots: dict[str, ContainerRoot] = {}
+
+    @asynccontextmanager
+    async def open(self, task_id: str) -> AsyncIterator[ContainerRoot]:
+        """Yields the root of a running task, or of the standalone container that the task is any run of.
+
+        Raises:
+            RelayFailed: there is no such container, or it takes too long to start or to exit.
+            TaskFailure, LinkRefused: its files cannot be mounted.
+        """
+        task = self._task(task_id)
+        key = container_key(task)
+        await _wait_while(lambda: key not in self._roots and self._is_busy(key))
+        root = self._roots.setdefault(key, ContainerRoot(self._task(task_id)))  # It may have been removed meanwhile.
+        if not root.users:
+            root.cleanup.enter_context(self._context.open_layers.hold(key))
+            root.run = next(iter(self._runs(key)), None)
+        root.users += 1
+        try:
+            if root.directory < 0:
+                async with root.lock:
+                    await self._mount(root)
+            yield root
+        finally:
+            root.users -= 1
+            if not root.users:
+                del self._roots[key]
+                await root.cleanup.aclose()
+
+    def _task(self, task_id: str) -> Task:
+        controller = self._worker.controllers.get(task_id)
+        task = controller.task if controller else self._worker.assigned.tasks.get(task_id)
+        is_live = controller is not None and not controller.is_finished
+        if task is None or not (is_live or (is_standalone(task) and task.desired_state < TASK_STATE_REMOVE)):
+            raise RelayFailed("NOT_FOUND", f"task {task_id} is no longer on this node; check it with orch ps -a")
+        return task
+
+    def _runs(self, key: str) -> list[TaskController]:
+        return [run for run in self._worker.controllers.values() if run.uses_layer and container_key(run.task) == key]
+
+    def _is_busy(self, key: str) -> bool:
+        is_closing = key in self._context.open_layers
+        return is_closing or not self._worker.has_adopted_tasks or any(not _is_running(run) for run in self._runs(key))
+
+    async def _mount(self, root: ContainerRoot) -> None:
+        if root.directory >= 0 or (root.run and await self._enter(root, root.run.task.id)):
+            return
+        if not is_standalone(root.task):
+            raise RelayFailed("FAILED_PRECONDITION", "the container is not running; check it with orch ps -a")
+        await _wait_while(lambda: root.run and root.run.uses_layer)  # It has just exited.
+        root.run = None
+        stand_in, dependencies = _stand_in(root.task, self._node)
+        preparer, runtime = self._context.preparer, self._context.runtime
+        root.cleanup.callback(self._context.records.forget, stand_in.id)
+        root.cleanup.push_async_callback(preparer.release, stand_in)
+        prepared = await preparer.prepare(stand_in, dependencies, files_only=True)
+        try:
+            await runtime.run(stand_in.id, prepared.request, start=False)
+            if not await self._enter(root, stand_in.id):
+                raise RelayFailed("UNAVAILABLE", "the runtime lost the container's files; try again")
+        finally:
+            await runtime.delete(stand_in.id)
+
+    async def _enter(self, root: ContainerRoot, container_id: str) -> bool:
+        """Opens the mounts of one of the runtime's containers. Returns False if it has exited."""
+
+        async def current_pid() -> int:
+            state = await self._context.runtime.link.call(names.OP_STATE, {"id": container_id}, retry=True)
+            return 0 if state["status"] == names.STATUS_EXITED else int(state["pid"])
+
+        async with AsyncExitStack() as opened:
+            try:
+                pid = await current_pid()
+                opened.callback(os.close, namespace := os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY))
+                opened.callback(os.close, directory := os.open(f"/proc/{pid}/root", os.O_PATH | os.O_DIRECTORY))
+                mount_points = mount_targets(pid)
+                if await current_pid() != pid:  # The PID may have been reused before it was opened.
+                    return False
+            except (LinkRefused, FileNotFoundError, ProcessLookupError):
+                return False
+            root.directory, root.namespace, root.mount_points = directory, namespace, mount_points
+            await root.cleanup.enter_async_context(opened.pop_all())
+        return True
+
+
+async def _wait_while(condition: Callable[[], object]) -> None:
+    for _ in range(int(_WAIT_S / POLL_S)):
+        if not condition():
+            return
+        await asyncio.sleep(POLL_S)
+    raise RelayFailed("UNAVAILABLE", "the container is still starting or exiting; try again")
+
+
+def _is_running(run: TaskController) -> bool:
+    return bool(run.status.container.pid) and not run.is_finished
+
+
+def _stand_in(task: Task, node: NodeFacts) -> tuple[Task, TaskDependencies]:
+    """Returns a task with the same mounts that is never started. Its secrets and configs are empty."""
+    stand_in = copy.deepcopy(task)
+    stand_in.id = STAND_IN_PREFIX + new_id()
+    stand_in.spec.log_driver.Clear()
+    stand_in.spec.log_driver.name = "none"
+    stand_in.spec.ClearField("resources")
+    spec = stand_in.spec.container
+    for setting in _PROGRAM_SETTINGS:
+        spec.ClearField(setting)
+    spec.user, spec.entrypoint_set, spec.entrypoint[:] = "0:0", True, ["none"]
+    for mount in spec.mounts:
+        mount.source, mount.target = expand(mount.source, task, node), expand(mount.target, task, node)
+        if mount.type == MOUNT_TYPE_TMPFS:
+            mount.tmpfs.size_bytes = defaults.SHM_SIZE_BYTES  # No memory limit of the task bounds it here.
+    return stand_in, TaskDependencies(
+        secrets={use.secret_id: Secret() for use in spec.secrets},
+        configs={use.config_id: Config() for use in spec.configs},
+    )
