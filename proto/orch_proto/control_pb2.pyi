@@ -1324,11 +1324,14 @@ class RemoveRequest(_message.Message):
     REFERENCE_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     CONTAINER_ONLY_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
     reference: _builtins.str
     force: _builtins.bool
     container_only: _builtins.bool
     """For a finished task: set `container_removed`. The task stays, because restart policies and jobs count it."""
+    volumes: _builtins.bool
+    """For a standalone container: wait until it is gone, and remove its anonymous volumes unless others use them."""
     def __init__(
         self,
         *,
@@ -1336,10 +1339,11 @@ class RemoveRequest(_message.Message):
         reference: _builtins.str = ...,
         force: _builtins.bool = ...,
         container_only: _builtins.bool = ...,
+        volumes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_only", b"container_only", "force", b"force", "kind", b"kind", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_only", b"container_only", "force", b"force", "kind", b"kind", "reference", b"reference", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

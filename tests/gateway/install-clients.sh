@@ -58,6 +58,14 @@ if [ ! -d "$prefix/usr" ]; then
     echo "install-clients: SKIPPED sshd: run apt-get update and try again" >&2
 fi
 
+prefix=/var/cache/orch-tests/redis
+if [ ! -d "$prefix/usr" ]; then
+  mkdir -p "$prefix"
+  (cd "$prefix" && apt-get -qq download redis-tools libjemalloc2 liblzf1 libatomic1 &&
+    for package in ./*.deb; do dpkg --extract "$package" .; done) ||
+    echo "install-clients: SKIPPED Redis: run apt-get update and try again" >&2
+fi
+
 prefix=/var/cache/orch-tests/ansible
 if [ ! -x "$prefix/bin/ansible-community" ]; then
   "$(dirname "$0")/../../.venv/bin/python" -m venv "$prefix"

@@ -49,17 +49,14 @@ async def move(cluster: SimulatedCluster) -> None:
 @simulated
 async def test_every_kind_of_user_stops_and_follows_the_data(cluster: SimulatedCluster) -> None:
     """That needs no restart policy, uses no attempt and creates no version."""
-    job, container = database("job"), database("box")
+    job = database("job")
     job.mode.replicated_job.total_completions = job.mode.replicated_job.max_concurrent = 1
-    container.task.standalone.SetInParent()
-    container.task.ClearField("networks")
-    container.standalone_state = task_states.RUNNING
-    for spec in (job, container, service := database("once")):
+    for spec in (job, service := database("once")):
         spec.ClearField("update")
         spec.task.restart.condition = RESTART_CONDITION_NONE
         await cluster.manager.control._objects.create(CreateRequest(spec=Spec(service=spec)))
     await asyncio.sleep(5)
-    names = sorted(["shop_db", *(spec.annotations.name for spec in (job, container, service))])
+    names = sorted(["shop_db", *(spec.annotations.name for spec in (job, service))])
     assert running(cluster) == [(name, "node2") for name in names]
     versions = [each.spec_version for each in cluster.store.all(Service)]
     with holds(cluster).operation() as operation:

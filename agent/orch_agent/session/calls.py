@@ -253,6 +253,7 @@ def _is_prunable(volume: Volume, call: calls.VolumePruneCall) -> bool:
         and not volume.damage  # the lost labels might have excluded the volume from pruning
         and is_selected(call.filter, volume.labels, unix_ms(volume.created))
         and not any(fnmatchcase(volume.name, pattern) for pattern in call.keep)
+        and (not call.only or any(fnmatchcase(volume.name, pattern) for pattern in call.only))
     )
 
 

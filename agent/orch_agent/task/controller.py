@@ -278,7 +278,10 @@ class TaskController:
         assert self._dependencies is not None
         await self._context.open_layers.wait(container_key(self.task))
         self._prepared_version, self._resources = self.task.limits_version, self.task.spec.resources
-        return await self._context.preparer.prepare(self.task, self._dependencies)
+        prepared = await self._context.preparer.prepare(self.task, self._dependencies)
+        if is_standalone(self.task):
+            self.status.image_id = prepared.image_id
+        return prepared
 
     async def _start(self) -> None:
         if is_standalone(self.task):

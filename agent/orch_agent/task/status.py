@@ -68,7 +68,7 @@ class StatusTracker:
         self._send = send
         self._log = log.bind(task=task.id, service=task.service_name, slot=task.slot)
         #: Replaced by a copy after each change, because a protobuf message never frees what is overwritten in it.
-        self.status = types.TaskStatus(state=types.TASK_STATE_ASSIGNED)
+        self.status = types.TaskStatus(state=types.TASK_STATE_ASSIGNED, image_id=task.status.image_id)
         if record is not None and record.status is not None:
             self.status.CopyFrom(record.status)
         if existing is not None:

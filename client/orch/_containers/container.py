@@ -60,7 +60,7 @@ class Container:
         self.service = Service()
         #: Whether it has been removed.
         self.is_removed = False
-        #: The manager's warnings, if this client created the container.
+        #: The manager's warnings, if this client created or removed the container.
         self.warnings: list[str] = []
 
     @property
@@ -186,8 +186,12 @@ class Container:
         await self.wait_until(lambda: not self.task.id or has_ended(self.task))
         await self.wait_for_auto_removal()
 
-    async def remove(self, *, force: bool = False) -> None:
-        """Removes the container and waits until its name is free. With `force`, a running container is killed.
+    async def remove(self, *, force: bool = False, volumes: bool = False) -> None:
+        """Removes the container with its writable layer and its log, and waits until its name is free.
+
+        Args:
+            force: kill it if it is running.
+            volumes: also remove its anonymous volumes, unless other containers use them.
 
         Raises:
             FailedPrecondition: it is running.
@@ -196,9 +200,9 @@ class Container:
             if not force:
                 raise FailedPrecondition(f"cannot remove container {self.name}", "it is running", "stop it, or use -f")
             await self._kill()
-        request = control.RemoveRequest(kind=types.OBJECT_KIND_SERVICE, reference=self.id)
+        request = control.RemoveRequest(kind=types.OBJECT_KIND_SERVICE, reference=self.id, volumes=volumes)
         with suppress(NotFound), rpc_errors(f"remove container {self.name}"):
-            await self._connection.control.Remove(request)
+            self.warnings += (await self._connection.control.Remove(request)).warnings
         await self.wait_until(lambda: False)
 
     async def rename(self, name: str) -> None:

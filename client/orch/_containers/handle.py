@@ -138,7 +138,7 @@ class Containers:
                 try:
                     await container.prepare()
                 except ContainerNotStartedError:
-                    await container.remove()
+                    await container.remove(volumes=True)
                     raise
             except Unavailable as error:
                 what = f"container {spec.annotations.name} was created, but its state is unknown"

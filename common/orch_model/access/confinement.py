@@ -279,7 +279,7 @@ _REQUESTS: Final[_Table] = {
     "RemoveStackRequest": _allowed("name"),
     "CreateRequest": _allowed("spec credentials"),
     "UpdateRequest": _allowed("kind id version_index spec rollback restart pause resume promote credentials force"),
-    "RemoveRequest": _allowed("kind reference force container_only"),
+    "RemoveRequest": _allowed("kind reference force container_only volumes"),
     "ScaleServicesRequest": _allowed("scales"),
     "ServiceScale": _allowed("service replicas version_index"),
     "ClusterInfoRequest": _allowed("all_managers"),  # ignored unless the caller may see the datastore

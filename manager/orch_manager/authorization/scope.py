@@ -25,6 +25,7 @@ from orch_manager.state import task_states
 from orch_manager.state.objects import cluster_rules
 from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.state.quotas import all_quotas
+from orch_manager.state.volume_copies import volume_sources
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -39,6 +40,7 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import PortIndex, host_port_of
 from orch_model.services.modes import is_standalone
+from orch_model.volumes.anonymous import creator_key
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -311,6 +313,12 @@ class StackScope:
 
     def _volume_source(self, prefix: str, source: str) -> None:
         """Checks a mount's volume. A placeholder can expand to anything, so all possible matches are checked."""
+        if (key := creator_key(source)) and any(
+            owns(self._reader, prefix, container)
+            for container in filter(is_standalone, self._reader.all(Service))
+            if container.id == key or source in volume_sources(container.spec.task)
+        ):
+            return  # an anonymous volume passes from one container to the next
         start, placeholder, _ = source.partition("{{")
         names = [source]
         if placeholder:

@@ -34,13 +34,15 @@ from orch_manager.events.reader import EventReader
 from orch_manager.migration.migrator import Migrator
 from orch_manager.state.queries import kind_of, redacted
 from orch_manager.state.registry_credentials import add_credentials
+from orch_manager.state.task_states import last_placed
 from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.store import Store
 from orch_model.nodes import READ_ONLY_CALLS, REPEATABLE_CALLS
+from orch_model.services.modes import is_standalone
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer
 from orch_proto.node_pb2 import LogLines, NodeCall, RelayOutput
-from orch_proto.objects_pb2 import Cluster, Node, Service
+from orch_proto.objects_pb2 import Cluster, Node, Service, Task
 from orch_rpc.access import Callers, category_of
 from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
@@ -176,7 +178,11 @@ class ControlService(ControlServicer):
     async def Remove(self, request: control.RemoveRequest, context: _Context) -> control.RemoveResponse:
         """Removes one object."""
         del context
+        container = resolve(self._store, Service, request.reference) if request.volumes else Service()
+        run = last_placed(self._store.find(Task, service_id=container.id)) if is_standalone(container) else None
         object_id, name, warnings = await self._objects.remove(request)
+        if run is not None and object_id == container.id:
+            warnings += await self._volumes.remove_anonymous(run)
         return control.RemoveResponse(id=object_id, name=name, warnings=warnings)
 
     async def ScaleServices(

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Sequence
+from contextlib import closing, suppress
 from fnmatch import fnmatchcase
 from functools import partial
 from typing import Final
@@ -16,6 +18,7 @@ from orch_manager.control.volume_listing import complete_listing, describe
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state.objects import cluster_rules
+from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import (
     CURRENT,
     copy_on,
@@ -30,10 +33,12 @@ from orch_manager.store.transaction import Transaction
 from orch_model.access import privileges
 from orch_model.access.node_policy import Policy, how_to_allow
 from orch_model.services.releases import restorable_specs
+from orch_model.volumes.anonymous import anonymous_prefix, creator_key
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, FileSystem, options_problem
+from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, VolumeCreateCall, VolumeListCall, VolumePruneCall
-from orch_proto.objects_pb2 import Node, Service, Stack, Volume
+from orch_proto.objects_pb2 import Node, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Annotations
 from orch_rpc.access import is_admin
@@ -41,6 +46,8 @@ from orch_rpc.authorization import current_call
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PolicyRefusal
 
 _REMOVALS_PER_WRITE: Final = 200
+#: Compose gives this label to a container that takes over the anonymous volumes of another, by their names.
+_COMPOSE_REPLACEMENT: Final = "com.docker.compose.replace"
 
 
 class VolumeCalls:
@@ -106,6 +113,27 @@ class VolumeCalls:
                 # An interrupted prune may have deleted volumes without recording it.
                 check = partial(self._inventory.check, is_pruned=partial(_would_prune, call.volume_prune))
                 await self._calls.paced([partial(check, each.node_id) for each in pruned])
+
+    async def remove_anonymous(self, run: Task) -> list[str]:
+        """Waits until a removed container is gone, and removes its unused anonymous volumes. Returns any warnings."""
+        container, node = run.spec.container, self._store.get(Node, run.node_id)
+        call = NodeCall(volume_prune=VolumePruneCall(only=[f"{anonymous_prefix(run.service_id)}*"]))
+        if _COMPOSE_REPLACEMENT in container.labels:
+            call.volume_prune.only.extend(mount.source for mount in container.mounts if creator_key(mount.source))
+        if node is None:
+            return []
+        if node_is_up(node):
+            with closing(self._store.signal(Service)) as signal, suppress(TimeoutError):
+                async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 2000):
+                    while self._store.get(Service, run.service_id) and not signal.closed:
+                        await signal.wait()
+        await self.prepare(call, [node])
+        responses = await self._calls.call_all([node], call)
+        await self.complete(call, responses, node)
+        if responses[0].result.HasField("error") or self._store.get(Service, run.service_id):
+            name = node_name(self._store, node.id)
+            return [f"node {name} did not respond, so any anonymous volumes remain; run orch volume prune later"]
+        return []
 
     def _check_not_held(self, name: str, nodes: Sequence[Node]) -> None:
         for copy in held_copies(self._store):

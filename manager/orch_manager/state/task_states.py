@@ -196,6 +196,13 @@ def last_placed(tasks: Iterable[Task]) -> Task | None:
     return newest(task for task in tasks if task.node_id and task.status.state >= ASSIGNED)
 
 
+def pin_to_files(task: Task, earlier: Iterable[Task]) -> None:
+    """Constrains a run of a standalone container to the node that has its files, if there is one."""
+    constraints = task.spec.placement.constraints
+    if (placed := last_placed(earlier)) and (constraint := f"node.id=={placed.node_id}") not in constraints:
+        constraints.append(constraint)
+
+
 def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int, term: int) -> Task:
     """Returns a NEW task for a slot, with the service's current spec and desired state RUNNING."""
     task = Task(

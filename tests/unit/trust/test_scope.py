@@ -234,6 +234,25 @@ def test_a_matching_name_does_not_open_a_foreign_volume(prefix: str, source: str
         scope(replace(LIMITED, stack_prefix=prefix), "Control/Create", request)
 
 
+@pytest.mark.parametrize(("owner", "is_allowed"), [("shop-db", True), ("bank-db", False)])
+@pytest.mark.parametrize("is_creator", [True, False])
+def test_an_anonymous_volume_passes_only_to_containers_of_its_owner(
+    owner: str, *, is_allowed: bool, is_creator: bool
+) -> None:
+    """Compose names the volume of the container that it replaces, which may have got it in the same way."""
+    source, state = f"anon-{'a' * 25}-0badf00d", State()
+    old = Service(
+        id=("a" if is_creator else "b") * 25, spec={"annotations": {"name": owner}, "task": {"standalone": {}}}
+    )
+    old.spec.task.container.mounts.add(type=MountType.MOUNT_TYPE_VOLUME, source="" if is_creator else source)
+    state.put(old)
+    request = control.CreateRequest()
+    request.spec.service.annotations.name = "shop-new"
+    request.spec.service.task.container.mounts.add(type=MountType.MOUNT_TYPE_VOLUME, source=source)
+    with nullcontext() if is_allowed else pytest.raises(PermissionDenied, match="cannot access volume"):
+        StackScope(state)(replace(LIMITED, stack_prefix="shop"), "Control/Create", request)
+
+
 @pytest.mark.parametrize(("prefix", "name"), [("shop", "shop_key"), ("shop", "ingress"), ("login", "login.docker.io")])
 def test_a_matching_name_does_not_open_a_foreign_secret(prefix: str, name: str) -> None:
     """Another stack's secret and the cluster's registry login can be neither used, defined nor removed."""

@@ -104,6 +104,7 @@ def _configure_stop(parser: argparse.ArgumentParser) -> None:
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-f", "--force", action="store_true", help="kill the container if it is running")
+    parser.add_argument("-v", "--volumes", action="store_true", help="also remove its anonymous volumes")
     _configure_containers(parser)
 
 
@@ -113,6 +114,7 @@ async def _for_each_container(
     async def apply(cluster: orch.Client, reference: str) -> None:
         async with cluster.containers.open(reference) as container:
             await operation(container, arguments)
+            warn(*container.warnings)
 
     return await apply_to_references(apply, arguments)
 
@@ -136,5 +138,6 @@ STOP: Final = CommandHandler(
     partial(_for_each_container, lambda item, given: item.stop(grace_ms=given.timeout and given.timeout * 1000)),
 )
 RM: Final = CommandHandler(
-    _configure_rm, partial(_for_each_container, lambda item, given: item.remove(force=given.force))
+    _configure_rm,
+    partial(_for_each_container, lambda item, given: item.remove(force=given.force, volumes=given.volumes)),
 )

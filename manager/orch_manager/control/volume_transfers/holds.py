@@ -19,7 +19,7 @@ from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, UNUSED, copy_o
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_model.services.modes import slot_of
+from orch_model.services.modes import is_standalone, slot_of
 from orch_model.services.stop_delay import has_polling_proxy
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHold
 from orch_rpc.errors import FailedPrecondition, OrchError
@@ -119,6 +119,8 @@ class Holds:
         new = task_states.new_task(
             version, slot_of(task), task_id=self._ids.new(), now_ms=transaction.now_unix_ms, term=transaction.term
         )
+        if is_standalone(new):
+            task_states.pin_to_files(new, [task])
         new.desired_state = task_states.READY
         new.expected_volumes.update(dict.fromkeys(plan.volumes, 0))  # even with `x-orch.volume: any`
         transaction.create(new)

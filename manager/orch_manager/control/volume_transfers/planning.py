@@ -96,10 +96,14 @@ def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> l
     The task of a replica that is not on the node now is only an example, and has no ID.
     """
     found = {}
-    for task in filter(task_states.should_run, users(reader, volumes, node_id)):
-        if service := reader.get(Service, task.service_id):
+    for task in reader.find(Task, node_id=node_id):
+        # A stopped container needs its volumes for its next run.
+        is_user = is_standalone(task) or (task_states.should_run(task) and is_on_node(task))
+        if is_user and set(local_volumes(task)) & {*volumes} and (service := reader.get(Service, task.service_id)):
             found[task.service_name, task.slot] = edited = copy_of(task)
             edited.spec.placement.CopyFrom(service.spec.task.placement)
+            if is_standalone(task):
+                task_states.pin_to_files(edited, [task])
     copies = filter(None, (copy_on(reader, volume, node_id) for volume in volumes))
     for volume, entry in ((copy.volume, entry) for copy in copies for entry in copy.replicas):
         for service in reader.find(Service, name=entry.service_name):

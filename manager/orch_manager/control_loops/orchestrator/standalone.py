@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
 from orch_manager.control_loops.orchestrator.slots import Slots, start_ready_tasks
@@ -44,13 +42,6 @@ def removal_time_ms(context: ServiceContext) -> int | None:
     # A container on a node that is down may still be running.
     may_return = spec.standalone_state == task_states.RUNNING and is_on_node(last)
     return None if task_states.should_run(last) or may_return else context.now_ms
-
-
-def pin_to_files(task: Task, earlier: Iterable[Task]) -> None:
-    """Constrains a new run to the node that has the container's files, if there is one."""
-    constraints = task.spec.placement.constraints
-    if (placed := task_states.last_placed(earlier)) and (constraint := f"node.id=={placed.node_id}") not in constraints:
-        constraints.append(constraint)
 
 
 def _last_task(context: ServiceContext) -> Task | None:

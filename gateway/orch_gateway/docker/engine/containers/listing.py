@@ -87,7 +87,9 @@ async def describe(backend: Backend, tasks: Sequence[Task]) -> list[DescribedCon
     with suppress(OrchError):  # The node may have been removed.
         node = NodeFacts.of(await backend.client.nodes.get(node.id))
     networks = {network.id: network.spec.annotations.name for network in await backend.client.networks.list()}
-    references = [task.spec.container.image_digest or task.spec.container.image for task in tasks]
+    references = [
+        task.status.image_id or task.spec.container.image_digest or task.spec.container.image for task in tasks
+    ]
     images = {reference: await _image(backend, node.id, reference) for reference in set(references)}
     return [
         DescribedContainer(task, node, networks, *images[name]) for task, name in zip(tasks, references, strict=True)

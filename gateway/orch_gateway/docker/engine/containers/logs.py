@@ -14,7 +14,9 @@ from orch_docker.documents import timestamp
 from orch_gateway.docker.engine.containers.lookup import find_container
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import FrameKind, frame, output_type, stream_bytes
+from orch_model.services.modes import is_standalone
 from orch_proto.node_pb2 import LogLine
+from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from orch_support.text import is_decimal
 
 
@@ -46,7 +48,9 @@ class LogFormat:
 async def container_logs(request: ApiRequest) -> web.StreamResponse:
     """Streams the log of a container."""
     task = await find_container(request.backend, request.reference)
-    return await _respond(request, task.id, "", tty=task.spec.container.tty)
+    # As in Docker, nobody waits for the next run.
+    may_follow = not is_standalone(task) or task.desired_state >= TASK_STATE_RUNNING
+    return await _respond(request, task.id, "", tty=task.spec.container.tty, may_follow=may_follow)
 
 
 async def task_logs(request: ApiRequest) -> web.StreamResponse:
@@ -61,13 +65,15 @@ async def service_logs(request: ApiRequest) -> web.StreamResponse:
     return await _respond(request, service.id, service.id, tty=service.spec.task.container.tty)
 
 
-async def _respond(request: ApiRequest, target: str, service_id: str, *, tty: bool) -> web.StreamResponse:
+async def _respond(
+    request: ApiRequest, target: str, service_id: str, *, tty: bool, may_follow: bool = True
+) -> web.StreamResponse:
     form = LogFormat(tty, request.flag("timestamps"), request.flag("details"), service_id)
-    chunks = _chunks(request, target, form)
+    chunks = _chunks(request, target, form, follow=may_follow and request.flag("follow"))
     return await stream_bytes(request, chunks, output_type(request, tty=tty), encode_error=form.encode_error)
 
 
-async def _chunks(request: ApiRequest, target: str, form: LogFormat) -> AsyncGenerator[bytes]:
+async def _chunks(request: ApiRequest, target: str, form: LogFormat, *, follow: bool) -> AsyncGenerator[bytes]:
     since_ns, until_ns = request.time_ns("since"), request.time_ns("until")
     if not (request.flag("stdout") or request.flag("stderr")):
         raise InvalidArgument("no stream is selected", "", "set stdout=1, stderr=1 or both")
@@ -75,7 +81,7 @@ async def _chunks(request: ApiRequest, target: str, form: LogFormat) -> AsyncGen
     tail, problems = request.text("tail"), {}
     batches = request.backend.client.tasks.log_batches(
         target,
-        follow=request.flag("follow"),
+        follow=follow,
         tail=min(int(tail), 2**63 - 1) if is_decimal(tail) else None,
         since_unix_ms=since_ns // 10**6,
         until_unix_ms=until_ns // 10**6 + 1 if until_ns else 0,
@@ -89,7 +95,7 @@ async def _chunks(request: ApiRequest, target: str, form: LogFormat) -> AsyncGen
             for line in lines:
                 if not line.task_id:
                     problems[line.node_id] = line.line.decode(errors="replace")
-                elif problems and request.flag("follow"):
+                elif problems and follow:
                     problems.pop(line.node_id, None)  # it has returned
             yield b"".join(
                 form.encode(line)

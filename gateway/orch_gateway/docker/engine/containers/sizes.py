@@ -10,6 +10,7 @@ from orch_docker.documents import Json
 from orch_gateway.backend import Backend
 from orch_model.templates.placeholders import container_key
 from orch_proto.node_pb2 import DiskUsageResult, ImageSummary
+from orch_proto.objects_pb2 import Task
 
 
 class ContainerSizes:
@@ -26,7 +27,11 @@ class ContainerSizes:
         measured = await images.disk_usage(node=node_id, only_containers=True)
         return cls(measured[0].value, await images.list(node=node_id))
 
+    def layer_bytes(self, task: Task) -> int:
+        """Returns the size of a container's writable layer."""
+        return self._layer_bytes.get(container_key(task), 0)
+
     def of(self, container: DescribedContainer) -> Json:
         """Returns the size fields of a container, in bytes."""
-        own_bytes = self._layer_bytes.get(container_key(container.task), 0)
+        own_bytes = self.layer_bytes(container.task)
         return {"SizeRw": own_bytes, "SizeRootFs": own_bytes + self._image_bytes.get(container.image_id, 0)}

@@ -16,6 +16,7 @@ from orch_docker.standalone import ignored_warnings, random_name, read_attachmen
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.listing import describe
 from orch_gateway.docker.engine.containers.lookup import find_container, local_containers, own_name
+from orch_gateway.docker.engine.containers.sizes import ContainerSizes
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute, Handler
 from orch_gateway.docker.streams import json_line, stream_bytes
@@ -171,25 +172,26 @@ async def kill(request: ApiRequest, container: Container) -> web.Response | None
 
 
 async def remove(request: ApiRequest, container: Container) -> web.Response | None:
-    """Removes a container with its logs."""
+    """Removes a container with its files and its log."""
     if request.flag("link"):
         return None
     if container.is_running and not request.flag("force"):
         raise ApiError(409, f"cannot remove {container.name}: it is running; stop it first or use --force")
-    await container.remove(force=True)
+    await container.remove(force=True, volumes=request.flag("v"))
     return web.Response(status=204)
 
 
 async def prune(request: ApiRequest) -> web.Response:
-    """Removes this node's standalone containers that are not running. Their files were deleted when they exited."""
+    """Removes this node's standalone containers that are not running."""
     backend, conditions = request.backend, request.filters("label", "label!", "until").prune_filter()
     backend.require_leader()
-    removed = []
+    removed, freed_bytes, sizes = [], 0, await ContainerSizes.measure(backend)
     for task in await local_containers(backend) if backend.is_manager else ():
         is_wanted = is_selected(conditions, task.spec.container.labels, created_at_ms(task))
         if is_standalone(task) and is_wanted and await backend.client.containers.remove_if_stopped(task):
             removed.append(container_id(task))
-    return web.json_response({"ContainersDeleted": removed, "SpaceReclaimed": 0})
+            freed_bytes += sizes.layer_bytes(task)
+    return web.json_response({"ContainersDeleted": removed, "SpaceReclaimed": freed_bytes})
 
 
 async def wait(request: ApiRequest, container: Container) -> web.StreamResponse | None:

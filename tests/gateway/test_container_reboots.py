@@ -1,0 +1,132 @@
+"""The files of standalone containers through outages of their node."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster.playground_driver import Playground, unique_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image, running_playground
+from gateway.clients import DockerCli
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+REDIS = Path("/var/cache/orch-tests/redis")
+COUNT_RUNS = ("test:1", "sh", "-c", "echo run | tee -a /layer /data/volume; fsync /layer /data/volume; exec sleep 600")
+COMPOSE_FILE = """
+services:
+  db: {image: "redis:1", restart: always, environment: [VERSION]}
+"""
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
+    """A manager and a worker that keep no history of tasks."""
+    playground = Playground(f"files-{os.getpid()}", unique_subnet(3), tmp_path_factory.mktemp("files"), workers=1)
+    with running_playground(playground):
+        build_test_image(playground, Path(busybox))
+        playground.orch("cluster", "update", "--task-history-limit=0")
+        yield playground
+
+
+def files_on(playground: Playground, node: int) -> list[str]:
+    """Returns the layers, logs and records of containers on a node."""
+    state = playground.node_layout(node).state_dir
+    return [path.name for part in ("snapshots/tasks", "logs", "containers") for path in (state / part).glob("*")]
+
+
+def wait_for_runs(playground: Playground, name: str, count: int) -> None:
+    """Waits until a container that runs `COUNT_RUNS` has the traces of each run."""
+
+    def has_traces() -> bool:
+        return playground.orch("exec", name, "cat", "/layer", "/data/volume", ok=False).stdout == "run\n" * 2 * count
+
+    wait_for(has_traces, f"run {count} of {name}", 60)
+    assert playground.orch("logs", "--raw", name).stdout == "run\n" * count
+
+
+def test_redis_keeps_its_data(pair: Playground) -> None:
+    """A key in the image's ``VOLUME`` survives a restart, a changed ``compose up``, and both kinds of reboot."""
+    if not (REDIS / "usr").is_dir():
+        pytest.skip("Redis is missing: run tests/gateway/install-clients.sh --long")
+    project, docker = pair.folder / "cache", DockerCli(pair, plugins=("compose",))
+    programs = {"redis-server": REDIS / "usr/bin/redis-check-rdb", "redis-cli": REDIS / "usr/bin/redis-cli"}
+    (library_dir,) = (REDIS / "usr/lib").glob("*-linux-*")
+    needed = subprocess.check_output(
+        ["/usr/bin/ldd", *programs.values()], env={"LD_LIBRARY_PATH": library_dir}, text=True
+    )
+    files = {f"bin/{name}": path for name, path in programs.items()}
+    files |= {path.removeprefix(str(REDIS))[1:]: Path(path) for path in re.findall(r"(/\S+) \(0x", needed)}
+    for name, source in files.items():
+        (project / "root" / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(source, project / "root" / name)
+    (project / "Dockerfile").write_text('FROM test:1\nCOPY root /\nVOLUME /data\nWORKDIR /data\nCMD ["redis-server"]\n')
+    (project / "compose.yml").write_text(COMPOSE_FILE)
+    pair.orch("image", "build", "--tag", "redis:1", str(project))
+    compose = ("compose", "--project-directory", str(project))
+
+    def answers(expected: str, *command: str) -> None:
+        cli = ("exec", "cache-db-1", "redis-cli", *command)
+        wait_for(lambda: docker(*cli, ok=False).stdout.strip() == expected, f"the answer to {command}", 60)
+
+    docker(*compose, "up", "-d", env={"VERSION": "1"})
+    answers("OK", "set", "key", "kept")
+    answers("OK", "save")
+    docker("restart", "cache-db-1")
+    answers("kept", "get", "key")
+    for version in "23":
+        docker(*compose, "up", "-d", env={"VERSION": version})
+        assert docker("exec", "cache-db-1", "sh", "-c", "echo $VERSION").stdout.strip() == version
+        answers("kept", "get", "key")
+    daemon = pair.process("orchd")
+    pair.playground("kill", pair.node.hostname, "--signal", "TERM")
+    wait_for(lambda: not daemon.is_alive(), "the shutdown", 60)
+    for _ in range(2):
+        pair.playground("kill", pair.node.hostname, ok=False)
+        pair.recover()
+        answers("kept", "get", "key")
+    docker(*compose, "down", "-v")
+    assert not docker("volume", "ls", "-q").stdout
+    wait_for(lambda: not files_on(pair, 1), "the files to go")
+
+
+def test_files_survive_a_power_loss_and_go_with_the_container(pair: Playground) -> None:
+    """That includes a stopped container, a layer of a fixed size, and a removal while the node is away."""
+    worker = pair.node_layout(2).hostname
+    run = ("run", "-d", "--stop-timeout=0", "--node", worker, "-v", "/data")
+    pair.orch(*run, "--name=always", "--restart=always", *COUNT_RUNS)
+    pair.orch(*run, "--name=stopped", *COUNT_RUNS)
+    pair.orch(*run, "--name=removed", *COUNT_RUNS)
+    for name in ("always", "stopped", "removed"):
+        wait_for_runs(pair, name, 1)
+    pair.orch("stop", "stopped", "removed")
+    pair.kill("orchd", 2)
+    pair.restart_daemon(2)
+    pair.power_off(2)
+    pair.orch("rm", "removed")
+    pair.recover()
+    wait_for_runs(pair, "always", 2)
+    assert pair.orch("logs", "--raw", "stopped").stdout == "run\n"
+    assert pair.orch("image", "rm", "--node", worker, "test:1", ok=False).status
+    pair.orch("volume", "prune", "--force")
+    assert len(pair.orch("volume", "ls", "-q").stdout.split()) == 2
+    pair.orch("start", "stopped")
+    wait_for_runs(pair, "stopped", 2)
+    pair.orch("rm", "-f", "-v", "always", "stopped")
+    assert not pair.orch("volume", "ls", "-q").stdout
+    wait_for(lambda: not files_on(pair, 2), "the files to go")
+
+
+def test_a_layer_of_a_fixed_size_survives_a_power_loss(pair: Playground) -> None:
+    options = ("--name=sized", "--restart=always", "--storage-opt=size=32m", "-v", "/data")
+    DockerCli(pair)("run", "-d", *options, *COUNT_RUNS)
+    wait_for_runs(pair, "sized", 1)
+    pair.power_off(1)
+    pair.recover()
+    wait_for_runs(pair, "sized", 2)
+    pair.orch("rm", "-f", "-v", "sized")
