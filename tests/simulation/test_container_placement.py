@@ -10,7 +10,6 @@ from orch_manager.control.volume_transfers.planning import Plan, check_target
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_proto import control_pb2 as control
-from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Node, Service, Task
 from orch_proto.types_pb2 import TaskState
 from orch_rpc.errors import FailedPrecondition
@@ -55,16 +54,16 @@ async def test_a_container_waits_for_its_node(cluster: SimulatedCluster) -> None
     """The node has a task of it at all times, because it would otherwise delete the files."""
     first = await run(cluster)
     cluster.stop_checking()
-    await cluster.agents[first.node_id].stop()
-    await asyncio.sleep(defaults.ORPHANED_AFTER_MS / 1000 + 600)
+    next(agent for agent in cluster.agents if agent.node_id == first.node_id).connected = False
+    await asyncio.sleep(600)
+    await cluster.store.update(lambda transaction: transaction.delete(Node, first.node_id), reason="test")
+    await asyncio.sleep(5)
     runs = cluster.store.find(Task, service_id=first.service_id)
     assert {(task.node_id, task.status.state) for task in runs} == {
         (first.node_id, task_states.ORPHANED),
         ("", task_states.PENDING),
     }
-    await cluster.store.update(lambda transaction: transaction.delete(Node, first.node_id), reason="test")
-    await asyncio.sleep(5)
-    (waiting,) = filter(task_states.should_run, cluster.store.find(Task, service_id=first.service_id))
+    (waiting,) = filter(task_states.should_run, runs)
     assert "its node was removed" in waiting.status.message
 
 
