@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,8 @@ from gateway.clients import DockerCli
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 REDIS = Path("/var/cache/orch-tests/redis")
-COUNT_RUNS = ("test:1", "sh", "-c", "echo run | tee -a /layer /data/volume; fsync /layer /data/volume; exec sleep 600")
+APPEND = "for f in /layer /data/volume; do echo run >>$f; dd if=/dev/null of=$f conv=notrunc,fsync 2>/dev/null; done"
+COUNT_RUNS = ("test:1", "sh", "-c", f"{APPEND}; echo run; exec sleep 600")
 COMPOSE_FILE = """
 services:
   db: {image: "redis:1", restart: always, environment: [VERSION]}
@@ -47,7 +49,11 @@ def wait_for_runs(playground: Playground, name: str, count: int) -> None:
         return playground.orch("exec", name, "cat", "/layer", "/data/volume", ok=False).stdout == "run\n" * 2 * count
 
     wait_for(has_traces, f"run {count} of {name}", 60)
-    assert playground.orch("logs", "--raw", name).stdout == "run\n" * count
+    wait_for(lambda: playground.orch("logs", "--raw", name).stdout == "run\n" * count, "its line in the log")
+    for node in playground.nodes:
+        for path in node.state_dir.glob("logs/*/container.log"):
+            with suppress(FileNotFoundError), path.open() as log:
+                os.fsync(log)  # nothing else does
 
 
 def test_redis_keeps_its_data(pair: Playground) -> None:

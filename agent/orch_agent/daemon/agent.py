@@ -526,8 +526,11 @@ class Agent:
         return {container_key(each.task) for each in list(self._worker.controllers.values()) if not each.is_cleaned_up}
 
     def _volume_users(self, volume: str) -> list[str]:
-        kept = (container.name for container in list(self._containers.records.values()) if volume in container.volumes)
-        return sorted({*self._mounting_tasks(volume), *kept})
+        kept = {key: each.name for key, each in list(self._containers.records.items()) if volume in each.volumes}
+        for task in list(self._worker.assigned.tasks.values()) if kept else ():
+            if task.service_id in kept:
+                kept[task.service_id] = task.service_name  # it may have been renamed
+        return sorted({*self._mounting_tasks(volume), *kept.values()})
 
     def _mounting_tasks(self, volume: str) -> list[str]:
         # A stack is reported as removed before its finished tasks are cleaned up, so those do not count as users.

@@ -20,6 +20,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_standalone, slot_of
+from orch_model.services.runs import carry_over
 from orch_model.services.stop_delay import has_polling_proxy
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHold
 from orch_rpc.errors import FailedPrecondition, OrchError
@@ -121,6 +122,7 @@ class Holds:
         )
         if is_standalone(new):
             task_states.pin_to_files(new, [task])
+            carry_over(task, new, is_restart=False)
         new.desired_state = task_states.READY
         new.expected_volumes.update(dict.fromkeys(plan.volumes, 0))  # even with `x-orch.volume: any`
         transaction.create(new)
