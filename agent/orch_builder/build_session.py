@@ -4,10 +4,11 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from orch_builder.builder import Builder
-from orch_builder.callbacks.client import cluster_login
+from orch_builder.callbacks.client import cluster_login, report_event
 from orch_builder.containers.runner import BuildNetwork, RunSettings
 from orch_builder.containers.runtime_runner import RuntimeStepRunner
 from orch_builder.inputs import archives
@@ -58,6 +59,7 @@ def serve(session: BuildSession, environment: BuildEnvironment, secrets_dir: Pat
     """
     request = BuildRequestReader(session.expect(protocol.REQUEST))
     store = ImageStore(environment.images, sweep=False, scope=environment.scope)
+    store.on_event = partial(report_event, environment.callback_socket)
     contexts = BuildContextStore.for_store(environment.images)
     client = _Client(session)
     agents = SshAgents(request.strings("ssh"), client.send)

@@ -192,6 +192,7 @@ class Builder:
         info = self._store.register(write_config(document), references=names)
         step.output(f"writing image {info.id} done")
         for name in names:
+            self._store.announce("tag", info, name)
             step.output(f"naming to {name.familiar} done")
         step.done()
         return info

@@ -43,6 +43,7 @@ from orch_images.limits import DEFAULT_ARCHIVE_LIMITS, DEFAULT_UNPACK_LIMITS, Ar
 from orch_images.model import ConfigDocument, ImageInfo, read_config, write_config
 from orch_images.step_cache import StepCache
 from orch_model.access.image_scope import UNLIMITED, ImageScope
+from orch_model.events import StoreEventSink, event_labels
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +83,8 @@ class ImageStore:
         imports and builds may assign.
         """
         self.scope = scope
+        #: Receives Docker's image events, from any thread.
+        self.on_event: StoreEventSink = lambda *_: None
         self.root = root
         self._durable = durable
         self._unpack_limits = unpack_limits
@@ -106,6 +109,13 @@ class ImageStore:
         self.steps = StepCache(root / "cache")
         if sweep:
             self.collect_garbage()
+
+    def announce(self, action: str, image: ImageInfo, name: reference.Reference | None = None) -> None:
+        """Reports an event as Docker does: a pull or a push concerns the name, and any other the image."""
+        subject, shown = image.id, name.familiar if name else image.id
+        if name and action in ("pull", "push"):
+            subject, shown = name.familiar, name.familiar_name
+        self.on_event(action, subject, {**event_labels(image.config.labels), "name": shown})
 
     # ---- finding --------------------------------------------------------------------------------
 
@@ -231,6 +241,7 @@ class ImageStore:
             for image in found:
                 names = self.permitted(image.references, is_verified=True)
                 info = self.register(image.config_raw, references=names, manifest_raw=image.manifest_raw)
+                self.announce("load", info)
                 infos.append(replace(info, references=tuple(sorted(name.familiar for name in names))))
         self.collect_garbage()
         return tuple(infos)
@@ -271,6 +282,7 @@ class ImageStore:
                 indexes=documents[1:],
                 tagged_at_unix_ms=tagged_at_unix_ms,
             )
+        self.announce("pull", info, parsed)
         self.collect_garbage()
         return info
 
@@ -290,6 +302,9 @@ class ImageStore:
         with self.ingesting():
             document = rootfs.import_rootfs(tar, self.layers, self._unpack_limits, configure, platform)
             info = self.register(write_config(document), references=names)
+        for each in names:
+            self.announce("tag", info, each)
+        self.announce("import", info)
         self.collect_garbage()
         return info
 
@@ -368,7 +383,8 @@ class ImageStore:
             names = (new.canonical,)
             table = table.with_image(entry, names, tagged_at_unix_ms or table.next_tag_time(names))
             index.write(self._table, table, durable=self._durable)
-        return self._info(table, entry)
+        self.announce("tag", info := self._info(table, entry), new)
+        return info
 
     # ---- removing -------------------------------------------------------------------------------
 
@@ -402,6 +418,8 @@ class ImageStore:
             deleted = last and not used
             table = table.without_image(entry.id) if deleted else table.without_names(removed)
             index.write(self._table, table, durable=self._durable)
+        for action in ["untag"] * len(removed) + ["delete"] * deleted:
+            self.on_event(action, entry.id, {"name": entry.id})
         freed_bytes = self.collect_garbage() if deleted else 0
         return RemovalResult(lookup.familiar_names(removed), entry.id if deleted else None, freed_bytes)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from orch_model.bounds.kinds import as_size
@@ -12,6 +12,9 @@ from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, ObjectEvent
 from orch_proto.objects_pb2 import Task
+
+#: Receives an event of a node's image or volume: its action, the object's ID and Docker's attributes.
+StoreEventSink = Callable[[str, str, Mapping[str, str]], object]
 
 #: The actions that do not continue a sentence as they are.
 _PHRASES: Final = {

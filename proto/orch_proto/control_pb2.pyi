@@ -1860,7 +1860,7 @@ class ObjectEvent(_message.Message):
     action: _builtins.str
     id: _builtins.str
     name: _builtins.str
-    """For a task, the name of its service."""
+    """For a task, and for what it mounts or joins, the name of its service."""
     stack: _builtins.str
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...

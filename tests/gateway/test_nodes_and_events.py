@@ -57,7 +57,7 @@ def test_past_events_outlive_the_gateway(playground: Playground, docker: DockerC
     actions = past("label=com.docker.swarm.service.name=history_web")
     assert list(dict.fromkeys(actions))[:5] == ["create", "start", "kill", "die", "stop"]
     standalone = past("container=lone", "{{.Type}} {{.Actor.Attributes.name}} {{.Action}}")
-    assert standalone == [f"container lone {action}" for action in ("create", "start", "die", "destroy")]
+    assert standalone == [f"container lone {action}" for action in ("create", "attach", "start", "die", "destroy")]
 
 
 @pytest.mark.long

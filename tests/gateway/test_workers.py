@@ -158,6 +158,7 @@ def test_worker_serves_its_containers_without_a_manager(pair: Playground) -> Non
         docker("save", "-o", str(pair.folder / "test.tar"), "test:1")
         docker("load", "-i", str(pair.folder / "test.tar"))
         command = [str(docker.program), "events", "--since", "1", "--until", "-1m", "--format", "{{.Action}}"]
+        command += ["--filter", "type=container"]
         with subprocess.Popen(command, env=docker.env, stdout=subprocess.PIPE, text=True) as events:
             assert events.stdout is not None
             docker("kill", task)

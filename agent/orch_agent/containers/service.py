@@ -77,6 +77,7 @@ class ContainerCalls:
                 "NOT_FOUND", f"task {task_id} is no longer running on this node; check it with orch ps -a"
             )
         if kind == "attach":
+            self._record_event(task_id, "attach", {})
             await Attachment(call.attach, client, controller, self._runtime_socket).run()
             return
         async with SupervisorConnection(self._runtime_socket) as supervisor:

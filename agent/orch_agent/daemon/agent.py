@@ -316,11 +316,11 @@ class Agent:
             self._worker.controllers,
             self._calls,
             self._relay,
-            events := ContainerEventRecorder(),
+            ContainerEventRecorder(),
             self._preparer.policy,
             self._group.create_task,
         )
-        self._worker.on_removed, self._worker.on_updated = events.task_removed, events.task_updated
+        self._send_events_to(self.local_view.events)
         self._managers = ManagerQueue(membership.managers)
         self._session: SessionClient = SessionClient(
             node_id=membership.node_id,
@@ -462,10 +462,15 @@ class Agent:
         self.local_view.node = node
         self._events.node_changed(node)
 
+    def _send_events_to(self, events: ContainerEventRecorder) -> None:
+        self._images.on_event = self._image_workers.on_event = self._build_callbacks.on_event = events.image_changed
+        self._volumes.on_event = events.volume_changed
+        self._worker.on_removed, self._worker.on_updated = events.task_removed, events.task_updated
+
     def _report(self, task_id: str, status: TaskStatus) -> None:
         self._reporter.report(task_id, status)
         if (controller := self._worker.controllers.get(task_id)) is not None:
-            self.local_view.events.task_changed(controller.task, status)
+            self.local_view.events.task_changed(controller, status)
             self._usage.task_changed(controller.task, status)
 
     def _record_event(self, task_id: str, action: str, attributes: Mapping[str, str]) -> None:

@@ -177,7 +177,9 @@ class ImageGarbageCollector:
         Raises:
             ImageError: collection failed.
         """
-        return await self._collect(named=named, min_age_s=0.0, has_enough_space=lambda: False, only=only)
+        collected = await self._collect(named=named, min_age_s=0.0, has_enough_space=lambda: False, only=only)
+        self._images.on_event("prune", "", {"reclaimed": str(collected.freed_bytes)})
+        return collected
 
     async def prune_build_cache(self) -> CollectionResult:
         """Clears the build cache without removing any image."""

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from orch_agent.errors import RelayFailed
 from orch_kernel.interpreter import python_module
+from orch_model.events import StoreEventSink
 from orch_proto.node_pb2 import ImageTransfer
 
 #: How long an idle fork server stays alive. It uses about 20 MiB.
@@ -28,6 +29,7 @@ class ImageWorker:
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
+    on_event: StoreEventSink
 
 
 class ImageWorkers:
@@ -39,6 +41,8 @@ class ImageWorkers:
 
     def __init__(self, *daemon_dirs: Path) -> None:
         self._daemon_dirs = daemon_dirs
+        #: Receives the image events of jobs other than builds.
+        self.on_event: StoreEventSink = lambda *_: None
         self._process: asyncio.subprocess.Process | None = None
         self._control: socket.socket | None = None
         self._expiry: asyncio.TimerHandle | None = None
@@ -57,7 +61,7 @@ class ImageWorkers:
         ours.setblocking(False)  # noqa: FBT003 -- positional-only parameter
         reader, writer = await asyncio.open_unix_connection(sock=ours, limit=MAX_LINE_BYTES)
         try:
-            yield ImageWorker(reader, writer)
+            yield ImageWorker(reader, writer, self.on_event)
         finally:
             with contextlib.suppress(OSError):
                 writer.write_eof()  # the worker cleans up its partial results and exits
@@ -127,6 +131,8 @@ async def run_job(worker: ImageWorker, request: dict[str, object]) -> AsyncItera
     final = False
     async for line in worker.reader:
         event = json.loads(line)
+        if "event" in event:
+            worker.on_event(*event["event"])
         final = final or "images" in event or "error" in event
         yield event
     if not final:

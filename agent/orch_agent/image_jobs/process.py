@@ -5,7 +5,7 @@ a new interpreter takes hundreds. Standard input is a socket over which `ImageWo
 
 - For a build, it leads to the client or a relay and uses the protocol in `orch_model.builds.session`.
 - For other jobs, it leads to the daemon, which sends one line of JSON. The worker responds with JSON lines: any number
-  of ``progress``, ``transfer`` and ``pushed`` events, then ``{"images": [[id, names]]}`` or
+  of ``progress``, ``transfer``, ``pushed`` and ``event`` lines, then ``{"images": [[id, names]]}`` or
   ``{"error": …, "code": …}``.
 
 If the peer closes the connection, the worker cleans up its partial results and exits. Each worker confines itself
@@ -128,7 +128,9 @@ def serve_job(connection: socket.socket, daemon_dirs: Collection[str] = ()) -> N
         try:
             sandbox.enter(daemon_dirs, root)
             threading.Thread(target=_terminate_on_disconnect, args=(connection,), name="caller", daemon=True).start()
-            images = _execute(ImageStore(root, scope=_parse_scope(request)), request, emit)
+            store = ImageStore(root, scope=_parse_scope(request))
+            store.on_event = lambda *event: emit(event=event)
+            images = _execute(store, request, emit)
             emit(images=[(image.id, image.references) for image in images])
         except (ImageError, BuildError, OSError, MemoryError) as error:
             emit(error=_message(error), code=_status_code(error))
@@ -181,7 +183,10 @@ def _execute(store: ImageStore, request: dict[str, Any], emit: Callable[..., Non
                 writer = ArchiveWriter(
                     store, archive.write, leave_out=request["leave_out"], with_origins=request["with_origins"]
                 )
-                return list(writer.save(request["references"]))
+                saved = list(writer.save(request["references"]))
+            for image in () if request["with_origins"] else saved:  # not for another node's fetch
+                store.announce("save", image)
+            return saved
         case "accept":
             with open_upload() as upload:
                 return [store.accept(upload, request["image_id"], request["reference"], request["tagged_at_unix_ms"])]

@@ -1,4 +1,4 @@
-"""Keeps the recent events of this node's containers in memory, so that clients can replay and follow them."""
+"""Keeps the recent events of this node's objects in memory, so that clients can replay and follow them."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from orch_model.access.stack_prefix import is_surely_owned
 from orch_proto import defaults
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
+from orch_proto.types_pb2 import OBJECT_KIND_IMAGE
 
 
 class EventHistory:
@@ -40,7 +41,8 @@ class EventHistory:
         while True:
             seen = self._total
             for event in events:
-                if is_surely_owned(stack_prefix, event.name, event.stack):
+                # Every user may list all of a node's images.
+                if event.kind == OBJECT_KIND_IMAGE or is_surely_owned(stack_prefix, event.name, event.stack):
                     yield event
             if seen == self._total and request.follow and not self._is_closed:
                 await self._added.wait()

@@ -1,4 +1,4 @@
-"""Turns the status changes of this node's tasks into Docker's container events."""
+"""Turns the status changes of this node's tasks into Docker's events, and records those of its images and volumes."""
 
 from __future__ import annotations
 
@@ -7,18 +7,22 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from orch_agent.local_control.event_history import EventHistory
+from orch_agent.local_control.scope import stack_of
+from orch_agent.task.controller import TaskController
 from orch_model.events import container_event
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import is_standalone
-from orch_model.templates.placeholders import container_key
+from orch_model.templates.placeholders import container_id, container_key
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import Task
+from orch_proto.control_pb2 import ObjectEvent
+from orch_proto.objects_pb2 import Network, Task
 from orch_support.clock import now_unix_ms
 
 _HEALTH: Final = {types.HEALTH_STATE_HEALTHY: "healthy", types.HEALTH_STATE_UNHEALTHY: "unhealthy"}
 
 
 class ContainerEventRecorder:
-    """Records the events of this node's containers."""
+    """Records the events of this node's containers, and of the images, volumes and networks that they use."""
 
     def __init__(self) -> None:
         self.history = EventHistory()
@@ -27,22 +31,69 @@ class ContainerEventRecorder:
         self._statuses: dict[str, types.TaskStatus] = {}
         #: The latest task of each container. A standalone container has one task per run.
         self._latest_tasks: dict[str, str] = {}
+        #: The networks of each running task, by ID.
+        self._networks: dict[str, Mapping[str, Network]] = {}
         self._started_at_unix_ms = now_unix_ms()
+        self._loop = asyncio.get_running_loop()
 
-    def task_changed(self, task: Task, status: types.TaskStatus) -> None:
+    def image_changed(self, action: str, subject: str, attributes: Mapping[str, str]) -> None:
+        """Records an image's event. Any thread may call it."""
+        event = ObjectEvent(kind=types.OBJECT_KIND_IMAGE, action=action, id=subject, attributes=attributes)
+        self._loop.call_soon_threadsafe(self.history.add, event)
+
+    def volume_changed(self, action: str, name: str, details: Mapping[str, str]) -> None:
+        """Records an event of the `VolumeStore`. Any thread may call it."""
+        event = ObjectEvent(kind=types.OBJECT_KIND_VOLUME, action=action, id=name, name=name)
+        event.stack = details.get(NAMESPACE_LABEL, "")
+        event.attributes.update({"driver": "local"} if name else details)
+        self._loop.call_soon_threadsafe(self.history.add, event)
+
+    def task_changed(self, controller: TaskController, status: types.TaskStatus) -> None:
         """Records what has happened since the task's previous status."""
+        task = controller.task
         old = self._statuses.get(task.id)
         if old is None:
             # An adopted container is not new, but it may have exited just now.
             exited_now = status.container.finished_at_unix_ms >= self._started_at_unix_ms
             old = types.TaskStatus(container=status.container, health=status.health) if exited_now else status
         self._statuses[task.id] = status
-        for action in _actions(old, status):
-            if action != "create" or container_key(task) not in self._latest_tasks:
-                self.record(task, status, action)
+        if _exists(task, status) and container_key(task) not in self._latest_tasks:
+            self._latest_tasks[container_key(task)] = task.id
+            if not _exists(task, old):
+                self.record(task, status, "create")
         if status.HasField("container"):
             self._latest_tasks[container_key(task)] = task.id
+            self._record_uses(controller, old, status)
+        for action in _actions(old, status):
+            self.record(task, status, action)
         self._notify()
+
+    def _record_uses(self, controller: TaskController, old: types.TaskStatus, new: types.TaskStatus) -> None:
+        """Records that a container has begun or ceased to use networks and volumes. Who sees it sees these too."""
+        task, has_started = controller.task, not old.HasField("container")
+        if old.state >= types.TASK_STATE_COMPLETE:
+            return
+        is_running = new.state < types.TASK_STATE_COMPLETE
+
+        def record(kind: types.ObjectKind.ValueType, action: str, subject: str, attributes: Mapping[str, str]) -> None:
+            event = ObjectEvent(kind=kind, action=action, id=subject, name=task.service_name, stack=stack_of(task))
+            event.attributes.update({"container": container_id(task), **attributes})
+            self.history.add(event)
+
+        before = self._networks.pop(task.id, {} if has_started else controller.dependencies.networks)
+        if now := controller.dependencies.networks if is_running else {}:
+            self._networks[task.id] = now
+        for key in sorted(before.keys() ^ now.keys()):
+            spec = (now.get(key) or before[key]).spec
+            attributes = {"name": spec.annotations.name, "type": spec.driver or "overlay"}
+            record(types.OBJECT_KIND_NETWORK, "connect" if key in now else "disconnect", key, attributes)
+        for target, name in controller.prepared.volumes.items() if controller.prepared else ():
+            if has_started:
+                is_writable = not any(each.read_only and each.target == target for each in task.spec.container.mounts)
+                how = {"destination": target, "propagation": "", "read/write": str(is_writable).lower()}
+                record(types.OBJECT_KIND_VOLUME, "mount", name, {"driver": "local", **how})
+            if not is_running:
+                record(types.OBJECT_KIND_VOLUME, "unmount", name, {"driver": "local"})
 
     def task_updated(self, old: Task, new: Task) -> None:
         """Records that a standalone container has been renamed or updated. Each of its tasks is changed."""
@@ -74,11 +125,16 @@ class ContainerEventRecorder:
         self.next_change = asyncio.Event()
 
 
+def _exists(task: Task, status: types.TaskStatus) -> bool:
+    """Returns whether Docker's clients would say that a task's container has been created."""
+    return status.HasField("container") or (is_standalone(task) and status.state == types.TASK_STATE_READY)
+
+
 def _actions(old: types.TaskStatus, new: types.TaskStatus) -> Iterator[str]:
     if not new.HasField("container"):
         return
     if not old.HasField("container"):
-        yield from ("create", "start")
+        yield "start"
     if new.health.state != old.health.state and new.health.state in _HEALTH:
         yield f"health_status: {_HEALTH[new.health.state]}"
     if new.oom_kills > old.oom_kills or (new.container.oom_killed > old.container.oom_killed and not old.oom_kills):

@@ -244,6 +244,7 @@ class NodeCallHandler:
                     self._volumes.remove(volume.name, users=self._volume_users)
                     pruned.deleted.append(volume.name)
                     pruned.freed_bytes += size_bytes
+        self._volumes.on_event("prune", "", {"reclaimed": str(pruned.freed_bytes)})
         return pruned
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Iterable
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from orch_agent.assignments import AssignedObjects
@@ -70,6 +70,8 @@ class PreparedTask:
     health: HealthPlan | None
     stop_signal: int
     stop_grace_s: float
+    #: The names of its volumes, by path.
+    volumes: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -510,6 +512,7 @@ class TaskPreparer:
                 raise TaskFailure(f"{problem}: give the service a shorter hostname", types.FAILURE_REASON_START)
         return PreparedTask(
             image_id=prepared_files.image.id,
+            volumes=volumes_by_target(task, image.volumes, self._node),
             request=ContainerRequest(
                 config=config,
                 rootfs=prepared_files.rootfs,

@@ -16,6 +16,7 @@ from pathlib import Path
 from orch_images import files
 from orch_images.layers.merged import PathProblem, copy_from_image
 from orch_images.model import timestamp
+from orch_model.events import StoreEventSink
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_support.loggers import report_damage
 from orch_support.state_files import remove_file, sync_directory, write_file
@@ -65,6 +66,8 @@ class VolumeStore:
     def __init__(self, root: Path) -> None:
         """Creates `root` if necessary and removes staging directories left behind by a crash."""
         self._root = root
+        #: Receives Docker's volume events, from any thread. Those of one volume have its labels as attributes.
+        self.on_event: StoreEventSink = lambda *_: None
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
         root.chmod(0o700)  # tasks can leave setuid programs and device nodes here
         with files.locked(root / ".lock"):
@@ -183,11 +186,12 @@ class VolumeStore:
         trash = self._root / f".staging-{secrets.token_hex(8)}"
         # `ensure` takes the same lock, so a task that this check misses gets a new volume.
         with files.locked(self._root / ".lock"):
-            self._read(name, directory)
+            labels = self._read(name, directory).labels
             using = users(name) if users is not None else ()
             if using:
                 raise VolumeInUse(f"volume {name} is in use by {', '.join(using)}; remove its users first")
             directory.rename(trash)
+            self.on_event("destroy", name, labels)
         sync_directory(self._root)
         files.remove_tree(trash)
 
@@ -238,6 +242,8 @@ class VolumeStore:
             _write_metadata(staged.parent, labels or kept, durable=True)
             (files.exchange if exists else os.rename)(staged.parent, directory)
             (self._root / _REMOVED / name).unlink(missing_ok=True)
+            if not exists:
+                self.on_event("create", name, labels)
             sync_directory(self._root)
 
     def discard(self, staged: Path) -> None:
@@ -256,6 +262,7 @@ class VolumeStore:
         data.chmod(0o755)
         _write_metadata(stage, labels, durable=durable)
         stage.rename(directory)
+        self.on_event("create", directory.name, labels)
         (self._root / _REMOVED / directory.name).unlink(missing_ok=True)
         if durable:
             sync_directory(self._root)

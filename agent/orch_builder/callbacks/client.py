@@ -2,6 +2,7 @@
 
 import json
 import socket
+from collections.abc import Mapping
 from pathlib import Path
 
 from orch_images.registry.credentials import Login, decode_login
@@ -25,7 +26,12 @@ def report_refusal(socket_path: Path | None, uid: str) -> None:
     _call(socket_path, {"uid": uid})
 
 
-def _call(socket_path: Path | None, request: dict[str, str]) -> dict[str, str]:
+def report_event(socket_path: Path | None, action: str, subject: str, attributes: Mapping[str, str]) -> None:
+    """Reports an image event to the daemon."""
+    _call(socket_path, {"event": [action, subject, attributes]})
+
+
+def _call(socket_path: Path | None, request: Mapping[str, object]) -> dict[str, str]:
     """Returns the daemon's response, which is empty if the call fails."""
     if socket_path is None:
         return {}

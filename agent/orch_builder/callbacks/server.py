@@ -10,10 +10,12 @@ import contextlib
 import json
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import grpc
 
 from orch_images.registry.credentials import encode_login
+from orch_model.events import StoreEventSink
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import dispatcher_pb2_grpc
 from orch_rpc import servers
@@ -41,12 +43,14 @@ class BuildCallbacks:
         self._node_id = node_id
         self._socket = socket
         self._channel = channel
+        #: Receives the image events of builds.
+        self.on_event: StoreEventSink = lambda *_: None
 
     async def run(self) -> None:
         """Serves requests until cancelled.
 
         Requests and responses are lines of JSON. A request with `image` returns the cluster's credentials, if there are
-        any. One with `refusal` and `uid` is recorded in the audit log.
+        any. One with `event` is an image event, and one with `uid` a refusal for the audit log.
         """
         with servers.unix_listener(self._socket, mode=0o600) as listener:
             try:
@@ -63,7 +67,10 @@ class BuildCallbacks:
                 await writer.drain()
         writer.close()
 
-    async def _handle(self, request: dict[str, str]) -> dict[str, str]:
+    async def _handle(self, request: dict[str, Any]) -> dict[str, str]:
+        if "event" in request:
+            self.on_event(*request["event"])
+            return {}
         if "image" in request:
             return await self._login(request["image"])
         record_refusal(

@@ -132,6 +132,7 @@ def pull(
             info = store.register(
                 chosen.config_raw, references=names, manifest_raw=chosen.manifest_raw, indexes=chosen.indexes
             )
+        store.announce("pull", info, requested)
         progress(f"Digest: {named.digest}")
         state = "Image is up to date" if present else "Downloaded newer image"
         progress(f"Status: {state} for {requested.familiar}")

@@ -72,6 +72,7 @@ def push(
         on_pushed(Descriptor(digests.of_bytes(raw), len(raw), kind))
     finally:
         client.close()
+    store.announce("push", image, target)
     return image
 
 

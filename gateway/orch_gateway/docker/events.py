@@ -1,4 +1,4 @@
-"""``GET /events``: this node's container events, merged with the cluster's events if it is a manager."""
+"""``GET /events``: this node's events, merged with the cluster's events if it is a manager."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from orch_model.access.image_scope import repository_of
 from orch_model.enums import enum_word
 from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.control_pb2 import ObjectEvent
-from orch_proto.types_pb2 import OBJECT_KIND_TASK, ObjectKind
+from orch_proto.types_pb2 import OBJECT_KIND_IMAGE, OBJECT_KIND_TASK, OBJECT_KIND_VOLUME, ObjectKind
 
 #: Filters that select an object by the start of its name or ID.
 _OBJECT_FILTERS: Final = ("config", "container", "daemon", "network", "node", "plugin", "secret", "service", "volume")
@@ -131,15 +131,18 @@ async def _wait_until_reported(backend: Backend, event: ObjectEvent) -> None:
 
 
 def _document(event: ObjectEvent) -> Json:
-    attributes = {**event.attributes, "name": event.name}
+    is_local = event.kind in {OBJECT_KIND_IMAGE, OBJECT_KIND_VOLUME} or event.action in {"connect", "disconnect"}
+    attributes = dict(event.attributes) if is_local else {**event.attributes, "name": event.name}
     document = {
         "Type": enum_word(ObjectKind, event.kind),
         "Action": event.action,
         "Actor": {"ID": event.id, "Attributes": attributes},
-        "scope": "swarm",
+        "scope": "local" if is_local else "swarm",
         "time": event.time_unix_ns // 10**9,
         "timeNano": event.time_unix_ns,
     }
+    if event.kind == OBJECT_KIND_IMAGE:
+        return document | {"status": event.action, "id": event.id}
     if event.kind != OBJECT_KIND_TASK:
         return document
     task, image = event.task, event.task.spec.container.image
@@ -159,12 +162,14 @@ def _document(event: ObjectEvent) -> Json:
 
 def _matches(document: Json, filters: Filters) -> bool:
     action, attributes = document["Action"], document["Actor"]["Attributes"]
-    names, image = (document["Actor"]["ID"], attributes["name"]), attributes.get("image", "")
+    names = (document["Actor"]["ID"], attributes.get("name", ""))
+    images = names if document["Type"] == "image" else (attributes.get("image", ""),)
+    spellings = {form for image in images for form in (image, image.partition("@")[0], repository_of(image))}
     return (
         filters.equals("type", document["Type"])
         and filters.equals("scope", document["scope"])
         and filters.matches("event", lambda value: value in {action, action.partition(":")[0]})
-        and filters.matches("image", lambda value: value in {image, image.partition("@")[0], repository_of(image)})
+        and filters.matches("image", spellings.__contains__)
         and filters.has_labels(attributes)
         and all(any(filters.matches(key, name.startswith) for name in names) for key in _OBJECT_FILTERS)
     )
