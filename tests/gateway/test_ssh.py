@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -230,3 +231,28 @@ def test_docker_through_the_stub(server: Server, version: int) -> None:
     assert docker("run", "--rm", "-i", "test:1", "wc", "-c", stdin="x" * 10**6, env=env).stdout == "1000000\n"
     worker = f"ssh://node{server.playground.node_layout(2).docker_socket}"
     assert docker("info", "--format={{.Name}}", env=env | {"DOCKER_HOST": worker}).stdout == "node-2\n"
+
+
+def test_compose_through_the_stub(server: Server) -> None:
+    """Compose opens several connections at once."""
+    docker, env = DockerCli(server.playground, plugins=("compose",)), server.env | {"DOCKER_HOST": "ssh://node"}
+    compose = ("compose", "-p", "remote", "-f", server.playground.file(STACK))
+    docker(*compose, "up", "-d", env=env)
+    assert docker(*compose, "exec", "-T", "web", "cat", stdin="in", env=env).stdout == "in"
+    docker(*compose, "down", env=env)
+
+
+def test_interrupt_during_the_login(server: Server) -> None:
+    """Ctrl-C at a prompt of ssh ends both programs, and completion never prompts."""
+    terminal, side = pty.openpty()
+    start = partial(subprocess.Popen, stdin=side, stdout=side, stderr=side, env=os.environ | server.env)
+    with start(["setsid", "--ctty", ORCH, "completion", "names", "node", "orch", "-H", "ssh://stranger"]) as process:
+        assert process.wait(COMMAND_TIMEOUT_S) == 1
+    assert not select.select([terminal], [], [], 0)[0]
+    with start(["setsid", "--ctty", ORCH, "-H", "ssh://stranger", "node", "ls"]) as process:
+        _read_until(terminal, b"continue connecting")
+        os.write(terminal, b"\x03")
+        assert process.wait(COMMAND_TIMEOUT_S) == 130
+    os.close(terminal)
+    os.close(side)
+    assert not server.clients()
