@@ -122,3 +122,13 @@ def test_an_unknown_target_may_have_been_a_service(state: State) -> None:
     """Most people name a service."""
     with pytest.raises(NotFound, match="cannot find service or task 'nope': no service or task has"):
         found(state, "nope")
+
+
+@pytest.mark.parametrize("name", ["bank_db.1", "db.1", f"bank_db.1.{TASK_ID}"])
+def test_a_container_does_not_shadow_a_task(state: State, name: str) -> None:
+    """A container that is named like a task makes that name ambiguous. Other names with dots find the container."""
+    put(state, "", name)
+    put(state, "", "db.example")
+    with pytest.raises(InvalidArgument, match="ambiguous"):
+        found(state, name)
+    assert found(state, "db.example") == ["db.example-1"]

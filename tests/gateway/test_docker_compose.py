@@ -1,0 +1,94 @@
+"""Docker Compose runs a project, changes it and removes it."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from cluster.playground_driver import Playground, Result
+from gateway.clients import DockerCli
+
+pytestmark = pytest.mark.long
+PROJECT = """
+services:
+  db:
+    image: test:1
+    init: true
+    command: sh -c 'sleep 1; touch /ready; echo db is up; exec httpd -f -h /data'
+    environment: {MODE: "${MODE:-}"}
+    healthcheck: {test: [CMD, ls, /ready], interval: 500ms, retries: 20}
+    restart: unless-stopped
+    volumes: ["data:/data", /scratch]
+    networks:
+      back: {aliases: [store.example.test], ipv4_address: 10.214.0.100}
+  web:
+    image: test:1
+    init: true
+    command: sh -c 'wget -qO- store.example.test/none; exec httpd -f -h /etc'
+    environment: {MODE: "${MODE:-}"}
+    depends_on: {db: {condition: service_healthy}}
+    restart: always
+    ports: ["18461:80"]
+    networks: [default, back]
+  worker:
+    image: test:1
+    init: true
+    command: sleep 600
+volumes: {data: {}}
+networks:
+  back:
+    ipam: {config: [{subnet: 10.214.0.0/24}]}
+"""
+
+
+def test_project(playground: Playground) -> None:
+    """Compose replaces only what has changed, and the new containers get the names, ports, addresses and volumes."""
+    docker, path = DockerCli(playground, plugins=("compose",)), playground.file(PROJECT, "project.yml")
+
+    def compose(*words: str, mode: str = "two", ok: bool = True) -> Result:
+        return docker("compose", "-p", "site", "-f", path, *words, env={"MODE": mode}, ok=ok)
+
+    def listed(field: str) -> dict[str, Any]:
+        return {
+            (row := json.loads(line))["Name"]: row[field]
+            for line in compose("ps", "-a", "--format=json").stdout.splitlines()
+        }
+
+    def check_data() -> None:
+        assert compose("exec", "db", "cat", "/data/a", "/scratch/b").stdout == "a\nb\n"
+        assert compose("exec", "web", "wget", "-qO-", "10.214.0.100/a").stdout == "a\n"
+        assert playground.get(18461, "/hostname").strip() == listed("ID")["site-web-1"][:12]
+
+    try:
+        compose("up", "-d", "--wait", mode="one")
+        first = listed("ID")
+        assert listed("Health")["site-db-1"] == "healthy"
+        compose("exec", "db", "sh", "-c", "echo a >/data/a; echo b >/scratch/b")
+        compose("up", "-d", mode="one")
+        assert listed("ID") == first
+        compose("up", "-d", "--wait")
+        assert {name for name, each in listed("ID").items() if each == first[name]} == {"site-worker-1"}
+        assert compose("exec", "web", "sh", "-c", "echo $MODE").stdout == "two\n"
+        check_data()
+        compose("up", "-d", "--wait", "--force-recreate", "--scale=worker=2")
+        assert set(listed("State").items()) == {(name, "running") for name in (*first, "site-worker-2")}
+        check_data()
+        compose("restart")
+        compose("stop")
+        assert set(listed("State").values()) == {"exited"}
+        compose("start")
+        check_data()
+        assert compose("run", "--rm", "web", "wget", "-qO-", "store.example.test/a").stdout == "a\n"
+        assert compose("run", "--rm", "worker", "sh", "-c", "exit 3", ok=False).status == 3
+        assert compose("logs", "db").stdout.count("db is up") >= 2
+        scratch = docker("inspect", "--format={{range .Mounts}}{{.Name}} {{end}}", "site-db-1").stdout.split()
+        compose("down")
+        assert not listed("ID")
+        compose("up", "-d", "--wait", "db")
+        assert compose("exec", "db", "cat", "/data/a").stdout == "a\n"
+    finally:
+        compose("down", "-v")
+    docker("volume", "rm", *(name for name in scratch if name != "site_data"))
+    assert "site_" not in docker("volume", "ls").stdout + docker("network", "ls").stdout
