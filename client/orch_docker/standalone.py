@@ -119,6 +119,8 @@ def ignored_warnings(host: Document) -> list[str]:
 
 def read_changeable(host: Document, task: TaskSpec) -> None:
     """Applies the settings that can change later. As in Docker, those that are zero or empty change nothing."""
+    if host.integer("NanoCpus"):
+        task.resources.limits.ClearField("cpu_quota_us")  # it would take precedence
     fields.read_fields(_LIMITS, host, task.resources.limits)
     if (pids := host.integer("PidsLimit", -1)) or ("PidsLimit" in host and task.resources.limits.pids):
         task.resources.limits.pids = max(pids, 0)
@@ -130,6 +132,8 @@ def read_changeable(host: Document, task: TaskSpec) -> None:
             raise restart.error("Name", f"use one of {', '.join(_RESTART_CONDITIONS)}")
         task.restart.condition, task.standalone.always = _RESTART_CONDITIONS[name], name == "always"
         task.restart.max_attempts = restart.integer("MaximumRetryCount")
+        if task.restart.max_attempts and task.restart.condition == types.RESTART_CONDITION_ANY:
+            raise restart.error("MaximumRetryCount", "it needs the policy on-failure")
 
 
 def read_attachment(target: str, endpoint: Document) -> types.NetworkAttachmentConfig:

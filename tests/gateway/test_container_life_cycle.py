@@ -150,3 +150,14 @@ def test_update(docker: DockerCli) -> None:
     docker("update", "--restart=on-failure:1", "tuned")
     docker("kill", "-s", "USR1", "tuned")
     wait_for(lambda: (each := inspect(docker, "tuned"))["RestartCount"] and each["State"]["Pid"], "the restart")
+
+
+def test_port_of_another_program(docker: DockerCli, playground: Playground) -> None:
+    """A port that a program on the node uses fails the start, and not the creation."""
+    docker("run", "-d", "--name=program", "--network=host", *SERVER, "-p", "18453")
+    playground.get(18453, "/hostname")
+    docker("create", "--name=late", "--restart=always", "-p", "18453:80", *SERVER)
+    assert "is in use by" in docker("start", "late", ok=False).stderr
+    assert state(docker, "late")["Status"] == "created"
+    docker("stop", "program")
+    docker("start", "late")

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from cluster.playground_driver import Playground, Result
 from gateway.clients import DockerCli
+from gateway.test_tls import user_env
 
 pytestmark = pytest.mark.long
 PROJECT = """
@@ -92,3 +94,21 @@ def test_project(playground: Playground) -> None:
         compose("down", "-v")
     docker("volume", "rm", *(name for name in scratch if name != "site_data"))
     assert "site_" not in docker("volume", "ls").stdout + docker("network", "ls").stdout
+
+
+def test_user_with_a_stack_prefix(playground: Playground, tmp_path: Path) -> None:
+    """Compose replaces a limited user's container and keeps its anonymous volume. No name leaves the prefix."""
+    docker = DockerCli(playground, plugins=("compose",))
+    env = user_env(playground, tmp_path, "cora", "--role=deploy", "--stack-prefix=team")
+    project = (
+        """services: {job: {image: "test:1", command: "sh -c 'echo $MODE >>/v/log; cat /v/log'", volumes: [/v]}}"""
+    )
+    compose = ("compose", "-p", "team", "-f", playground.file(project, "team.yml"))
+    try:
+        docker(*compose, "up", env=env | {"MODE": "one"})
+        assert docker(*compose, "up", "--no-log-prefix", env=env | {"MODE": "two"}).stdout.count("one\ntwo\n") == 1
+        assert docker("ps", "-a", "--format={{.Names}}", env=env).stdout == "team-job-1\n"
+        for name in ("other", "0123456789ab_other"):
+            assert "not part of your stacks" in docker("rename", "team-job-1", name, env=env, ok=False).stderr
+    finally:
+        docker(*compose, "down", "-v", env=env)
