@@ -90,12 +90,15 @@ class Networks(Objects[Network]):
             response = await self._connection.control.ShareNetwork(request)
         return WriteResult(response.object.network, tuple(response.warnings))
 
-    async def unused(self, *, only: PruneFilter | None = None) -> builtins.list[Network]:
-        """Returns the networks that no service or rollback needs and that are not shared. `only` selects among them."""
+    async def unused(self, *, only: PruneFilter | None = None, keep: str = "") -> builtins.list[Network]:
+        """Returns the networks that no service or rollback needs and that are not shared.
+
+        `only` selects among them, and `keep` names one to leave out.
+        """
         networks, services = await self.list(), await Services(self._connection).list()
         specs = [each.spec for each in services if not each.pending_delete]
         specs += restorable_specs(services, await _StoredStacks(self._connection).list())
-        used = {item.target for spec in specs for item in spec.task.networks}  # a stack's history has names
+        used = {keep, *(item.target for spec in specs for item in spec.task.networks)}  # a stack's history has names
         conditions = only or PruneFilter()
         return [
             network
@@ -106,11 +109,11 @@ class Networks(Objects[Network]):
         ]
 
     async def prune(
-        self, *, only: PruneFilter | None = None, on_removed: Callable[[str], object] = lambda _: None
+        self, *, only: PruneFilter | None = None, keep: str = "", on_removed: Callable[[str], object] = lambda _: None
     ) -> builtins.list[str]:
         """Removes the `unused` networks that have no tasks, and returns their names. `on_removed` gets each at once."""
         removed = []
-        for network in await repeating(self._connection, partial(self.unused, only=only)):
+        for network in await repeating(self._connection, partial(self.unused, only=only, keep=keep)):
             with suppress(FailedPrecondition):
                 with suppress(NotFound):  # an interrupted attempt may have removed it
                     await repeating(self._connection, partial(self._remove, network.id))

@@ -2,27 +2,44 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Final
 
 from orch_docker.container_state import container_state, exit_code, is_restarting, is_running
 from orch_docker.documents import Document, Json, omit_empty, timestamp_ms
+from orch_docker.fields import write_fields
 from orch_docker.host_config import (
-    NO_BRIDGE,
     host_config,
-    mount_points,
+    is_short_tmpfs,
+    mount_point,
     network_endpoints,
     network_mode,
+    network_settings,
     port_bindings,
     published_ports,
+    requested_ports,
+    short_spelling,
 )
+from orch_docker.standalone import ATTACH_FIELDS, FOREVER_MS, mount_path, port_key
+from orch_model.access.task_access import PREFIX_LABEL, ROLE_LABEL
 from orch_model.enums import enum_word
 from orch_model.services.modes import is_standalone
 from orch_model.services.runs import created_at_ms, last_run
-from orch_model.templates.placeholders import NodeFacts, container_id, expand, task_hostname, task_name
-from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import TASK_STATE_STARTING, HealthState
+from orch_model.templates.placeholders import (
+    NodeFacts,
+    container_id,
+    expand,
+    task_hostname,
+    task_name,
+    volumes_by_target,
+)
+from orch_proto.objects_pb2 import Network, Task
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, TASK_STATE_STARTING, HealthState, Mount
 from orch_support.text import format_duration, is_decimal
+
+_ACCESS_LABELS: Final = (ROLE_LABEL, PREFIX_LABEL)
 
 
 def swarm_labels(task: Task) -> dict[str, str]:
@@ -45,16 +62,31 @@ class DescribedContainer:
 
     task: Task
     node: NodeFacts
-    #: Network names by ID.
-    networks: Mapping[str, str]
+    #: The networks by their stored IDs.
+    networks: Mapping[str, Network]
     image_id: str
     #: The ``config`` object of the image. Empty if the image is gone.
     image: Document
+    #: Where the node keeps its volumes, if that is known.
+    volume_directory: str = ""
 
     @property
     def labels(self) -> dict[str, str]:
         """The labels of the image, the container and Swarm."""
-        return {**self.image.mapping("Labels"), **self.task.spec.container.labels, **swarm_labels(self.task)}
+        # A copy of the container must not take its rights from the image.
+        inherited = {key: text for key, text in self.image.mapping("Labels").items() if key not in _ACCESS_LABELS}
+        return {**inherited, **self.task.spec.container.labels, **swarm_labels(self.task)}
+
+    @property
+    def mounts(self) -> list[Mount]:
+        """The mounts of the container and its image, with the names of anonymous volumes. ``Tmpfs`` is left out."""
+        task, mounts = self.task, {}
+        for mount in (copy.deepcopy(each) for each in task.spec.container.mounts if not is_short_tmpfs(task, each)):
+            mount.source, mount.target = expand(mount.source, task, self.node), expand(mount.target, task, self.node)
+            mounts[mount_path(mount.target)] = mount
+        for target, name in volumes_by_target(task, self.image.child("Volumes").raw, self.node).items():
+            mounts.setdefault(target, Mount(type=MOUNT_TYPE_VOLUME, target=target)).source = name
+        return list(mounts.values())
 
     @property
     def health(self) -> str:
@@ -79,9 +111,9 @@ class DescribedContainer:
             "Labels": self.labels,
             "State": container_state(task),
             "Status": self._status(now_ms),
-            "HostConfig": {"NetworkMode": network_mode(task)},
-            "NetworkSettings": {"Networks": network_endpoints(task, self.networks)},
-            "Mounts": mount_points(task, self.node),
+            "HostConfig": {"NetworkMode": network_mode(task, self.networks)},
+            "NetworkSettings": {"Networks": self._endpoints()},
+            "Mounts": self._mount_points(),
         }
 
     def details(self) -> Json:
@@ -105,11 +137,17 @@ class DescribedContainer:
             "GraphDriver": {"Name": "overlay", "Data": {}},
             "Platform": "linux",
             "ExecIDs": None,
-            "HostConfig": host_config(task),
-            "Mounts": mount_points(task, self.node),
+            "HostConfig": host_config(task, self.networks),
+            "Mounts": self._mount_points(),
             "Config": self._config(),
-            "NetworkSettings": {**NO_BRIDGE, "Ports": ports, "Networks": network_endpoints(task, self.networks)},
+            "NetworkSettings": {**network_settings(self._endpoints()), "Ports": ports},
         }
+
+    def _mount_points(self) -> list[Json]:
+        return [mount_point(self.task, mount, self.volume_directory) for mount in self.mounts]
+
+    def _endpoints(self) -> Json:
+        return network_endpoints(self.task, self.networks, task_hostname(self.task, self.node))
 
     def _entrypoint(self) -> list[str]:
         spec = self.task.spec.container
@@ -120,7 +158,8 @@ class DescribedContainer:
         return list(spec.args) if spec.args_set or spec.entrypoint_set else self.image.texts("Cmd")
 
     def _exposed(self) -> list[str]:
-        return sorted({*self.image.child("ExposedPorts").raw, *port_bindings(self.task)})
+        own = (*self.task.spec.standalone.exposed_ports, *requested_ports(self.task))
+        return sorted({*map(port_key, self.image.child("ExposedPorts").raw), *own})
 
     def _ports(self) -> list[Json]:
         bound = port_bindings(self.task)
@@ -184,28 +223,31 @@ class DescribedContainer:
 
     def _config(self) -> Json:
         spec = self.task.spec.container
-        variables = [*self.image.texts("Env"), *(expand(entry, self.task, self.node) for entry in spec.env)]
+        own = {entry.partition("=")[0]: expand(entry, self.task, self.node) for entry in spec.env}
+        inherited = (entry for entry in self.image.texts("Env") if entry.partition("=")[0] not in own)
+        anonymous = (mount.target for mount in spec.mounts if not mount.source and short_spelling(self.task, mount))
+        volumes = {mount_path(target): target for target in (*anonymous, *self.image.child("Volumes").raw)}
+        timeout_s = spec.stop_grace_ms // 1000 if spec.stop_grace_ms < FOREVER_MS else -1
         optional = {
             "ExposedPorts": {port: {} for port in self._exposed()},
             "Healthcheck": self._healthcheck(),
             "StopSignal": spec.stop_signal or self.image.text("StopSignal"),
-            "StopTimeout": spec.stop_grace_ms // 1000,
         }
         return {
-            "Hostname": task_hostname(self.task, self.node),
+            "Hostname": "" if spec.namespaces.uts == "host" else task_hostname(self.task, self.node),
             "Domainname": spec.domainname,
             "User": spec.user or self.image.text("User"),
-            **dict.fromkeys(("AttachStdin", "StdinOnce"), self.task.spec.standalone.stdin_once),
-            **dict.fromkeys(("AttachStdout", "AttachStderr"), is_standalone(self.task)),
+            **write_fields(ATTACH_FIELDS, self.task.spec.standalone),
             "Tty": spec.tty,
             "OpenStdin": spec.open_stdin,
-            "Env": list({entry.partition("=")[0]: entry for entry in variables}.values()),
-            "Entrypoint": self._entrypoint() or None,
+            "Env": [*own.values(), *inherited],
+            "Entrypoint": self._entrypoint() or ([] if spec.entrypoint_set else None),
             "Cmd": self._command() or None,
             "Image": spec.image,
-            "Volumes": self.image.child("Volumes").raw or None,
+            "Volumes": {target: {} for target in volumes.values()} or None,
             "WorkingDir": spec.working_dir or self.image.text("WorkingDir"),
             "OnBuild": None,
             "Labels": self.labels,
             **omit_empty(optional),
+            **({"StopTimeout": timeout_s} if spec.HasField("stop_grace_ms") else {}),
         }

@@ -2,31 +2,50 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import copy
+import ipaddress
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Final
 
 from orch_docker.container_state import is_running
-from orch_docker.documents import Json
-from orch_docker.standalone import restart_policy_document
+from orch_docker.documents import Json, omit_empty
+from orch_docker.fields import write_fields
+from orch_docker.networks import LOCAL_NETWORKS
+from orch_docker.service_fields import MOUNT
+from orch_docker.standalone import EXPOSED_PORT_NAME, restart_policy_document, security_option, short_mount
 from orch_model.enums import enum_word
-from orch_model.templates.placeholders import NodeFacts, container_id, expand
+from orch_model.services.modes import is_standalone
+from orch_model.templates.placeholders import container_id, short_id
+from orch_model.volumes.drivers import redact
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import MountType, PortProtocol
+from orch_proto.objects_pb2 import Network, Task
+from orch_proto.specs_pb2 import NetworkSpec
+from orch_proto.types_pb2 import (
+    MOUNT_TYPE_TMPFS,
+    PUBLISH_MODE_HOST,
+    Annotations,
+    Mount,
+    MountType,
+    NetworkAttachmentConfig,
+    PortConfig,
+    PortProtocol,
+    PortStatus,
+)
 
+_ANY_ADDRESS: Final = "0.0.0.0"  # noqa: S104 -- only displayed
 #: Settings that orch does not have or does not report, with Docker's zero values.
 _UNSET: Final[Json] = {
-    **dict.fromkeys(("Binds", "VolumesFrom", "Links", "DeviceRequests", "MemorySwappiness", "BlkioWeightDevice")),
+    **dict.fromkeys(("Links", "DeviceRequests", "MemorySwappiness", "BlkioWeightDevice")),
     **dict.fromkeys(("BlkioDeviceReadBps", "BlkioDeviceWriteBps", "BlkioDeviceReadIOps", "BlkioDeviceWriteIOps")),
     **dict.fromkeys(("MaskedPaths", "ReadonlyPaths"), ()),
     **dict.fromkeys(("ContainerIDFile", "VolumeDriver", "Cgroup", "CgroupParent", "CpusetMems"), ""),
     **dict.fromkeys(("CpuRealtimePeriod", "CpuRealtimeRuntime", "CpuCount", "CpuPercent"), 0),
     **dict.fromkeys(("IOMaximumIOps", "IOMaximumBandwidth"), 0),
-    **dict.fromkeys(("PublishAllPorts", "OomKillDisable"), False),
-    "ConsoleSize": (0, 0),
+    "OomKillDisable": False,
 }
 #: Fields about Docker's default bridge and sandbox.
-NO_BRIDGE: Final[Json] = {
+_NO_BRIDGE: Final[Json] = {
     **dict.fromkeys(("Bridge", "SandboxID", "SandboxKey", "EndpointID", "MacAddress", "Gateway", "IPv6Gateway"), ""),
     **dict.fromkeys(("IPAddress", "GlobalIPv6Address", "LinkLocalIPv6Address"), ""),
     **dict.fromkeys(("IPPrefixLen", "GlobalIPv6PrefixLen", "LinkLocalIPv6PrefixLen"), 0),
@@ -35,23 +54,35 @@ NO_BRIDGE: Final[Json] = {
 }
 
 
-def network_mode(task: Task) -> str:
+def network_mode(task: Task, networks: Mapping[str, Network]) -> str:
     """Returns ``HostConfig.NetworkMode``. Swarm reports ``bridge`` for tasks on overlay networks."""
-    return task.spec.container.namespaces.network or "bridge"
+    attached = task.spec.networks if is_standalone(task) else ()
+    names = (_network(networks, item.target).spec.annotations.name for item in attached)
+    return task.spec.container.namespaces.network or next(names, "bridge")
 
 
-def host_config(task: Task) -> Json:
-    """Returns ``HostConfig``."""
-    spec = task.spec.container
-    security = {"seccomp": spec.privileges.seccomp, "apparmor": spec.privileges.apparmor}
+def _network(networks: Mapping[str, Network], network_id: str) -> Network:
+    """Returns a network, or a stand-in that is named after the ID if the client cannot see it."""
+    named = NetworkSpec(annotations=Annotations(name=network_id))
+    return networks.get(network_id) or Network(id=network_id, spec=named)
+
+
+def host_config(task: Task, networks: Mapping[str, Network]) -> Json:
+    """Returns ``HostConfig``, given the networks by ID."""
+    spec, standalone = task.spec.container, task.spec.standalone
     return {
         **_UNSET,
         **_resources(task),
         "LogConfig": {"Type": task.spec.log_driver.name or "json-file", "Config": dict(task.spec.log_driver.options)},
-        "NetworkMode": network_mode(task),
-        "PortBindings": port_bindings(task),
+        **_mount_settings(task),
+        **omit_empty({"Annotations": dict(spec.oci_annotations)}),
+        "VolumesFrom": list(standalone.volumes_from) or None,
+        "ConsoleSize": (standalone.rows, standalone.columns),
+        "NetworkMode": network_mode(task, networks),
+        "PortBindings": requested_ports(task),
+        "PublishAllPorts": standalone.publish_all,
         "RestartPolicy": restart_policy_document(task.spec),
-        "AutoRemove": task.spec.standalone.auto_remove,
+        "AutoRemove": standalone.auto_remove,
         "CapAdd": list(spec.cap_add) or None,
         "CapDrop": list(spec.cap_drop) or None,
         "Dns": list(spec.dns.nameservers) or None,
@@ -60,18 +91,58 @@ def host_config(task: Task) -> Json:
         "ExtraHosts": [f"{host.hostname}:{host.address}" for host in spec.hosts] or None,
         "GroupAdd": list(spec.groups) or None,
         "CgroupnsMode": spec.namespaces.cgroup or "private",
-        "IpcMode": spec.namespaces.ipc or "private",
+        "IpcMode": spec.namespaces.ipc or ("shareable" if "IpcMode" in standalone.spellings else "private"),
         "PidMode": spec.namespaces.pid,
         "UTSMode": spec.namespaces.uts,
         "UsernsMode": spec.namespaces.user,
         "Privileged": spec.privileges.privileged,
         "ReadonlyRootfs": spec.read_only_root,
-        "SecurityOpt": [f"{name}={value}" for name, value in security.items() if value] or None,
+        "SecurityOpt": _security_options(task) or None,
         "Sysctls": dict(spec.sysctls),
         "Runtime": "orch",
         "Isolation": "default",
         "Init": spec.init,
     }
+
+
+def _security_options(task: Task) -> list[str]:
+    privileges, spellings = task.spec.container.privileges, task.spec.standalone.spellings
+    values = {"seccomp": privileges.seccomp, "apparmor": privileges.apparmor, "label": privileges.selinux_label}
+    options = [f"{name}={value}" for name, value in values.items() if value]
+    if privileges.HasField("allow_new_privileges") and not privileges.allow_new_privileges:
+        options.append("no-new-privileges")
+    return [spellings[each] if security_option(spellings.get(each, "")) == each else each for each in options]
+
+
+def short_spelling(task: Task, mount: Mount) -> str:
+    """Returns a mount as the client wrote it in ``Binds`` or ``Volumes``, or "" if it did not or it says otherwise."""
+    text, plain = task.spec.standalone.spellings.get(mount.target, ""), copy.deepcopy(mount)
+    if mount.volume.HasField("driver"):  # the manager copies it from the volume
+        plain.volume.ClearField("driver")
+    with suppress(ValueError):
+        return text if short_mount(text) == plain else ""
+    return ""
+
+
+def is_short_tmpfs(task: Task, mount: Mount) -> bool:
+    """Returns whether a mount belongs in ``Tmpfs``."""
+    is_plain = mount.type == MOUNT_TYPE_TMPFS and not (mount.read_only or mount.tmpfs.size_bytes or mount.tmpfs.mode)
+    return is_plain and bool(mount.tmpfs.options or mount.target in task.spec.standalone.spellings)
+
+
+def _mount_settings(task: Task) -> Json:
+    binds, tmpfs, mounts = [], {}, []
+    for mount in map(copy.deepcopy, task.spec.container.mounts):
+        if is_short_tmpfs(task, mount):
+            tmpfs[mount.target] = ",".join(mount.tmpfs.options)
+        elif not (text := short_spelling(task, mount)):
+            if mount.volume.HasField("driver") and task.spec.standalone.spellings.get(mount.target) == "":
+                mount.volume.ClearField("driver")
+            redact(mount.volume.driver.options)
+            mounts.append(write_fields(MOUNT, mount))
+        elif mount.source:  # the others are in ``Config.Volumes``
+            binds.append(text)
+    return {"Binds": binds or None, **omit_empty({"Tmpfs": tmpfs, "Mounts": mounts})}
 
 
 def _resources(task: Task) -> Json:
@@ -103,7 +174,7 @@ def published_ports(task: Task) -> list[Json]:
     """Returns the ports that are published in host mode. Ingress ports belong to the service."""
     return [
         {
-            "IP": port.host_ip or "0.0.0.0",  # noqa: S104 -- only displayed
+            "IP": port.host_ip or _ANY_ADDRESS,
             "PrivatePort": port.target_port,
             "PublicPort": port.published_port,
             "Type": enum_word(PortProtocol, port.protocol),
@@ -112,55 +183,88 @@ def published_ports(task: Task) -> list[Json]:
     ]
 
 
+def _by_container_port(bindings: Iterable[tuple[PortConfig | PortStatus, str, object]]) -> Json:
+    grouped: Json = {}
+    for port, address, number in bindings:
+        key = f"{port.target_port}/{enum_word(PortProtocol, port.protocol) if port.protocol else 'tcp'}"
+        grouped.setdefault(key, []).append({"HostIp": address, "HostPort": str(number or "")})
+    return grouped
+
+
 def port_bindings(task: Task) -> Json:
     """Returns the published ports by container port, such as ``80/tcp``."""
-    bindings: Json = {}
-    for port in published_ports(task):
-        binding = {"HostIp": port["IP"], "HostPort": str(port["PublicPort"])}
-        bindings.setdefault(f"{port['PrivatePort']}/{port['Type']}", []).append(binding)
-    return bindings
+    return _by_container_port((port, port.host_ip or _ANY_ADDRESS, port.published_port) for port in task.status.ports)
 
 
-def mount_points(task: Task, node: NodeFacts) -> list[Json]:
-    """Returns ``Mounts``."""
-    points = []
-    for mount in task.spec.container.mounts:
-        kind, source = enum_word(MountType, mount.type), expand(mount.source, task, node)
-        point = {
-            "Type": kind,
-            "Source": source,
-            "Destination": expand(mount.target, task, node),
-            "Mode": "ro" if mount.read_only else "",
-            "RW": not mount.read_only,
-            "Propagation": (mount.bind.propagation or "rprivate") if kind == "bind" else "",
-        }
-        if kind == "volume":
-            point |= {"Name": source, "Source": "", "Driver": mount.volume.driver.name or "local"}
-        points.append(point)
-    return points
+def requested_ports(task: Task) -> Json:
+    """Returns ``HostConfig.PortBindings``: what the client asked for, without the numbers that were chosen."""
+    return _by_container_port(
+        (port, port.host_ip, f"{port.range_first}-{port.range_last}" if port.range_last else port.published_port)
+        for port in task.endpoint.spec.ports
+        if port.mode == PUBLISH_MODE_HOST and not (task.spec.standalone.publish_all and port.name == EXPOSED_PORT_NAME)
+    )
 
 
-def network_endpoints(task: Task, names: Mapping[str, str]) -> Json:
-    """Returns ``NetworkSettings.Networks``, given the network names by ID."""
+def mount_point(task: Task, mount: Mount, volume_directory: str) -> Json:
+    """Returns the entry of ``Mounts`` for a mount whose volume has its name."""
+    kind, options = enum_word(MountType, mount.type), short_spelling(task, mount).split(":")[2:]
+    point = {
+        "Type": kind,
+        "Source": mount.source,
+        "Destination": mount.target,
+        "Mode": "".join(options) or ("ro" if mount.read_only else ""),
+        "RW": not mount.read_only,
+        "Propagation": (mount.bind.propagation or "rprivate") if kind == "bind" else "",
+    }
+    if kind == "volume":
+        path = volume_directory and f"{volume_directory}/{mount.source}/_data"
+        point |= {"Name": mount.source, "Source": path, "Driver": mount.volume.driver.name or "local"}
+    return point
+
+
+def network_settings(endpoints: Json) -> Json:
+    """Returns ``NetworkSettings`` without the ports. It repeats the endpoint on the default network."""
+    bridge = endpoints.get("bridge", {})
+    return {key: bridge.get(key, empty) for key, empty in _NO_BRIDGE.items()} | {"Networks": endpoints}
+
+
+def network_endpoints(task: Task, networks: Mapping[str, Network], hostname: str) -> Json:
+    """Returns ``NetworkSettings.Networks``, given the networks by ID."""
+    assigned = {item.network_id: item.addresses for item in task.networks}
+    attachments = {key: NetworkAttachmentConfig(target=key) for key in assigned if not is_standalone(task)}
+    attachments |= {item.target: item for item in task.spec.networks}
+    if local := LOCAL_NETWORKS.get(task.spec.container.namespaces.network):
+        attachments, networks = {local.id: NetworkAttachmentConfig()}, {local.id: local}
     endpoints = {}
-    for attachment in task.networks:
-        addresses = list(attachment.addresses) if is_running(task) else []
-        ipv4, _, ipv4_prefix = next((each for each in addresses if ":" not in each), "").partition("/")
-        ipv6, _, ipv6_prefix = next((each for each in addresses if ":" in each), "").partition("/")
-        endpoints[names.get(attachment.network_id, attachment.network_id)] = {
-            "IPAMConfig": {"IPv4Address": ipv4},
+    for key, attachment in attachments.items():
+        network = _network(networks, key)
+        addresses = assigned.get(key, ()) if is_running(task) else ()
+        ipv4, ipv4_prefix, gateway = _address(network, (each for each in addresses if ":" not in each))
+        ipv6, ipv6_prefix, ipv6_gateway = _address(network, (each for each in addresses if ":" in each))
+        static = omit_empty({"IPv4Address": attachment.ipv4_address, "IPv6Address": attachment.ipv6_address})
+        own_names = (short_id(container_id(task)), hostname) if is_standalone(task) else ()
+        endpoints[network.spec.annotations.name] = {
+            "IPAMConfig": (static or None) if is_standalone(task) else {"IPv4Address": ipv4},
             "Links": None,
             "Aliases": list(attachment.aliases) or None,
-            "DNSNames": [task.service_name, *attachment.aliases],
+            "DNSNames": None if local else list(dict.fromkeys((task.service_name, *attachment.aliases, *own_names))),
             "MacAddress": task.spec.container.mac_address,
-            "NetworkID": attachment.network_id,
-            "EndpointID": container_id(task) + attachment.network_id,
-            "Gateway": "",
+            "NetworkID": network.id,
+            "EndpointID": task.id if is_running(task) else "",
+            "Gateway": gateway,
             "IPAddress": ipv4,
-            "IPPrefixLen": int(ipv4_prefix or 0),
-            "IPv6Gateway": "",
+            "IPPrefixLen": ipv4_prefix,
+            "IPv6Gateway": ipv6_gateway,
             "GlobalIPv6Address": ipv6,
-            "GlobalIPv6PrefixLen": int(ipv6_prefix or 0),
+            "GlobalIPv6PrefixLen": ipv6_prefix,
             "DriverOpts": dict(attachment.driver_options) or None,
         }
     return endpoints
+
+
+def _address(network: Network, addresses: Iterable[str]) -> tuple[str, int, str]:
+    """Returns the first address, its prefix length and its gateway."""
+    for address in map(ipaddress.ip_interface, addresses):
+        gateways = (pool.gateway for pool in network.ipam.pools if address.ip in ipaddress.ip_network(pool.subnet))
+        return str(address.ip), address.network.prefixlen, next(gateways, "")
+    return "", 0, ""

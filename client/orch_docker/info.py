@@ -9,7 +9,7 @@ from typing import Final
 
 from orch_docker.cluster import cluster_document
 from orch_docker.documents import Json, timestamp
-from orch_docker.nodes import PLUGINS, description_document
+from orch_docker.nodes import PLUGINS, description_document, engine_version
 from orch_model.enums import enum_word
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.daemon_pb2 import MembershipState, NodeInfoResponse
@@ -52,7 +52,7 @@ def info_document(node: NodeInfoResponse) -> Json:
     document = {
         "ID": node.node_id or node.hostname,
         "Name": node.hostname,
-        "ServerVersion": node.version,
+        "ServerVersion": engine_version(node.version),
         "Containers": host.running_containers + host.paused_containers + host.stopped_containers,
         "ContainersRunning": host.running_containers,
         "ContainersPaused": host.paused_containers,

@@ -16,6 +16,8 @@ from orch_model.network.features import (
     asks_for_encryption,
 )
 from orch_model.network.ingress import ingress_network
+from orch_model.templates.placeholders import short_id
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import NetworkSpec
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool
@@ -32,6 +34,24 @@ LOCAL_NETWORKS: Final = {
     )
     for name in PREDEFINED
 }
+BRIDGE: Final = LOCAL_NETWORKS["bridge"]
+
+
+def is_default_reference(reference: str) -> bool:
+    """Returns whether Docker's clients mean the default network of standalone containers by a name or ID."""
+    return reference in ("", "default", "bridge", BRIDGE.id, short_id(BRIDGE.id))
+
+
+def default_network_name(stack_prefix: str) -> str:
+    """Returns the stored name of the default network. Users with a stack prefix have their own."""
+    return f"{stack_prefix}_{defaults.STANDALONE_NETWORK}" if stack_prefix else defaults.STANDALONE_NETWORK
+
+
+def as_shown(network: Network, stack_prefix: str) -> Network:
+    """Returns a network as a client sees it: its default network has the name and ID of ``bridge``."""
+    if network.spec.annotations.name != default_network_name(stack_prefix):
+        return network
+    return Network(id=BRIDGE.id, meta=network.meta, spec=BRIDGE.spec, ipam=network.ipam)
 
 
 def network_document(network: Network) -> Json:

@@ -21,6 +21,11 @@ _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64", "386": "i686", "arm":
 _ROLES: Final = {"worker": NodeRole.NODE_ROLE_WORKER, "manager": NodeRole.NODE_ROLE_MANAGER}
 
 
+def engine_version(version: str) -> str:
+    """Returns a version of orch for clients that compare it with Docker's releases. API 1.45 belongs to Docker 26."""
+    return version and f"26.1.0+orch.{version}"
+
+
 def node_document(node: Node, tls_info: Json | None = None) -> Json:
     """Returns a node as ``GET /nodes/{id}`` shows it. `tls_info` describes the root CA that the node trusts."""
     document = {
@@ -65,7 +70,7 @@ def description_document(description: NodeDescription) -> Json:
             **omit_empty({"GenericResources": generic}),
         },
         "Engine": {
-            "EngineVersion": description.engine.version,
+            "EngineVersion": engine_version(description.engine.version),
             **omit_empty({"Labels": dict(description.engine.labels)}),
             "Plugins": [{"Type": kind, "Name": name} for kind, names in PLUGINS.items() for name in names],
         },

@@ -21,7 +21,8 @@ _MODES: Final = ("Replicated", "Global", "ReplicatedJob", "GlobalJob")
 def pinned_image(container: ContainerSpec) -> str:
     """Returns the image reference, with the digest that it is pinned to if it came from a registry."""
     digest = container.image_digest.partition("@")[2]
-    return f"{container.image}@{digest}" if digest and "@" not in container.image else container.image
+    tag = "" if ":" in container.image.rpartition("/")[2] else ":latest"
+    return f"{container.image}{tag}@{digest}" if digest and "@" not in container.image else container.image
 
 
 def _read_image(body: Document, container: ContainerSpec) -> None:
@@ -165,7 +166,7 @@ def _read_mode(body: Document, spec: ServiceSpec) -> None:
         getattr(spec.mode, "global" if mode == "Global" else "global_job").SetInParent()
 
 
-_MOUNT: Final = (
+MOUNT: Final = (
     choice("Type", "type", types.MountType, "bind"),
     text("Source", "source"),
     text("Target", "target"),
@@ -204,7 +205,7 @@ _CONTAINER: Final = (
     flag("TTY", "tty"),
     flag("OpenStdin", "open_stdin"),
     flag("ReadOnly", "read_only_root"),
-    children("Mounts", "mounts", *_MOUNT),
+    children("Mounts", "mounts", *MOUNT),
     duration("StopGracePeriod", "stop_grace_ms", optional=True),
     child(
         "Healthcheck",

@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from orch_docker import fields
 from orch_docker.documents import Document, Json
-from orch_docker.networks import LOCAL_NETWORKS
+from orch_docker.networks import is_default_reference
 from orch_docker.service_from_docker import read_service_spec
+from orch_model.services.container_settings import LOG_DRIVERS
 from orch_model.volumes.short_syntax import parse_volume
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
-from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, TaskSpec
+from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 
-#: The references that select the default network.
-DEFAULT_NETWORK_NAMES: Final = ("", "default", "bridge", LOCAL_NETWORKS["bridge"].id)
+#: The grace period that stands for "no limit".
+FOREVER_MS: Final = 2**31 * 1000
+#: The name of the ports that ``-P`` adds.
+EXPOSED_PORT_NAME: Final = "exposed"
 _RESTART_CONDITIONS: Final = {
     "no": types.RESTART_CONDITION_NONE,
     "always": types.RESTART_CONDITION_ANY,
@@ -25,15 +29,19 @@ _RESTART_CONDITIONS: Final = {
     "on-failure": types.RESTART_CONDITION_ON_FAILURE,
 }
 _PORT: Final = re.compile(r"([0-9]{1,5})(?:/(tcp|udp|sctp))?")
+_HOST_PORTS: Final = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?")
 _NAMESPACES: Final = {"Pid": "pid", "Ipc": "ipc", "UTS": "uts", "Cgroupns": "cgroup", "Userns": "user"}
 _REFUSED: Final = {
     "Links": "put both containers on one network, where they find each other by name",
-    "VolumesFrom": "mount the same named volumes",
-    "PublishAllPorts": "publish each port with -p",
     "DeviceRequests": "pass the devices with --device",
     "VolumeDriver": "create the volume first",
     "Runtime": "orch has one runtime",
 }
+#: The values of those fields that ask for nothing special.
+_DEFAULTS: Final = (-1, "local", "orch", "runc")
+#: Docker has these. They are replaced by the default, with a warning.
+_OTHER_LOG_DRIVERS: Final = ("awslogs", "fluentd", "gcplogs", "gelf", "journald", "splunk", "syslog")
+_NO_MAC_ADDRESSES: Final = "it is not supported: remove it, because orch assigns MAC addresses itself"
 _IGNORED: Final = (
     "CgroupParent", "CpusetMems", "CpuRealtimePeriod", "CpuRealtimeRuntime", "OomKillDisable", "StorageOpt",
     "BlkioWeightDevice", "BlkioDeviceReadBps", "BlkioDeviceWriteBps", "BlkioDeviceReadIOps", "BlkioDeviceWriteIOps",
@@ -48,6 +56,12 @@ _LIMITS: Final = (
     fields.integer("CpuPeriod", "cpu_period_us"),
     fields.text("CpusetCpus", "cpuset"),
     fields.integer("BlkioWeight", "blkio_weight", 0, 1000),
+)
+ATTACH_FIELDS: Final = (
+    fields.flag("StdinOnce", "stdin_once", always=True),
+    fields.flag("AttachStdin", "attach_stdin", always=True),
+    fields.flag("AttachStdout", "attach_stdout", always=True),
+    fields.flag("AttachStderr", "attach_stderr", always=True),
 )
 _HOST_FIELDS: Final = (
     fields.integer("ShmSize", "shm_size_bytes"),
@@ -68,13 +82,16 @@ def random_name(stack_prefix: str = "") -> str:
     return f"{stack_prefix or 'container'}-{secrets.token_hex(4)}"
 
 
-def read_standalone_spec(body: Document, name: str, node_id: str) -> tuple[ServiceSpec, list[str]]:
+def read_standalone_spec(
+    body: Document, name: str, node_id: str, inherited: Iterable[types.Mount] = ()
+) -> tuple[ServiceSpec, list[str]]:
     """Returns the spec of a container that has not been started yet, and warnings about ignored fields.
 
     Args:
         body: the request.
         name: the container's name.
         node_id: its node, or "" to let the scheduler choose.
+        inherited: the mounts of the containers in ``VolumesFrom``.
 
     Raises:
         InvalidDocumentError: A field is malformed or unsupported.
@@ -88,19 +105,25 @@ def read_standalone_spec(body: Document, name: str, node_id: str) -> tuple[Servi
     warnings += ignored_warnings(host)
     task, container = spec.task, spec.task.container
     spec.standalone_state = types.TASK_STATE_READY
-    task.standalone.auto_remove, task.standalone.stdin_once = host.flag("AutoRemove"), body.flag("StdinOnce")
+    task.standalone.auto_remove, task.standalone.publish_all = host.flag("AutoRemove"), host.flag("PublishAllPorts")
+    task.standalone.volumes_from.extend(host.texts("VolumesFrom"))
+    task.standalone.exposed_ports.extend(sorted(map(port_key, _keys(body.child("ExposedPorts")))))
+    fields.read_fields(ATTACH_FIELDS, body, task.standalone)
     match host.raw.get("ConsoleSize"):
         case [int(rows), int(columns)]:
             task.standalone.rows, task.standalone.columns = rows % 2**16, columns % 2**16
     task.placement.constraints.extend([f"node.id=={node_id}"] if node_id else [])
     read_changeable(host, task)
     fields.read_fields(_HOST_FIELDS, host, container)
-    container.domainname = body.text("Domainname")
+    container.image, container.domainname = body.text("Image"), body.text("Domainname")
+    container.env[:] = {entry.partition("=")[0]: entry for entry in body.texts("Env")}.values()  # in the client's order
+    container.entrypoint_set |= body.raw.get("Entrypoint") == [] and container.args_set
     container.stop_delay_ms = 0  # no load balancer needs to be drained
     if "StopTimeout" in body:
-        container.stop_grace_ms = body.integer("StopTimeout", 0, 2**31) * 1000
-    container.mounts.extend(_short_mounts(body, host))
-    _read_security(host, container)
+        grace_ms = body.integer("StopTimeout", -(2**31), 2**31) * 1000
+        container.stop_grace_ms = FOREVER_MS if grace_ms < 0 else grace_ms
+    _read_mounts(body, host, task, inherited)
+    _read_security(host, task)
     spec.endpoint.mode = types.ENDPOINT_MODE_DNSRR
     spec.endpoint.ports.extend(_ports(host.child("PortBindings")))
     _read_networks(body, host, spec)
@@ -108,7 +131,7 @@ def read_standalone_spec(body: Document, name: str, node_id: str) -> tuple[Servi
 
 
 def _used_keys(host: Document) -> set[str]:
-    return {key.lower() for key, value in host.raw.items() if value and value != -1}
+    return {key.lower() for key, value in host.raw.items() if value and value not in _DEFAULTS}
 
 
 def ignored_warnings(host: Document) -> list[str]:
@@ -139,10 +162,14 @@ def read_changeable(host: Document, task: TaskSpec) -> None:
 def read_attachment(target: str, endpoint: Document) -> types.NetworkAttachmentConfig:
     """Returns the attachment to a network for Docker's ``EndpointSettings``."""
     addresses = endpoint.child("IPAMConfig")
-    if endpoint.texts("Links") or endpoint.text("MacAddress") or addresses.texts("LinkLocalIPs"):
-        raise endpoint.error("settings", "links, MAC addresses and link-local addresses are not supported")
+    if endpoint.texts("Links"):
+        raise endpoint.error("Links", "it is not supported: remove the links, and use names or network aliases")
+    if endpoint.text("MacAddress"):
+        raise endpoint.error("MacAddress", _NO_MAC_ADDRESSES)
+    if addresses.texts("LinkLocalIPs"):
+        raise addresses.error("LinkLocalIPs", "it is not supported: use an address in the network's subnet")
     return types.NetworkAttachmentConfig(
-        target=defaults.STANDALONE_NETWORK if target in DEFAULT_NETWORK_NAMES else target,
+        target=defaults.STANDALONE_NETWORK if is_default_reference(target) else target,
         aliases=endpoint.texts("Aliases"),
         driver_options=endpoint.mapping("DriverOpts"),
         ipv4_address=addresses.text("IPv4Address"),
@@ -161,6 +188,8 @@ def restart_policy_document(spec: TaskSpec) -> Json:
 def _task_template(body: Document, host: Document) -> Json:
     """Rearranges the fields that services also have."""
     log = host.child("LogConfig")
+    if (driver := log.text("Type")) not in ("", *LOG_DRIVERS, *_OTHER_LOG_DRIVERS):
+        raise host.error("LogConfig", f"there is no log driver {driver!r}: use one of {', '.join(LOG_DRIVERS)}")
     container = {
         **{key: body.text(key) for key in ("Image", "Hostname", "User", "StopSignal")},
         **{key: [item.raw for item in host.children(key)] for key in ("Mounts", "Ulimits")},
@@ -197,36 +226,68 @@ def _words(body: Document, key: str) -> list[str]:
     return [body.text(key)] if isinstance(body.raw.get(key), str) else body.texts(key)
 
 
-def _short_mounts(body: Document, host: Document) -> Iterator[types.Mount]:
-    targets = {mount.text("Target") for mount in host.children("Mounts")}
-    for text in (*host.texts("Binds"), *_keys(body.child("Volumes"))):
-        try:
-            volume = parse_volume(text)
-        except ValueError as error:
-            raise host.error("Binds", f"{text!r}: {error}") from error
-        if volume.unknown:
-            raise host.error("Binds", f"{text!r} has the unknown option {volume.unknown[0]}")
-        mount = types.Mount(source=volume.source, target=volume.target, read_only=volume.read_only)
-        if volume.source.startswith("/"):
-            mount.type, mount.bind.propagation = types.MOUNT_TYPE_BIND, volume.propagation
-            mount.bind.create_host_path = True
-        else:
-            mount.type, mount.volume.no_copy = types.MOUNT_TYPE_VOLUME, volume.no_copy
-        if volume.source or volume.target not in targets:  # docker-py repeats the targets of binds as volumes
-            yield mount
-        targets.add(volume.target)
+def short_mount(text: str) -> types.Mount:
+    """Returns the mount for an entry of ``Binds``.
+
+    Raises:
+        ValueError: It is malformed.
+    """
+    volume = parse_volume(text)
+    if volume.unknown:
+        raise ValueError(f"the option {volume.unknown[0]} is unknown")
+    mount = types.Mount(source=volume.source, target=volume.target, read_only=volume.read_only)
+    if volume.source.startswith("/"):
+        mount.type, mount.bind.propagation = types.MOUNT_TYPE_BIND, volume.propagation
+        mount.bind.create_host_path = True
+    else:
+        mount.type, mount.volume.no_copy = types.MOUNT_TYPE_VOLUME, volume.no_copy
+    return mount
+
+
+def mount_path(target: str) -> str:
+    """Returns the normal form of a mount's target. An image's ``VOLUME`` may be relative."""
+    return posixpath.normpath(f"/{target.lstrip('/')}")
+
+
+def _read_mounts(body: Document, host: Document, task: TaskSpec, inherited: Iterable[types.Mount]) -> None:
+    mounts, spellings = task.container.mounts, task.standalone.spellings
+    try:
+        binds = [(short_mount(text), text) for text in host.texts("Binds")]
+        volumes = [(short_mount(text), text) for text in _keys(body.child("Volumes"))]
+    except ValueError as error:
+        raise host.error("Binds", str(error)) from error
     for target, options in host.mapping("Tmpfs").items():
         tmpfs = types.TmpfsOptions(options=filter(None, options.split(",")))
-        yield types.Mount(type=types.MOUNT_TYPE_TMPFS, target=target, tmpfs=tmpfs)
+        binds.append((types.Mount(type=types.MOUNT_TYPE_TMPFS, target=target, tmpfs=tmpfs), target))
+    spellings.update({mount.target: "" for mount in mounts if mount.source and not mount.volume.HasField("driver")})
+    mounts.extend(mount for mount, _ in binds)
+    spellings.update({mount.target: text for mount, text in binds})
+    taken = {mount_path(mount.target) for mount in mounts}
+    # These give way to other mounts. Clients repeat the targets of binds, and the image's, as volumes.
+    for mount, text in (*((mount, "") for mount in inherited), *volumes):
+        if (path := mount_path(mount.target)) not in taken:
+            taken.add(path)
+            mount.target = mount.target if mount.target.startswith("/") else path
+            mounts.append(mount)
+            if text:
+                spellings[mount.target] = text if mount.source else mount.target
 
 
 def _keys(document: Document) -> list[str]:
     return [key.encode(errors="replace").decode() for key in document.raw]
 
 
-def _read_security(host: Document, container: ContainerSpec) -> None:
+def security_option(text: str) -> str:
+    """Returns the usual spelling of an entry of ``SecurityOpt``."""
+    return "=".join(re.split("[=:]", text, maxsplit=1)).removesuffix("=true")
+
+
+def _read_security(host: Document, task: TaskSpec) -> None:
+    container = task.container
     container.privileges.privileged = host.flag("Privileged")
     for option in host.texts("SecurityOpt"):
+        if option != security_option(option) and "{" not in option:  # a seccomp profile is too long to repeat
+            task.standalone.spellings[security_option(option)] = option
         match re.split("[=:]", option, maxsplit=1):
             case ["no-new-privileges", *value]:
                 container.privileges.allow_new_privileges = value == ["false"]
@@ -240,23 +301,49 @@ def _read_security(host: Document, container: ContainerSpec) -> None:
         mode = host.text(f"{key}Mode")
         if mode == "host":
             setattr(container.namespaces, name, mode)
+        elif (key, mode) == ("Ipc", "shareable"):  # as good as private, because no container can join it
+            task.standalone.spellings["IpcMode"] = mode
         elif mode not in ("", "private"):
             raise host.error(f"{key}Mode", f"{mode!r} is not supported: use host or private")
+
+
+def port_key(text: str) -> str:
+    """Returns a container port with its protocol, such as ``80/tcp``."""
+    return text if "/" in text else f"{text}/tcp"
+
+
+def publish_exposed_ports(spec: ServiceSpec, image_ports: Iterable[str] = ()) -> bool:
+    """Adds the ports that ``-P`` publishes, given those that the image exposes. Returns whether any were missing."""
+    if not spec.task.standalone.publish_all or spec.task.container.namespaces.network:
+        return False
+    ports = {(port.target_port, port.protocol): port for port in spec.endpoint.ports}
+    count = len(spec.endpoint.ports)
+    for target in filter(None, map(_PORT.fullmatch, sorted({*spec.task.standalone.exposed_ports, *image_ports}))):
+        port = _host_port(target)
+        port.name = EXPOSED_PORT_NAME
+        if ports.setdefault((port.target_port, port.protocol), port) is port:
+            spec.endpoint.ports.append(port)
+    return len(spec.endpoint.ports) > count
+
+
+def _host_port(target: re.Match[str]) -> types.PortConfig:
+    protocol = types.PortProtocol.Value(f"PORT_PROTOCOL_{(target[2] or 'tcp').upper()}")
+    return types.PortConfig(protocol=protocol, target_port=int(target[1]), mode=types.PUBLISH_MODE_HOST)
 
 
 def _ports(bindings: Document) -> Iterator[types.PortConfig]:
     for key in _keys(bindings):
         for binding in bindings.children(key):
-            target, published = _PORT.fullmatch(key), _PORT.fullmatch(binding.text("HostPort") or "0")
+            target, published = _PORT.fullmatch(key), _HOST_PORTS.fullmatch(binding.text("HostPort") or "0")
             if target is None or published is None:
-                raise bindings.error(key, "expected one container port and at most one host port")
-            yield types.PortConfig(
-                protocol=types.PortProtocol.Value(f"PORT_PROTOCOL_{(target[2] or 'tcp').upper()}"),
-                target_port=int(target[1]),
-                published_port=int(published[1]),
-                mode=types.PUBLISH_MODE_HOST,
-                host_ip=binding.text("HostIp"),
-            )
+                raise bindings.error(key, "expected one container port, and a host port or a range such as 8000-8010")
+            port = _host_port(target)
+            port.host_ip = binding.text("HostIp")
+            if published[2]:
+                port.range_first, port.range_last = int(published[1]), int(published[2])
+            else:
+                port.published_port = int(published[1])
+            yield port
 
 
 def _read_networks(body: Document, host: Document, spec: ServiceSpec) -> None:
@@ -264,7 +351,7 @@ def _read_networks(body: Document, host: Document, spec: ServiceSpec) -> None:
     endpoints = body.child("NetworkingConfig").child("EndpointsConfig")
     others = [name for name in _keys(endpoints) if name != mode]
     if body.text("MacAddress"):
-        raise body.error("MacAddress", "it is not supported")
+        raise body.error("MacAddress", _NO_MAC_ADDRESSES)
     if mode.startswith("container:"):
         raise host.error("NetworkMode", "containers cannot share a network namespace: put both on one network")
     if mode in ("host", "none"):
@@ -272,5 +359,5 @@ def _read_networks(body: Document, host: Document, spec: ServiceSpec) -> None:
             raise host.error("NetworkMode", f"the network {mode} cannot be combined with others")
         spec.task.container.namespaces.network = mode
         return
-    names = others if others and mode in ("", "default") else [mode, *others]
+    names = [mode, *others] if mode in endpoints.raw or not others else others  # as in Docker
     spec.task.networks.extend(read_attachment(name, endpoints.child(name)) for name in names)

@@ -776,6 +776,26 @@ Global___TaskSpec: _TypeAlias = TaskSpec  # noqa: Y015
 class StandaloneConfig(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class SpellingsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     AUTO_REMOVE_FIELD_NUMBER: _builtins.int
     STDIN_ONCE_FIELD_NUMBER: _builtins.int
     STOP_GRACE_MS_FIELD_NUMBER: _builtins.int
@@ -785,6 +805,13 @@ class StandaloneConfig(_message.Message):
     ALWAYS_FIELD_NUMBER: _builtins.int
     STAYS_STOPPED_FIELD_NUMBER: _builtins.int
     LIKE_SERVICE_ID_FIELD_NUMBER: _builtins.int
+    EXPOSED_PORTS_FIELD_NUMBER: _builtins.int
+    PUBLISH_ALL_FIELD_NUMBER: _builtins.int
+    ATTACH_STDIN_FIELD_NUMBER: _builtins.int
+    ATTACH_STDOUT_FIELD_NUMBER: _builtins.int
+    ATTACH_STDERR_FIELD_NUMBER: _builtins.int
+    VOLUMES_FROM_FIELD_NUMBER: _builtins.int
+    SPELLINGS_FIELD_NUMBER: _builtins.int
     auto_remove: _builtins.bool
     """Remove the container when it exits."""
     stdin_once: _builtins.bool
@@ -803,6 +830,26 @@ class StandaloneConfig(_message.Message):
     """The service that the container was modelled on. If its creator may run commands in that service's tasks, the
     container may have the service's networks, pinned images and volume passwords.
     """
+    publish_all: _builtins.bool
+    """The client that creates the container also publishes each exposed port on a dynamic one."""
+    attach_stdin: _builtins.bool
+    """The remaining fields have no effect. Docker's clients compare them with what they sent."""
+    attach_stdout: _builtins.bool
+    attach_stderr: _builtins.bool
+    @_builtins.property
+    def exposed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ports such as "80/tcp" that the container exposes in addition to those of its image."""
+
+    @_builtins.property
+    def volumes_from(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The containers whose mounts were copied into the spec."""
+
+    @_builtins.property
+    def spellings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """How the client wrote a mount (by target) or an option. Inspect uses a spelling only if it agrees with the spec.
+        It is empty for a mount in the long syntax that names no driver, and so gets that of its volume.
+        """
+
     def __init__(
         self,
         *,
@@ -815,10 +862,17 @@ class StandaloneConfig(_message.Message):
         always: _builtins.bool = ...,
         stays_stopped: _builtins.bool = ...,
         like_service_id: _builtins.str = ...,
+        exposed_ports: _abc.Iterable[_builtins.str] | None = ...,
+        publish_all: _builtins.bool = ...,
+        attach_stdin: _builtins.bool = ...,
+        attach_stdout: _builtins.bool = ...,
+        attach_stderr: _builtins.bool = ...,
+        volumes_from: _abc.Iterable[_builtins.str] | None = ...,
+        spellings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms", "stop_grace_ms", b"stop_grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms", "always", b"always", "auto_remove", b"auto_remove", "columns", b"columns", "like_service_id", b"like_service_id", "rows", b"rows", "stays_stopped", b"stays_stopped", "stdin_once", b"stdin_once", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms", "always", b"always", "attach_stderr", b"attach_stderr", "attach_stdin", b"attach_stdin", "attach_stdout", b"attach_stdout", "auto_remove", b"auto_remove", "columns", b"columns", "exposed_ports", b"exposed_ports", "like_service_id", b"like_service_id", "publish_all", b"publish_all", "rows", b"rows", "spellings", b"spellings", "stays_stopped", b"stays_stopped", "stdin_once", b"stdin_once", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal", "volumes_from", b"volumes_from"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__stop_grace_ms: _TypeAlias = _typing.Literal["stop_grace_ms"]  # noqa: Y015
     _WhichOneofArgType__stop_grace_ms: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms"]  # noqa: Y015

@@ -1181,6 +1181,8 @@ class PortConfig(_message.Message):
     MODE_FIELD_NUMBER: _builtins.int
     HOST_IP_FIELD_NUMBER: _builtins.int
     APP_PROTOCOL_FIELD_NUMBER: _builtins.int
+    RANGE_FIRST_FIELD_NUMBER: _builtins.int
+    RANGE_LAST_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     protocol: Global___PortProtocol.ValueType
     target_port: _builtins.int
@@ -1190,6 +1192,9 @@ class PortConfig(_message.Message):
     host_ip: _builtins.str
     """The address to listen on. Empty means all addresses."""
     app_protocol: _builtins.str
+    range_first: _builtins.int
+    """Standalone containers only: the range from which the allocator chooses, if `published_port` is 0."""
+    range_last: _builtins.int
     def __init__(
         self,
         *,
@@ -1200,10 +1205,12 @@ class PortConfig(_message.Message):
         mode: Global___PublishMode.ValueType = ...,
         host_ip: _builtins.str = ...,
         app_protocol: _builtins.str = ...,
+        range_first: _builtins.int = ...,
+        range_last: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_protocol", b"app_protocol", "host_ip", b"host_ip", "mode", b"mode", "name", b"name", "protocol", b"protocol", "published_port", b"published_port", "target_port", b"target_port"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_protocol", b"app_protocol", "host_ip", b"host_ip", "mode", b"mode", "name", b"name", "protocol", b"protocol", "published_port", b"published_port", "range_first", b"range_first", "range_last", b"range_last", "target_port", b"target_port"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

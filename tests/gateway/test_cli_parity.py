@@ -143,8 +143,7 @@ def test_inspect_finds_any_kind_of_object(docker: DockerCli, playground: Playgro
 
 def test_info_and_version_take_templates(docker: DockerCli, playground: Playground) -> None:
     """The templates of provisioning scripts give the same output with both commands."""
-    for verb, template in (
-        ("info", "{{.Name}} {{.NCPU}} {{.Swarm.LocalNodeState}} {{.Swarm.ControlAvailable}} {{.Swarm.Cluster.ID}}"),
-        ("version", "{{.Server.Version}}"),
-    ):
-        assert playground.orch(verb, "-f", template).stdout == docker(verb, "-f", template).stdout
+    template = "{{.Name}} {{.NCPU}} {{.Swarm.LocalNodeState}} {{.Swarm.ControlAvailable}} {{.Swarm.Cluster.ID}}"
+    assert playground.orch("info", "-f", template).stdout == docker("info", "-f", template).stdout
+    own = playground.orch("version", "-f", "{{.Server.Version}}").stdout
+    assert docker("version", "-f", "{{.Server.Version}}").stdout.endswith(f"+orch.{own}")

@@ -20,7 +20,7 @@ from orch_cli.output.objects import to_json
 from orch_docker.containers import DescribedContainer
 from orch_docker.documents import Document
 from orch_docker.images import image_document
-from orch_docker.networks import network_document
+from orch_docker.networks import as_shown, network_document
 from orch_docker.nodes import node_document
 from orch_docker.secrets_configs import data_document
 from orch_docker.service_to_docker import service_document, task_document
@@ -132,11 +132,12 @@ class ObjectInspector:
     async def _container(self, task: Task) -> dict[str, Any]:
         node = (await self._all("node")).get(task.node_id)
         facts = NodeFacts.of(node) if node else NodeFacts(task.node_id, "")
-        names = {key: each.spec.annotations.name for key, each in (await self._all("network")).items()}
+        networks = {key: as_shown(each, "") for key, each in (await self._all("network")).items()}
         spec, image = task.spec.container, Document(None)
         with suppress(OrchError):  # The image was removed, or the node is down.
             image = Document((await self._images(spec.image_digest or spec.image, task.node_id))[0].value)
-        return DescribedContainer(task, facts, names, image.text("id"), image.child("config").child("config")).details()
+        config = image.child("config").child("config")
+        return DescribedContainer(task, facts, networks, image.text("id"), config).details()
 
     async def _network(self, reference: str) -> InspectedObject:
         network = await self._cluster.networks.get(reference)

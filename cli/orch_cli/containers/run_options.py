@@ -38,9 +38,12 @@ def _binds(entries: list[str]) -> list[str]:
 
 def _port_bindings(entries: list[str]) -> dict[str, list[dict[str, str]]]:
     bindings: dict[str, list[dict[str, str]]] = {}
-    for port in (port for entry in entries for port in parse_ports(entry)):
-        binding = {"HostIp": port.host_ip, "HostPort": str(port.published)}
-        bindings.setdefault(f"{port.target}/{port.protocol}", []).append(binding)
+    for ports in map(parse_ports, entries):
+        is_range = len(ports) > 1 and ports[0].target == ports[-1].target
+        for port in ports[:1] if is_range else ports:
+            published = f"{port.published}-{ports[-1].published}" if is_range else str(port.published)
+            binding = {"HostIp": port.host_ip, "HostPort": published}
+            bindings.setdefault(f"{port.target}/{port.protocol}", []).append(binding)
     return bindings
 
 
@@ -57,6 +60,7 @@ _OPTIONS: Final = (
     _RunOption("-v --volume", ".Binds", "[SOURCE:]TARGET[:ro]...", "mount a volume or a path of the node", _binds),
     _RunOption("--tmpfs", ".Tmpfs", "TARGET[:OPTIONS]...", "mount a tmpfs", _pairs(":")),
     _RunOption("-p --publish", ".PortBindings", "[PUBLISHED:]TARGET...", "publish a port on the node", _port_bindings),
+    _RunOption("-P --publish-all", ".PublishAllPorts", "", "publish each port that the image exposes on a free one"),
     _RunOption("-u --user", "User", "USER[:GROUP]", "run as this user"),
     _RunOption("-w --workdir", "WorkingDir", "DIR", "working directory in the container"),
     _RunOption("--entrypoint", "Entrypoint", "PROGRAM", "replace the image's entrypoint"),

@@ -14,6 +14,7 @@ from orch._connection.connection import Connection, closing_call
 from orch._objects import as_filters
 from orch._services import Services
 from orch_docker.container_state import has_ended, is_restarting, is_running
+from orch_docker.standalone import FOREVER_MS
 from orch_model.services.container_settings import signal_number
 from orch_model.services.modes import is_current_run
 from orch_proto import control_pb2 as control
@@ -25,7 +26,6 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unava
 
 #: Docker's exit code for failures that are not caused by the command itself.
 _EXIT_NOT_RUN: Final = 125
-_FOREVER_MS: Final = 2**31 * 1000
 _KEPT_RUNS: Final = 16
 
 
@@ -273,7 +273,7 @@ class Container:
             spec.task.standalone.stop_signal, spec.task.standalone.stays_stopped = stop_signal, False
             spec.task.standalone.ClearField("stop_grace_ms")
             if grace_ms is not None:
-                spec.task.standalone.stop_grace_ms = grace_ms if 0 <= grace_ms < _FOREVER_MS else _FOREVER_MS
+                spec.task.standalone.stop_grace_ms = grace_ms if 0 <= grace_ms < FOREVER_MS else FOREVER_MS
 
         await self.edit(edit)
 

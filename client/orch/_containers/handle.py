@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import json
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
@@ -11,20 +12,29 @@ from orch._connection.reconnect import repeating
 from orch._containers.container import Container, ContainerNotStartedError, watch_container
 from orch._containers.like import spec_like
 from orch._containers.networks import resolve_network, set_attachment
+from orch._images.handle import Images
 from orch._networks import Networks
 from orch._objects import require_lists
 from orch._services import Services
 from orch._tasks.handle import Tasks
 from orch._tasks.process import ExecResult
 from orch_docker.documents import Document
-from orch_docker.standalone import random_name, read_standalone_spec
+from orch_docker.standalone import publish_exposed_ports, random_name, read_standalone_spec
 from orch_model.services.modes import is_standalone
 from orch_proto import defaults
 from orch_proto.control_pb2 import CreateRequest, Spec
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import NetworkAttachmentConfig
-from orch_rpc.errors import AlreadyExists, NotFound, OutcomeUnknown, Unavailable, rpc_errors
+from orch_rpc.errors import (
+    AlreadyExists,
+    InvalidArgument,
+    NotFound,
+    OutcomeUnknown,
+    PermissionDenied,
+    Unavailable,
+    rpc_errors,
+)
 
 
 def container_spec(
@@ -121,6 +131,7 @@ class Containers:
             OutcomeUnknown: contact was lost. The container may exist.
         """
         request = CreateRequest(spec=Spec(service=spec))
+        publish_exposed_ports(request.spec.service)
         for attachment in request.spec.service.task.networks:
             attachment.target = await resolve_network(self._connection, attachment.target, stack_prefix)
         try:
@@ -137,13 +148,26 @@ class Containers:
                 container.warnings += created.warnings
                 try:
                     await container.prepare()
-                except ContainerNotStartedError:
+                    if spec.task.standalone.publish_all:
+                        await self._publish_image_ports(container)
+                except (ContainerNotStartedError, InvalidArgument, PermissionDenied):
                     await container.remove(volumes=True)
                     raise
             except Unavailable as error:
                 what = f"container {spec.annotations.name} was created, but its state is unknown"
                 raise OutcomeUnknown(what, error.why, "once a manager responds, start or remove it") from error
             yield container
+
+    async def _publish_image_ports(self, container: Container) -> None:
+        """Completes ``-P`` once the node has the image. The ports are admitted like any others."""
+        [image] = await Images(self._connection).inspect(container.task.status.image_id, node=container.task.node_id)
+        exposed = Document(json.loads(image.config_json)).child("config").child("ExposedPorts").raw
+
+        def edit(spec: ServiceSpec) -> None:
+            spec.task.force_update += publish_exposed_ports(spec, exposed)
+
+        await container.edit(edit)
+        await container.prepare()
 
     async def remove_if_stopped(self, container: str | Task) -> bool:
         """Removes a container unless it is running, even across a change of leader. Returns whether it is gone."""

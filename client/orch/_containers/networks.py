@@ -10,6 +10,7 @@ from orch._containers.container import Container, watch_container
 from orch._networks import Networks
 from orch._services import Services
 from orch_docker.container_state import has_ended
+from orch_docker.networks import default_network_name
 from orch_model.services.modes import is_standalone
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
@@ -25,7 +26,7 @@ async def resolve_network(connection: Connection, reference: str, stack_prefix: 
     """
     if reference != defaults.STANDALONE_NETWORK:
         return reference
-    name = f"{stack_prefix}_{reference}" if stack_prefix else reference
+    name = default_network_name(stack_prefix)
     with suppress(NotFound):
         await Networks(connection).get(name)
         return name

@@ -192,15 +192,21 @@ _SERVICES: Final[_Table] = {
     "EndpointSpec": _allowed("mode ports proxy_protocol routes"),
     "Route": _allowed("host path port strip_path redirect certificate certificate_id"),
     "CanaryConfig": _allowed("replicas traffic"),
-    "PortConfig": _allowed("name protocol target_port published_port mode host_ip app_protocol"),  # see `port_ranges`
+    "PortConfig": {
+        **_allowed("name protocol target_port published_port mode host_ip app_protocol"),  # see `port_ranges`
+        **_forbidden("range_first range_last", "a range of host ports for one container port"),
+    },
     "TaskSpec": {
         **_allowed("container resources restart placement log_driver networks"),
         **_allowed("force_update disconnect_grace_ms standalone"),
         **_allowed("grants"),  # the manager overwrites them
     },
-    "StandaloneConfig": _allowed(
-        "auto_remove stdin_once stop_grace_ms stop_signal rows columns always stays_stopped like_service_id"
-    ),
+    "StandaloneConfig": {
+        **_allowed(
+            "auto_remove stdin_once stop_grace_ms stop_signal rows columns always stays_stopped like_service_id"
+        ),
+        **_allowed("exposed_ports publish_all attach_stdin attach_stdout attach_stderr volumes_from spellings"),
+    },
     "RestartPolicy": {
         **_allowed("condition delay_ms delay_remainder_ns max_attempts window_ms"),
         "max_delay_ms": _unless(

@@ -91,7 +91,7 @@ _SERVICES: Final[_Table] = {
     "Route": {**_fields(NAME, "host path redirect certificate"), "port": PORT, "certificate_id": WORD},
     "PortConfig": {
         **_fields(NAME, "name app_protocol"),
-        **_fields(PORT, "target_port published_port"),
+        **_fields(PORT, "target_port published_port range_first range_last"),
         "host_ip": WORD,
     },
     "TaskSpec": {
@@ -105,6 +105,9 @@ _SERVICES: Final[_Table] = {
         "stop_signal": SIGNAL,
         **_fields(CELLS, "rows columns"),
         "like_service_id": WORD,
+        "exposed_ports": Many(defaults.LIST_ENTRIES, WORD),
+        "volumes_from": Many(64, REFERENCE),
+        "spellings": Many(512, Text(16 * KIB), PATH),
     },
     "RestartPolicy": {
         **_fields(DURATION, "delay_ms window_ms max_delay_ms"),

@@ -14,6 +14,7 @@ from aiohttp import web
 from orch import Cancelled, InvalidArgument, OrchError, OutcomeUnknown, Unavailable, UserRole
 from orch_docker.containers import swarm_labels
 from orch_docker.documents import Json
+from orch_docker.networks import BRIDGE, default_network_name
 from orch_gateway.backend import Backend
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
@@ -46,11 +47,15 @@ async def events(request: ApiRequest) -> web.StreamResponse:
     if not request.text("since") and not until_ns:
         since_ns = time.time_ns()
 
+    bridge = default_network_name(request.backend.principal.stack_prefix)
+
     async def documents() -> AsyncGenerator[Json | None]:
         yield None
         async with aclosing(_merged(request.backend, since_ns, until_ns)) as merged:
             async for event in merged:
                 document = _document(event)
+                if document["Type"] == "network" and event.name == bridge:
+                    document["Actor"] = {"ID": BRIDGE.id, "Attributes": {**event.attributes, "name": "bridge"}}
                 if event.time_unix_ns <= (until_ns or event.time_unix_ns) and _matches(document, filters):
                     yield document
 

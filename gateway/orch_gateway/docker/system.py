@@ -9,6 +9,7 @@ from aiohttp import web
 
 from orch import OrchError, UserRole
 from orch_docker.info import info_document, manager_fields, membership_state
+from orch_docker.nodes import engine_version
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.swarm.stack_deploys import note_info
 from orch_gateway.docker.versions import API_VERSION, MIN_API_VERSION
@@ -35,8 +36,10 @@ async def version(_request: ApiRequest) -> web.Response:
         "KernelVersion": platform.release(),
         **dict.fromkeys(("GitCommit", "GoVersion", "BuildTime"), ""),
     }
-    engine = {"Name": "Engine", "Version": VERSION, "Details": {**details, "Experimental": "false"}}
-    return web.json_response({"Platform": {"Name": "orch"}, "Components": [engine], "Version": VERSION, **details})
+    release = {"Version": engine_version(VERSION)}
+    engine = {"Name": "Engine", **release, "Details": {**details, "Experimental": "false"}}
+    components = [engine, {"Name": "orch", "Version": VERSION}]
+    return web.json_response({"Platform": {"Name": "orch"}, "Components": components, **release, **details})
 
 
 async def info(request: ApiRequest) -> web.Response:

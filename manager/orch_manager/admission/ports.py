@@ -84,6 +84,11 @@ class PortCheck:
                 more = " (which is being removed)" if other.pending_delete else ""
                 advice = f"publish another port, or remove {owner} first"
                 raise FailedPrecondition(what, f"{subject} is published by service {owner}{more}", advice)
+        for port in (port for port in spec.endpoint.ports if port.range_last):
+            uses = self._reserved | {(PORT_PROTOCOL_TCP, number): "routes" for number in ROUTE_PORTS}
+            for (protocol, number), use in uses.items():
+                if protocol == host_port_of(port)[1] and port.range_first <= number <= port.range_last:
+                    raise FailedPrecondition(what, f"port {number} is reserved for {use}", "publish another range")
 
 
 def new_ports(spec: ServiceSpec, current: Service | None) -> list[PortConfig]:

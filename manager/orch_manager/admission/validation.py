@@ -132,6 +132,12 @@ def service(spec: ServiceSpec) -> Problems:
     yield from _task_totals([spec])
     if (spec.task.networks or spec.endpoint.ports) and concurrent_tasks(spec) > defaults.MAX_NETWORKED_TASKS:
         yield f"a service with networks or ports can run at most {defaults.MAX_NETWORKED_TASKS} tasks: split it"
+    yield from (
+        f"{port.range_first}-{port.range_last} is not a valid range of ports for a standalone container"
+        for port in spec.endpoint.ports
+        if port.range_first or port.range_last
+        if not (spec.task.HasField("standalone") and 0 < port.range_first <= port.range_last)
+    )
     yield from _endpoint(spec.endpoint)
     yield from filter(None, map(invalid_route_reason, spec.endpoint.routes))
     yield from (f"{name} is routed twice" for name in _duplicates(map(route_name, spec.endpoint.routes)))

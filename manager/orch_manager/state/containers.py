@@ -36,6 +36,9 @@ def update_tasks(transaction: Transaction, container: Service) -> None:
             task.limits_version += 1
         if old.spec.restart != spec.restart:
             task.spec.restart.CopyFrom(spec.restart)
+        if task_states.is_terminal(old):  # for inspect; the allocator changes those of the other tasks
+            del task.spec.networks[:]
+            task.spec.networks.extend(spec.networks)
         task.spec.standalone.always = spec.standalone.always
         task.spec.standalone.stays_stopped = spec.standalone.stays_stopped
         if task != old:

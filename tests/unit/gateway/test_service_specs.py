@@ -72,6 +72,15 @@ def test_round_trip_changes_nothing(source: Path | None) -> None:
                 assert sent.SerializeToString(deterministic=True) == spec.SerializeToString(deterministic=True)
 
 
+def test_an_untagged_image_is_shown_as_latest() -> None:
+    """Docker's clients shorten a digest only after a tag. Sending the image back is not a change."""
+    spec = services()[0]
+    spec.task.container.image, spec.task.container.image_digest = "host:5000/web", "host:5000/web@sha256:aa"
+    document = service_spec_document(spec)
+    assert document["TaskTemplate"]["ContainerSpec"]["Image"] == "host:5000/web:latest@sha256:aa"
+    assert send(document, spec) == spec
+
+
 def test_capabilities_keep_their_spelling() -> None:
     """A client reads back what it sent, but another spelling of the same capabilities is not a change."""
     stored, names = services()[0], ["CAP_SYS_TIME", "chown"]

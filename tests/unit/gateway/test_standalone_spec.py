@@ -31,7 +31,9 @@ def test_mounts_limits_and_node() -> None:
         ("NetworkMode", "container:db"),
         ("PidMode", "container:db"),
         ("Binds", ["a:/b:typo"]),
-        ("PortBindings", {"80/tcp": [{"HostPort": "1-9"}]}),
+        ("PortBindings", {"80-81/tcp": [{"HostPort": "1-9"}]}),
+        ("Runtime", "nvidia"),
+        ("LogConfig", {"Type": "typo"}),
         ("RestartPolicy", {"Name": "sometimes"}),
     ],
 )

@@ -19,6 +19,7 @@ from orch_cli.output.datastore import endpoint_lines, members_summary
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import to_json
 from orch_docker.info import info_document, manager_fields
+from orch_docker.nodes import engine_version
 from orch_proto.control_pb2 import ClusterInfoResponse, RaftMemberStatus
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, ClusterSpec, IngressConfig, NetworkDefaults
 
@@ -192,7 +193,8 @@ async def _docker_info(arguments: argparse.Namespace) -> dict[str, Any]:
             node = await daemon.info(with_host=True)
     except orch.InvalidArgument:  # the host is remote
         status = await _cluster_info(arguments)
-        return {"ServerVersion": status.version, "Swarm": {"NodeID": status.node_id, **manager_fields(status)}}
+        swarm = {"NodeID": status.node_id, **manager_fields(status)}
+        return {"ServerVersion": engine_version(status.version), "Swarm": swarm}
     document = info_document(node)
     if os.path.exists(node.manager_socket):  # noqa: ASYNC240 - nothing else runs meanwhile
         try:

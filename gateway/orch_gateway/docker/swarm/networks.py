@@ -8,8 +8,17 @@ from typing import Final
 from aiohttp import web
 
 from orch import AlreadyExists, InvalidArgument, NotFound, PermissionDenied, UserRole
+from orch_docker.container_state import is_running
 from orch_docker.documents import Json
-from orch_docker.networks import INGRESS, LOCAL_NETWORKS, network_document, read_network_spec
+from orch_docker.networks import (
+    BRIDGE,
+    INGRESS,
+    LOCAL_NETWORKS,
+    as_shown,
+    default_network_name,
+    network_document,
+    read_network_spec,
+)
 from orch_gateway.backend import Backend
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import find
@@ -19,7 +28,6 @@ from orch_model.access.stack_prefix import prefix_covers
 from orch_model.name_resolution import may_be_id
 from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.objects_pb2 import Network, Service, Task
-from orch_proto.types_pb2 import TASK_STATE_RUNNING
 
 _VIRTUAL: Final = (*LOCAL_NETWORKS.values(), INGRESS)
 
@@ -29,10 +37,14 @@ async def _stored_networks(backend: Backend) -> list[Network]:
     return [network for network in networks if not network.pending_delete]
 
 
+def _with_predefined(backend: Backend, stored: list[Network]) -> list[Network]:
+    shown = [as_shown(network, backend.principal.stack_prefix) for network in stored]
+    names = {network.spec.annotations.name for network in shown}
+    return shown + [network for network in _VIRTUAL if network.spec.annotations.name not in names]
+
+
 async def _all_networks(backend: Backend) -> list[Network]:
-    stored = await _stored_networks(backend)
-    names = {network.spec.annotations.name for network in stored}
-    return stored + [network for network in _VIRTUAL if network.spec.annotations.name not in names]
+    return _with_predefined(backend, await _stored_networks(backend))
 
 
 async def find_network(backend: Backend, reference: str) -> Network:
@@ -42,7 +54,9 @@ async def find_network(backend: Backend, reference: str) -> Network:
         NotFound: There is no such network.
         InvalidArgument: The prefix is ambiguous, or the name is outside the client's stacks.
     """
-    networks = {network.id: network for network in await _all_networks(backend)}
+    # The default network also answers to its stored name and ID, by which services refer to it.
+    stored = await _stored_networks(backend)
+    networks = {network.id: network for network in (*stored, *_with_predefined(backend, stored))}
     try:
         return find("network", networks, reference, lambda network: network.spec.annotations.name)
     except NotFound:
@@ -93,6 +107,8 @@ async def inspect_network(request: ApiRequest) -> web.Response:
         raise NotFound(f"network {request.reference} not found")
     if network in _VIRTUAL:
         return web.json_response(document)
+    if network.id == BRIDGE.id:
+        network = await find_network(backend, default_network_name(backend.principal.stack_prefix))
     node_id = (await backend.node_info()).node_id
     tasks = await (backend.client.tasks.list() if request.flag("verbose") else backend.client.tasks.list(node=node_id))
     members = [(task, endpoint) for task in tasks if (endpoint := _endpoint(task, network))]
@@ -108,7 +124,7 @@ async def inspect_network(request: ApiRequest) -> web.Response:
 
 def _endpoint(task: Task, network: Network) -> Json | None:
     addresses = [address for item in task.networks if item.network_id == network.id for address in item.addresses]
-    if not addresses or task.status.state != TASK_STATE_RUNNING:
+    if not addresses or not is_running(task):
         return None
     return {
         "Name": task_name(task),
@@ -157,7 +173,7 @@ async def create_network(request: ApiRequest) -> web.Response:
 async def remove_network(request: ApiRequest) -> web.Response:
     """Removes a network."""
     network = await find_network(request.backend, request.reference)
-    if network in _VIRTUAL or network.spec.ingress:
+    if network.spec.annotations.name in LOCAL_NETWORKS or network.spec.ingress:
         raise PermissionDenied(f"{network.spec.annotations.name} is a pre-defined network and cannot be removed")
     await request.backend.client.networks.remove(network.id)
     return web.Response(status=204)
@@ -166,8 +182,9 @@ async def remove_network(request: ApiRequest) -> web.Response:
 async def prune_networks(request: ApiRequest) -> web.Response:
     """Removes the unused networks."""
     conditions = request.filters("label", "label!", "until").prune_filter()
-    request.backend.require_leader()
-    removed = await request.backend.client.networks.prune(only=conditions) if request.backend.is_manager else []
+    backend, bridge = request.backend, default_network_name(request.backend.principal.stack_prefix)
+    backend.require_leader()
+    removed = await backend.client.networks.prune(only=conditions, keep=bridge) if backend.is_manager else []
     return web.json_response({"NetworksDeleted": removed or None})
 
 

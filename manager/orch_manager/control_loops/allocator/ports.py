@@ -9,6 +9,9 @@ from orch_model.network.published_ports import ClusterPorts, host_port_of
 from orch_proto import defaults
 from orch_proto.types_pb2 import PortConfig, PortProtocol
 
+#: The protocol, and the first and last number, from which a dynamic port is chosen.
+_Pool = tuple[PortProtocol.ValueType, int, int]
+
 
 def protocol_name(protocol: PortProtocol.ValueType) -> str:
     """Returns the display name of a protocol, such as "tcp"."""
@@ -67,37 +70,37 @@ class PortAllocations:
         # A new dynamic port must not take a number that a later port in the list already has.
         kinds = {_kind(port) for port in desired if not port.published_port}
         reserved = named | {host_port_of(port)[1:] for port in current if _kind(port) in kinds}
-        protocols = {port.protocol or PortProtocol.PORT_PROTOCOL_TCP for port in desired}
-        free: dict[int, Iterator[int]] = {
-            protocol: self._free_numbers(protocol, service_id, reserved) for protocol in protocols
-        }
+        free = {pool: self._free_numbers(pool, service_id, reserved) for pool in set(map(_pool, desired))}
         result: list[PortConfig] = []
         for spec in desired:
             port = PortConfig()
             port.CopyFrom(spec)
             if not port.published_port:
                 before = retained.get(_kind(port))
-                port.published_port = before.pop(0) if before else next(free[host_port_of(port)[1]], 0)
+                port.published_port = before.pop(0) if before else next(free[_pool(port)], 0)
                 if not port.published_port:
-                    return [], (
-                        f"no port is left between {defaults.DYNAMIC_PORT_FIRST} and "
-                        f"{defaults.DYNAMIC_PORT_LAST}: specify a published port"
-                    )
+                    _, first, last = _pool(port)
+                    return [], f"no port is left between {first} and {last}: specify a published port"
+                reserved.add(host_port_of(port)[1:])  # pools may overlap
             elif not is_container and (owner := self.owner_of(port, service_id)):
                 return [], f"port {port.published_port}/{protocol_name(port.protocol)} is published by service {owner}"
             result.append(port)
         self.hold(service_id, result, is_container=is_container)
         return result, ""
 
-    def _free_numbers(
-        self, protocol: PortProtocol.ValueType, service_id: str, reserved: Container[tuple[int, int]]
-    ) -> Iterator[int]:
-        """Yields the dynamic ports that no other service uses in any publishing mode."""
-        for number in range(defaults.DYNAMIC_PORT_FIRST, defaults.DYNAMIC_PORT_LAST + 1):
+    def _free_numbers(self, pool: _Pool, service_id: str, reserved: Container[tuple[int, int]]) -> Iterator[int]:
+        """Yields the ports of a pool that no other service uses in any publishing mode."""
+        protocol, first, last = pool
+        for number in range(first, last + 1):
             candidate = PortConfig(protocol=protocol, published_port=number)
             is_taken = self.owner_of(candidate, service_id) or self._container_ports.owner_of(candidate, service_id)
             if (protocol, number) not in reserved and not is_taken:
                 yield number
+
+
+def _pool(port: PortConfig) -> _Pool:
+    first, last = port.range_first or defaults.DYNAMIC_PORT_FIRST, port.range_last or defaults.DYNAMIC_PORT_LAST
+    return port.protocol or PortProtocol.PORT_PROTOCOL_TCP, first, last
 
 
 def _kind(port: PortConfig) -> tuple[int, int, int, str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 from aiohttp import web
@@ -13,6 +14,7 @@ from orch import InvalidArgument, OrchError, UserRole
 from orch_docker.container_state import exit_code, is_restarting, is_running
 from orch_docker.containers import DescribedContainer
 from orch_docker.documents import Document, Json
+from orch_docker.networks import as_shown
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.lookup import find_container, local_containers
 from orch_gateway.docker.engine.containers.sizes import ContainerSizes
@@ -21,6 +23,7 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.services.runs import created_at_ms
 from orch_model.templates.placeholders import NodeFacts, task_name
 from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from orch_support.clock import now_unix_ms
 from orch_support.text import is_decimal
 
@@ -43,6 +46,7 @@ _FILTERS: Final = (
 _CACHED_IMAGES: Final = 128
 #: Image IDs and configurations by node and digest. They never change.
 _images: Final[dict[tuple[str, str], tuple[str, Document]]] = {}
+_volume_directories: Final[dict[str, str]] = {}
 
 
 async def list_containers(request: ApiRequest) -> web.Response:
@@ -86,14 +90,28 @@ async def describe(backend: Backend, tasks: Sequence[Task]) -> list[DescribedCon
     node = NodeFacts(tasks[0].node_id, "")
     with suppress(OrchError):  # The node may have been removed.
         node = NodeFacts.of(await backend.client.nodes.get(node.id))
-    networks = {network.id: network.spec.annotations.name for network in await backend.client.networks.list()}
+    networks = {
+        each.id: as_shown(each, backend.principal.stack_prefix) for each in await backend.client.networks.list()
+    }
     references = [
         task.status.image_id or task.spec.container.image_digest or task.spec.container.image for task in tasks
     ]
     images = {reference: await _image(backend, node.id, reference) for reference in set(references)}
-    return [
+    described = [
         DescribedContainer(task, node, networks, *images[name]) for task, name in zip(tasks, references, strict=True)
     ]
+    if any(mount.type == MOUNT_TYPE_VOLUME for each in described for mount in each.mounts):
+        directory = await _volume_directory(backend, node.id)
+        return [replace(each, volume_directory=directory) for each in described]
+    return described
+
+
+async def _volume_directory(backend: Backend, node_id: str) -> str:
+    with suppress(OrchError):  # The node may be down.
+        for volume in () if node_id in _volume_directories else await backend.client.volumes.list(node=node_id):
+            if volume.mountpoint.endswith(suffix := f"/{volume.name}/_data"):
+                _volume_directories[node_id] = volume.mountpoint.removesuffix(suffix)
+    return _volume_directories.get(node_id, "")
 
 
 async def _image(backend: Backend, node_id: str, reference: str) -> tuple[str, Document]:
@@ -118,7 +136,7 @@ def _matches(filters: Filters, container: DescribedContainer, summary: Json) -> 
     volumes = {mount.get(key) for mount in summary["Mounts"] for key in ("Name", "Source", "Destination")}
 
     def is_network(value: str) -> bool:
-        return value in endpoints or any(each.network_id.startswith(value) for each in task.networks)
+        return value in endpoints or any(each["NetworkID"].startswith(value) for each in endpoints.values())
 
     def is_image(value: str) -> bool:
         is_name = summary["Image"].partition("@")[0].removesuffix(":latest") == value.removesuffix(":latest")

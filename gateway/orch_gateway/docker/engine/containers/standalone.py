@@ -27,7 +27,7 @@ from orch_model.services.runs import created_at_ms
 from orch_model.templates.placeholders import container_id, docker_id, task_name
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import RESTART_CONDITION_NONE
+from orch_proto.types_pb2 import RESTART_CONDITION_NONE, Mount
 
 #: The docker command derives its exit status from these words.
 _START_FAILURES: Final = {126: " (permission denied)", 127: " (executable file not found)"}
@@ -57,7 +57,9 @@ async def create(request: ApiRequest) -> web.Response:
     backend.require_manager(f'To run a container here, use "orch run --node {node.hostname} IMAGE" on a manager')
     prefix, node_id, body = backend.principal.stack_prefix, node.node_id, await request.document()
     name = own_name(backend, request.text("name")) or random_name(prefix)
-    spec, warnings = read_standalone_spec(body, name, node_id)
+    sources = body.child("HostConfig").texts("VolumesFrom")
+    inherited = [mount for source in reversed(sources) for mount in await _mounts_from(backend, node_id, source)]
+    spec, warnings = read_standalone_spec(body, name, node_id, inherited)
     if request.text("platform"):
         warnings.append("the platform has no effect: the container uses the image for its node")
     await _require_image(backend, node_id, body.text("Image"))
@@ -100,6 +102,21 @@ async def _refuse_task(request: ApiRequest) -> web.Response:
     task = await find_container(request.backend, request.reference)
     advice = f"its name and settings come from the service {task.service_name}; use docker service update"
     raise ApiError(409, f"cannot change {task_name(task)}: it is a task, and {advice}")
+
+
+async def _mounts_from(backend: Backend, node_id: str, source: str) -> list[Mount]:
+    """Returns the mounts for ``--volumes-from CONTAINER[:ro]``. The manager admits them like any others."""
+    (reference, _, mode), what = source.partition(":"), f"cannot use the volumes of {source}"
+    try:
+        task = await find_container(backend, reference)
+    except NotFound as error:  # After a 404, the client would pull the image.
+        raise InvalidArgument(what, str(error)) from error
+    if task.node_id != node_id or mode not in ("", "ro", "rw"):
+        raise InvalidArgument(what, "expected a container on this node, optionally followed by :ro or :rw")
+    mounts = [mount for mount in (await describe(backend, [task]))[0].mounts if mount.source]
+    for mount in mounts:
+        mount.read_only |= mode == "ro"
+    return mounts
 
 
 async def _require_image(backend: Backend, node_id: str, image: str) -> None:
