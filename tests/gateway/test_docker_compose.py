@@ -18,9 +18,9 @@ services:
   db:
     image: test:1
     init: true
-    command: sh -c 'sleep 1; touch /ready; echo db is up; exec httpd -f -h /data'
+    command: sh -c 'sleep 1; touch /data/ready; echo db is up; exec httpd -f -h /data'
     environment: {MODE: "${MODE:-}"}
-    healthcheck: {test: [CMD, ls, /ready], interval: 500ms, retries: 20}
+    healthcheck: {test: [CMD, wget, -qO-, 127.0.0.1/ready], interval: 500ms, retries: 20}
     restart: unless-stopped
     volumes: ["data:/data", /scratch]
     networks:
