@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from cluster.playground_driver import COMMAND_TIMEOUT_S, Playground
+from cluster.playground_driver import COMMAND_TIMEOUT_S, Playground, wait_for
 from gateway.clients import CACHE, ApiClient, DockerCli
 from gateway.test_tls import user_env
 from orch_proto.version import VERSION
@@ -109,6 +109,8 @@ def test_default_network_is_bridge(
         words("network", "disconnect", reference, name)
         assert name not in words("ps", "--filter=network=bridge")
         words("network", "connect", reference, name)
+    connected = ("events", "--since=5m", "--until=0s", "--filter=network=bridge", "--format={{.Actor.Attributes}}")
+    wait_for(lambda: container in docker(*connected, env=env).stdout, "an event of the network")
     words("rm", "-fv", name)
     assert "pre-defined" in docker("network", "rm", "bridge", env=env, ok=False).stderr
     assert not [word for word in words("network", "prune", "-f") if word.endswith("standalone")]

@@ -54,7 +54,7 @@ async def events(request: ApiRequest) -> web.StreamResponse:
         async with aclosing(_merged(request.backend, since_ns, until_ns)) as merged:
             async for event in merged:
                 document = _document(event)
-                if document["Type"] == "network" and event.name == bridge:
+                if document["Type"] == "network" and document["Actor"]["Attributes"]["name"] == bridge:
                     document["Actor"] = {"ID": BRIDGE.id, "Attributes": {**event.attributes, "name": "bridge"}}
                 if event.time_unix_ns <= (until_ns or event.time_unix_ns) and _matches(document, filters):
                     yield document
