@@ -28,7 +28,10 @@ def commit(
         store.layers.unpack(tar, diff_id=diff_ids[-1], chain_id=chain_id, parents=parents, limits=DEFAULT_UNPACK_LIMITS)
         history = store.document(parent).history or (HistoryEntry("", empty_layer=False),) * len(parents)
         document = ConfigDocument(config, diff_ids, (*history, step), step.created, parent.id)
-        return store.register(write_config(document), references=names)
+        info = store.register(write_config(document), references=names)
+    for each in names:
+        store.announce("tag", info, each)
+    return info
 
 
 def overridden(base: ImageConfig, new: ImageConfig) -> ImageConfig:

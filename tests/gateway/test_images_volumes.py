@@ -87,7 +87,7 @@ def test_import_save_prune_and_load(docker: DockerCli, api: ApiClient, tmp_path:
     assert "No such image" in docker("image", "inspect", "trip:1", ok=False).stderr
     assert docker("load", "-i", archive).stdout == "Loaded image: trip:1\n"
     assert docker("image", "inspect", "-f", "{{.Id}}", "trip:1").stdout == image_id
-    assert api.request("POST", "/images/load", b"not an archive").status == 400
+    assert "malformed" in api.request("POST", "/images/load", b"not an archive").json()["error"]
     docker("tag", "trip:1", "other:1")
     loaded = api.request("POST", "/images/load", Path(archive).read_bytes())
     assert (loaded.headers["Transfer-Encoding"], loaded.json()) == ("chunked", {"stream": "Loaded image: trip:1\n"})

@@ -71,6 +71,8 @@ def steps_from_history(
     found: dict[str, CachedStep] = {}
     layers = iter(zip(diff_ids, chain_ids, strict=True))
     diff_id = chain_id = ""
+    for _ in range(len(diff_ids) - sum(not entry.empty_layer for entry in history)):
+        diff_id, chain_id = next(layers)  # a base image may have no history
     for entry in history:
         if not entry.empty_layer:
             diff_id, chain_id = next(layers, ("", ""))

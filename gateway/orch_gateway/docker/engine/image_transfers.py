@@ -11,7 +11,15 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from orch import InvalidArgument, OrchError, TransferProgress, Unauthenticated, Unimplemented, UserRole
+from orch import (
+    FailedPrecondition,
+    InvalidArgument,
+    OrchError,
+    TransferProgress,
+    Unauthenticated,
+    Unimplemented,
+    UserRole,
+)
 from orch_docker.documents import Json, omit_empty
 from orch_docker.images import NO_MANIFEST_DIGEST, tags_of
 from orch_gateway.docker.engine.images import find_image, node_images, with_tag
@@ -171,10 +179,15 @@ async def load_images(request: ApiRequest) -> web.StreamResponse:
     return await stream_json(request, _load(request))
 
 
-async def _load(request: ApiRequest) -> AsyncGenerator[Json]:
+async def _load(request: ApiRequest) -> AsyncGenerator[Json | None]:
     lines: list[str] = []
     archive = request.http.content.iter_chunked(defaults.RELAY_CHUNK_BYTES)
-    for image in await request.backend.client.images.load(archive, node=await request.backend.node_id()):
+    try:
+        images = await request.backend.client.images.load(archive, node=await request.backend.node_id())
+    except FailedPrecondition:
+        yield None  # SDKs expect the error about a bad archive in the stream.
+        raise
+    for image in images:
         lines += [f"Loaded image: {tag}\n" for tag in tags_of(image)] or [f"Loaded image ID: {image.id}\n"]
     for line in dict.fromkeys(lines):
         yield {"stream": line}
