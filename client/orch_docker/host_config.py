@@ -162,6 +162,7 @@ def _resources(task: Task) -> Json:
         "MemoryReservation": task.spec.resources.reservations.memory_bytes,
         "OomScoreAdj": spec.oom_score_adj,
         "ShmSize": spec.shm_size_bytes or defaults.SHM_SIZE_BYTES,
+        "StorageOpt": {"size": str(spec.storage_size_bytes)} if spec.storage_size_bytes else None,
         "PidsLimit": limits.pids or None,
         "BlkioWeight": limits.blkio_weight,
         "Devices": devices or None,

@@ -17,6 +17,7 @@ from orch_model.volumes.short_syntax import parse_volume
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
+from orch_support.units import parse_size_bytes
 
 #: The grace period that stands for "no limit".
 FOREVER_MS: Final = 2**31 * 1000
@@ -43,7 +44,7 @@ _DEFAULTS: Final = (-1, "local", "orch", "runc")
 _OTHER_LOG_DRIVERS: Final = ("awslogs", "fluentd", "gcplogs", "gelf", "journald", "splunk", "syslog")
 _NO_MAC_ADDRESSES: Final = "it is not supported: remove it, because orch assigns MAC addresses itself"
 _IGNORED: Final = (
-    "CgroupParent", "CpusetMems", "CpuRealtimePeriod", "CpuRealtimeRuntime", "OomKillDisable", "StorageOpt",
+    "CgroupParent", "CpusetMems", "CpuRealtimePeriod", "CpuRealtimeRuntime", "OomKillDisable",
     "BlkioWeightDevice", "BlkioDeviceReadBps", "BlkioDeviceWriteBps", "BlkioDeviceReadIOps", "BlkioDeviceWriteIOps",
     "KernelMemory", "KernelMemoryTCP", "MaskedPaths", "ReadonlyPaths", "MemorySwappiness",
 )  # fmt: skip
@@ -113,6 +114,7 @@ def read_standalone_spec(
         case [int(rows), int(columns)]:
             task.standalone.rows, task.standalone.columns = rows % 2**16, columns % 2**16
     task.placement.constraints.extend([f"node.id=={node_id}"] if node_id else [])
+    container.storage_size_bytes = _storage_size_bytes(host)
     read_changeable(host, task)
     fields.read_fields(_HOST_FIELDS, host, container)
     container.image, container.domainname = body.text("Image"), body.text("Domainname")
@@ -128,6 +130,13 @@ def read_standalone_spec(
     spec.endpoint.ports.extend(_ports(host.child("PortBindings")))
     _read_networks(body, host, spec)
     return spec, warnings
+
+
+def _storage_size_bytes(host: Document) -> int:
+    try:
+        return parse_size_bytes(host.mapping("StorageOpt").get("size", "0"))
+    except ValueError as error:
+        raise host.error("StorageOpt", str(error)) from error
 
 
 def _used_keys(host: Document) -> set[str]:
