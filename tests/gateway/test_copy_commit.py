@@ -15,6 +15,7 @@ from cluster.node_registry import registry_on_first_node
 from cluster.playground_driver import Playground, wait_for
 from cluster.test_audit import records
 from gateway.clients import ApiClient, DockerCli
+from gateway.test_object_events import past
 from gateway.test_tls import user_env
 from unit.images.registries import DOCKER_REGISTRY
 
@@ -216,3 +217,16 @@ def test_a_limited_user_stays_within_the_prefix(docker: DockerCli, playground: P
     docker("run", "--name=files_own", "--network=none", "-v", f"{tmp_path}:/host", "test:1", "true")
     assert "cannot access" in docker("cp", "files_own:/host", "-", env=env, ok=False).stderr
     playground.orch("cluster", "user", "rm", "finn")
+
+
+@pytest.mark.long
+def test_commit_keeps_exposed_ports_and_both_are_events(docker: DockerCli, api: ApiClient) -> None:
+    """A port need not be published to reach the image, and a container need not run to have events."""
+    container = docker("run", "-d", "--name=files", "--expose=99", "-p", "81/udp", "test:1", "true").stdout.strip()
+    docker("wait", "files")
+    image = docker("commit", "files").stdout.strip()
+    assert {"99/tcp", "81/udp"} <= api.get(f"/images/{image}/json")["Config"]["ExposedPorts"].keys()
+    docker("rmi", image)
+    download(api, "/containers/files/export")
+    events = past(api, 1, container=[container], event=["commit", "export"])
+    assert [each["Action"] for each in events] == ["commit", "export"]

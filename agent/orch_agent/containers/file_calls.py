@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
 from orch_agent.client_stream import ClientStream
@@ -28,10 +28,17 @@ from orch_runtime import names
 class FileCalls:
     """Reads and writes the files of this node's containers. Its methods raise as `ContainerRoots.open` does."""
 
-    def __init__(self, worker: Worker, context: TaskContext, node: NodeFacts) -> None:
+    def __init__(
+        self,
+        worker: Worker,
+        context: TaskContext,
+        node: NodeFacts,
+        record_event: Callable[[Task, str], None],
+    ) -> None:
         self._roots = ContainerRoots(worker, context, node)
         self._context = context
         self._node = node
+        self._record_event = record_event
 
     async def serve(self, kind: str, call: calls.RelayCall, client: ClientStream) -> None:
         """Serves a call other than a commit, which is an image job."""
@@ -49,6 +56,7 @@ class FileCalls:
                         await copy.receive_archive(client)
                 case "export":
                     await _send_archive(_pack(root, namespace=root.namespace), client)
+                    self._record_event(root.task, "export")
                 case "path_stat":
                     result.path_stat.CopyFrom(await asyncio.to_thread(stat_path, root.directory, call.path_stat.path))
                 case _:
@@ -75,6 +83,7 @@ class FileCalls:
                     await copy.send_archive(lambda data: asyncio.to_thread(write, data))
             finally:
                 os.close(directory)
+            self._record_event(root.task, "commit")
         configs = [{"config": _settings(root.task, self._node)}, {"config": given, "author": call.author}]
         return {**_fields(call, "reference message"), "changes": [*call.changes], "parent": parent, "configs": configs}
 
@@ -130,7 +139,7 @@ def _settings(task: Task, node: NodeFacts) -> dict[str, object]:
         "Cmd": [*spec.args],
         "User": spec.user,
         "WorkingDir": spec.working_dir,
-        "ExposedPorts": dict.fromkeys(ports),
+        "ExposedPorts": dict.fromkeys((*ports, *task.spec.standalone.exposed_ports)),
         "Volumes": dict.fromkeys(mount.target for mount in anonymous),
         "Labels": dict(spec.labels),
         "StopSignal": spec.stop_signal,

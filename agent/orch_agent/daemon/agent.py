@@ -291,7 +291,7 @@ class Agent:
             peers=peers,
             collection=self._collection,
             volumes=VolumeTransfers(self._volumes, self._mounting_tasks),
-            files=FileCalls(self._worker, context, self._node),
+            files=FileCalls(self._worker, context, self._node, self._record_file_event),
             record_event=self._record_event,
         )
         self._usage = UsageRecorder(self._runtime, self._worker.controllers, paths.state_dir / "usage")
@@ -476,6 +476,9 @@ class Agent:
     def _record_event(self, task_id: str, action: str, attributes: Mapping[str, str]) -> None:
         if (controller := self._worker.controllers.get(task_id)) is not None:
             self.local_view.events.record(controller.task, controller.status, action, attributes)
+
+    def _record_file_event(self, task: objects.Task, action: str) -> None:
+        self.local_view.events.record(task, task.status, action)
 
     async def _run_session(self) -> None:
         # A node that connected without its key would be cut off from encrypted networks until it reported the key.
