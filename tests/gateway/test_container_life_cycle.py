@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cluster.playground_driver import Playground, wait_for
-from gateway.clients import DockerCli
+from gateway.clients import ApiClient, DockerCli
 
 pytestmark = pytest.mark.long
 SLEEPER = ("--init", "test:1", "sleep", "600")
@@ -54,13 +54,14 @@ def test_rename(docker: DockerCli, playground: Playground) -> None:
     wait_for(lambda: "rename /old www.example.test" in docker(*events).stdout, "the event")
 
 
-def test_ports_and_addresses_are_taken_at_the_start(docker: DockerCli, playground: Playground) -> None:
+def test_ports_and_addresses_are_taken_at_the_start(docker: DockerCli, api: ApiClient, playground: Playground) -> None:
     """Containers can be created with the same port or address. One at a time runs, and services are kept out too."""
     docker("network", "create", "--subnet=10.213.0.0/24", "life")
     for name in ("one", "two"):
         docker("create", f"--name={name}", "--network=life", "--ip=10.213.0.9", "-p", "18451:80", *SERVER)
     docker("start", "two")
     assert "port is already allocated" in docker("start", "one", ok=False).stderr
+    assert [api.request("POST", f"/containers/one/{verb}").status for verb in ("start", "restart")] == [500, 500]
     assert state(docker, "one")["Status"] == "created"
     refused = docker("run", "--rm", "--name=three", "--network=life", "--ip=10.213.0.9", *SLEEPER, ok=False)
     assert (refused.status, "10.213.0.9" in refused.stderr) == (125, True), refused
@@ -161,3 +162,14 @@ def test_port_of_another_program(docker: DockerCli, playground: Playground) -> N
     assert state(docker, "late")["Status"] == "created"
     docker("stop", "program")
     docker("start", "late")
+
+
+def test_the_network_none_can_be_reconnected(docker: DockerCli) -> None:
+    """Tools that recreate a container disconnect and connect each network that inspect lists."""
+    docker("create", "--name=one", "--network=none", *SLEEPER)
+    docker("network", "disconnect", "-f", "none", "one")
+    docker("network", "connect", "none", "one")
+    docker("start", "one")
+    assert list(inspect(docker, "one")["NetworkSettings"]["Networks"]) == ["none"]
+    docker("create", "--name=two", *SLEEPER)
+    assert docker("network", "connect", "none", "two", ok=False).status

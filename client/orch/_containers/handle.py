@@ -19,7 +19,9 @@ from orch._services import Services
 from orch._tasks.handle import Tasks
 from orch._tasks.process import ExecResult
 from orch_docker.documents import Document
+from orch_docker.networks import LOCAL_NETWORKS
 from orch_docker.standalone import publish_exposed_ports, random_name, read_standalone_spec
+from orch_model.network.features import NONE
 from orch_model.services.modes import is_standalone
 from orch_proto import defaults
 from orch_proto.control_pb2 import CreateRequest, Spec
@@ -235,7 +237,9 @@ class Containers:
         return await self._set_attachment(target, await resolve_network(self._connection, network, stack_prefix), None)
 
     async def _set_attachment(self, target: str, reference: str, attachment: NetworkAttachmentConfig | None) -> Service:
-        network = await Networks(self._connection).get(reference)
         service = await Services(self._connection).get(await self.find_id(target) or target)
+        if service.spec.task.container.namespaces.network == NONE and reference in (NONE, LOCAL_NETWORKS[NONE].id):
+            return service  # Tools that recreate a container disconnect and connect each network that it shows.
+        network = await Networks(self._connection).get(reference)
         await set_attachment(self._connection, service, network, attachment)
         return service

@@ -143,10 +143,16 @@ async def next_run(backend: Backend, task: Task) -> Task:
 async def _start(_request: ApiRequest, container: Container) -> web.Response:
     if container.is_running:
         return web.Response(status=304)
+    return await _started(container.start())
+
+
+async def _started(starting: Awaitable[None]) -> web.Response:
+    """As in Docker, a command that cannot run is the client's error, and any other failure is the server's."""
     try:
-        await container.start()
+        await starting
     except ContainerNotStartedError as error:
-        raise ApiError(400, f"{error}{_START_FAILURES.get(error.exit_code, '')}") from error
+        words = _START_FAILURES.get(error.exit_code, "")
+        raise ApiError(400 if words else 500, f"{error}{words}") from error
     return web.Response(status=204)
 
 
@@ -168,8 +174,7 @@ async def stop(request: ApiRequest, container: Container) -> web.Response:
 
 async def restart(request: ApiRequest, container: Container) -> web.Response:
     """Stops a container if it is running, and starts it."""
-    await container.restart(**_stop_options(request))
-    return web.Response(status=204)
+    return await _started(container.restart(**_stop_options(request)))
 
 
 async def kill(request: ApiRequest, container: Container) -> web.Response | None:
