@@ -89,6 +89,25 @@ def test_anonymous_volumes_go_on_request(docker: DockerCli, playground: Playgrou
     docker("volume", "rm", volume)
 
 
+def test_a_borrowed_volume_outlives_its_task(docker: DockerCli, playground: Playground) -> None:
+    """A service's task does not take its anonymous volume along while a container has it through --volumes-from."""
+    before = volumes_of(docker)
+    here = f"--constraint=node.id=={docker('info', '-f', '{{.Swarm.NodeID}}').stdout.strip()}"
+    options = ("--name=lender", here, "--stop-grace-period=0s", "--mount=type=volume,target=/data")
+    docker("service", "create", "-d", *options, *SLEEP)
+    wait_for(lambda: docker("ps", "-qf", "name=lender").stdout, "the task")
+    lender = docker("ps", "-qf", "name=lender").stdout.strip()
+    docker("exec", lender, "touch", "/data/file")
+    docker("create", "--name=borrower", f"--volumes-from={lender}", "test:1", "ls", "/data")
+    try:
+        playground.orch("service", "rm", "lender")
+        wait_for(lambda: not docker("ps", "-aqf", "name=lender").stdout, "the task's removal")
+        assert docker("start", "-a", "borrower").stdout == "file\n"
+    finally:
+        docker("rm", "-f", "borrower")
+        docker("volume", "rm", *volumes_of(docker) - before, ok=False)
+
+
 def test_the_log_spans_a_crash_loop(docker: DockerCli, playground: Playground) -> None:
     """Each line appears once, whichever run is the latest."""
     script = "echo >>/runs; wc -l </runs; exit 3"

@@ -534,7 +534,7 @@ class Agent:
         return {container_key(each.task) for each in list(self._worker.controllers.values()) if not each.is_cleaned_up}
 
     def _volume_users(self, volume: str) -> list[str]:
-        kept = {key: each.name for key, each in list(self._containers.records.items()) if volume in each.volumes}
+        kept = self._containers.users(volume)
         for task in list(self._worker.assigned.tasks.values()) if kept else ():
             if task.service_id in kept:
                 kept[task.service_id] = task.service_name  # it may have been renamed

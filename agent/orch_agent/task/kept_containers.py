@@ -56,6 +56,10 @@ class KeptContainers:
             write_file(self._root / key, json.dumps(asdict(container)).encode())
             self.records[key] = container
 
+    def users(self, volume: str) -> dict[str, str]:
+        """Returns the containers that have a volume, as their recorded names by key."""
+        return {key: each.name for key, each in list(self.records.items()) if volume in each.volumes}
+
     async def acquire(self, key: str, task_id: str) -> None:
         """Waits until no other run has a container's files. Two mounts of one writable layer would corrupt it."""
         while (holder := self._holders.setdefault(key, (task_id, asyncio.Event())))[0] != task_id:

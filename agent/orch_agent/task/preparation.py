@@ -419,7 +419,8 @@ class TaskPreparer:
         files.remove_secret_files(self._records.directory(task.id))
         if not is_standalone(task):
             self._snapshots.remove(task.id)
-            self._remove_anonymous_volumes(task.id)
+            # A container may have them through --volumes-from.
+            self._remove_anonymous_volumes(task.id, lambda volume: list(self._containers.users(volume)))
 
     def _delete_container(self, key: str, container: KeptContainer) -> None:
         self._snapshots.remove(key)
@@ -427,7 +428,7 @@ class TaskPreparer:
         if container.auto_remove:
             self._remove_anonymous_volumes(key, self._volume_users)
 
-    def _remove_anonymous_volumes(self, key: str, users: Callable[[str], list[str]] | None = None) -> None:
+    def _remove_anonymous_volumes(self, key: str, users: Callable[[str], list[str]]) -> None:
         for volume in self._volumes.list():
             if volume.name.startswith(anonymous_prefix(key)):
                 with contextlib.suppress(VolumeNotFound, VolumeInUse):
