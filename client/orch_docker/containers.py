@@ -22,7 +22,7 @@ from orch_docker.host_config import (
     requested_ports,
     short_spelling,
 )
-from orch_docker.standalone import ATTACH_FIELDS, FOREVER_MS, mount_path, port_key
+from orch_docker.standalone import ATTACH_FIELDS, FOREVER_MS, port_key
 from orch_model.access.task_access import PREFIX_LABEL, ROLE_LABEL
 from orch_model.enums import enum_word
 from orch_model.services.modes import is_standalone
@@ -35,6 +35,7 @@ from orch_model.templates.placeholders import (
     task_name,
     volumes_by_target,
 )
+from orch_model.volumes.anonymous import mount_path
 from orch_proto.objects_pb2 import Network, Task
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, TASK_STATE_STARTING, HealthState, Mount
 from orch_support.text import format_duration, is_decimal

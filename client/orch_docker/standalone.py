@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import posixpath
 import re
 import secrets
 from collections.abc import Iterable, Iterator
@@ -13,6 +12,8 @@ from orch_docker.documents import Document, Json
 from orch_docker.networks import is_default_reference
 from orch_docker.service_from_docker import read_service_spec
 from orch_model.services.container_settings import LOG_DRIVERS
+from orch_model.services.runs import node_pin
+from orch_model.volumes.anonymous import mount_path
 from orch_model.volumes.short_syntax import parse_volume
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
@@ -113,7 +114,7 @@ def read_standalone_spec(
     match host.raw.get("ConsoleSize"):
         case [int(rows), int(columns)]:
             task.standalone.rows, task.standalone.columns = rows % 2**16, columns % 2**16
-    task.placement.constraints.extend([f"node.id=={node_id}"] if node_id else [])
+    task.placement.constraints.extend([node_pin(node_id)] if node_id else [])
     container.storage_size_bytes = _storage_size_bytes(host)
     read_changeable(host, task)
     fields.read_fields(_HOST_FIELDS, host, container)
@@ -251,11 +252,6 @@ def short_mount(text: str) -> types.Mount:
     else:
         mount.type, mount.volume.no_copy = types.MOUNT_TYPE_VOLUME, volume.no_copy
     return mount
-
-
-def mount_path(target: str) -> str:
-    """Returns the normal form of a mount's target. An image's ``VOLUME`` may be relative."""
-    return posixpath.normpath(f"/{target.lstrip('/')}")
 
 
 def _read_mounts(body: Document, host: Document, task: TaskSpec, inherited: Iterable[types.Mount]) -> None:

@@ -67,6 +67,8 @@ def current_tasks(reference: str, matches: Iterable[Task]) -> list[Task]:
     oldest_first = sorted(matches, key=lambda task: task.meta.created_at_unix_ms)
     for task in sorted(oldest_first, key=lambda task: task.desired_state <= TASK_STATE_RUNNING):
         slot = (is_standalone(task), task.service_name, slot_of(task))
-        is_by_id = task.id.startswith(reference) or (not slot[0] and container_id(task).startswith(reference))
+        is_by_id = task.id.startswith(reference) or (
+            not is_standalone(task) and container_id(task).startswith(reference)
+        )
         by_slot[task.id if is_by_id else slot] = task
     return list(by_slot.values())

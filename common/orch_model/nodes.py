@@ -39,6 +39,8 @@ REPEATABLE_CALLS: Final = READ_ONLY_CALLS | {
     "volume_prune",
     "volume_remove",
 }
+#: The calls whose result depends on which containers exist, so they must not overtake the removal of one.
+CALLS_AFTER_REMOVALS: Final = frozenset({*_DISK_CALLS, "volume_list"})
 #: The calls about a container's files. A standalone container need not be running for them.
 FILE_CALLS: Final = frozenset({"changes", "copy_in", "copy_out", "export", "image_commit", "path_stat"})
 

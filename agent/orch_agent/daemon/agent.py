@@ -520,15 +520,8 @@ class Agent:
 
     def _images_in_use(self) -> set[str]:
         kept = {container.image_id for container in list(self._containers.records.values())}
-        return (
-            self._mount_points.image_ids()
-            | kept
-            | {
-                controller.image_id
-                for controller in list(self._worker.controllers.values())
-                if controller.image_id and not controller.is_cleaned_up
-            }
-        )
+        live = {each.image_id for each in list(self._worker.controllers.values()) if not each.is_cleaned_up}
+        return (self._mount_points.image_ids() | kept | live) - {""}
 
     def _live_tasks(self) -> set[str]:
         return {container_key(each.task) for each in list(self._worker.controllers.values()) if not each.is_cleaned_up}

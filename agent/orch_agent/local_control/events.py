@@ -69,7 +69,7 @@ class ContainerEventRecorder:
         self._notify()
 
     def _record_uses(self, controller: TaskController, old: types.TaskStatus, new: types.TaskStatus) -> None:
-        """Records that a container has begun or ceased to use networks and volumes. Who sees it sees these too."""
+        """Records that a container has begun or ceased to use networks and volumes, for those who may see it."""
         task, has_started = controller.task, not old.HasField("container")
         if old.state >= types.TASK_STATE_COMPLETE:
             return

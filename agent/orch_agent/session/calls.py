@@ -26,6 +26,7 @@ from orch_images.registry.credentials import decode_login, encode_login
 from orch_images.registry.errors import NotInRegistry
 from orch_images.registry.pull import describe, exposed_ports, resolve
 from orch_images.store import ImageStore
+from orch_model.nodes import CALLS_AFTER_REMOVALS
 from orch_model.prune_filters import is_selected
 from orch_model.templates.placeholders import NodeFacts
 from orch_model.volumes.anonymous import creator_key
@@ -130,8 +131,9 @@ class NodeCallHandler:
                 case "ports_try":
                     trials = await try_ports(self._network, call.ports_try.ports)
                     result.ports_try.CopyFrom(calls.PortsTryResult(trials=trials))
-                case _:
-                    await self._wait_for_removals()
+                case kind:
+                    if kind in CALLS_AFTER_REMOVALS:
+                        await self._wait_for_removals()
                     result = await run_for_client(call.client, lambda: self._handle_call(call))
         except Exception as error:
             failure = call_error(error)

@@ -413,7 +413,7 @@ class TaskController:
     # ---- health ------------------------------------------------------------------------------------
 
     async def _probe_health(self) -> None:
-        """Runs health checks until the container is unhealthy. Never returns without one, or for a standalone one."""
+        """Runs health checks, and returns when a service's task is unhealthy. It never returns otherwise."""
         assert self.prepared is not None
         plan = self.prepared.health
         if plan is None:

@@ -36,7 +36,17 @@ def awaits_start(task: Task) -> bool:
     return is_standalone(task) and task.desired_state < TASK_STATE_RUNNING and not task.runs.restarts
 
 
+def node_pin(node_id: str) -> str:
+    """Returns the constraint that binds a container to a node."""
+    return f"node.id=={node_id}"
+
+
+def pinned_node_ids(task: Task) -> list[str]:
+    """Returns the nodes that a container's constraints bind it to. The task of a service has none."""
+    constraints = task.spec.placement.constraints if is_standalone(task) else ()
+    return [each.removeprefix(node_pin("")).strip() for each in constraints if each.startswith(node_pin(""))]
+
+
 def is_pinned(task: Task) -> bool:
     """Returns whether a task is a container for one particular node."""
-    constraints = task.spec.placement.constraints
-    return is_standalone(task) and (bool(task.node_id) or any(each.startswith("node.id==") for each in constraints))
+    return is_standalone(task) and bool(task.node_id or pinned_node_ids(task))

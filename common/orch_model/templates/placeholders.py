@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from orch_model.services.modes import is_standalone, slot_of
 from orch_model.templates.go_template import Lookup, Templates
 from orch_model.templates.syntax import TemplateError
-from orch_model.volumes.anonymous import anonymous_name
+from orch_model.volumes.anonymous import anonymous_name, mount_path
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto.specs_pb2 import ServiceSpec
@@ -198,7 +198,7 @@ def expand(text: str, task: objects.Task, node: NodeFacts) -> str:
 
 def volumes_by_target(task: objects.Task, declared: Iterable[str], node: NodeFacts) -> dict[str, str]:
     """Returns the names of a task's volumes by path. `declared` has the paths of its image's ``VOLUME``."""
-    found = dict.fromkeys((posixpath.normpath("/" + path.lstrip("/")) for path in declared), "")
+    found = dict.fromkeys(map(mount_path, declared), "")
     for mount in task.spec.container.mounts:
         target = posixpath.normpath(expand(mount.target, task, node))
         if mount.type == MOUNT_TYPE_VOLUME:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 import zlib
 from typing import Final
@@ -11,13 +12,18 @@ from orch_model.volumes.drivers import ANONYMOUS_PREFIX
 _NAME: Final = re.compile(ANONYMOUS_PREFIX + "([0-9a-z]{25})-[0-9a-f]{8}")
 
 
+def mount_path(target: str) -> str:
+    """Returns the normal form of a mount's target. An image's ``VOLUME`` may be relative."""
+    return posixpath.normpath(f"/{target.lstrip('/')}")
+
+
 def anonymous_prefix(key: str) -> str:
     """Returns the name prefix of the anonymous volumes of the container with a `container_key`."""
     return f"{ANONYMOUS_PREFIX}{key}-"
 
 
 def anonymous_name(key: str, target: str) -> str:
-    """Returns the name of a container's anonymous volume at a normalised path. See also `volumes_by_target`."""
+    """Returns the name of a container's anonymous volume at a `mount_path`. See also `volumes_by_target`."""
     return f"{anonymous_prefix(key)}{zlib.crc32(target.encode()):08x}"
 
 

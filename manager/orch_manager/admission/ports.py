@@ -70,9 +70,8 @@ class PortCheck:
             FailedPrecondition: a port is taken. The message names its owner.
         """
         is_container, starts = spec.task.HasField("standalone"), is_starting(spec, current)
-        for port in (
-            [*spec.endpoint.ports, *(current or Service()).endpoint.ports] if starts else new_ports(spec, current)
-        ):
+        ports = [*spec.endpoint.ports, *(current or Service()).endpoint.ports] if starts else new_ports(spec, current)
+        for port in ports:
             subject = "port is already allocated:" if starts else f"service {spec.annotations.name}: port"
             subject += f" {_describe(port)}"
             if use := self._reserved.get(host_port_of(port)[1:]):

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_model.services.modes import Slot, is_job
+from orch_model.services.runs import node_pin
 from orch_proto.objects_pb2 import (
     NODE_STATE_DOWN,
     NODE_STATE_READY,
@@ -199,7 +200,7 @@ def last_placed(tasks: Iterable[Task]) -> Task | None:
 def pin_to_files(task: Task, earlier: Iterable[Task]) -> None:
     """Constrains a run of a standalone container to the node that has its files, if there is one."""
     constraints = task.spec.placement.constraints
-    if (placed := last_placed(earlier)) and (constraint := f"node.id=={placed.node_id}") not in constraints:
+    if (placed := last_placed(earlier)) and (constraint := node_pin(placed.node_id)) not in constraints:
         constraints.append(constraint)
 
 

@@ -23,6 +23,7 @@ from orch_proto import node_pb2 as calls
 
 #: For all patterns of a request together. Translating a pattern takes quadratic time.
 _MAX_PATTERN_CHARACTERS: Final = 512
+_BUILD_CACHE_FILTERS: Final = "label label! until unused-for id parent type description inuse shared private"
 
 
 async def node_images(backend: Backend) -> list[calls.ImageSummary]:
@@ -133,19 +134,7 @@ def _removals(result: calls.ImageRemoveResult | calls.ImagePruneResult) -> list[
 
 async def prune_build_cache(request: ApiRequest) -> web.Response:
     """Clears the build cache. It cannot be pruned in part, so a request for that removes nothing."""
-    keys = (
-        "label",
-        "label!",
-        "until",
-        "unused-for",
-        "id",
-        "parent",
-        "type",
-        "description",
-        "inuse",
-        "shared",
-        "private",
-    )
+    keys = _BUILD_CACHE_FILTERS.split()
     freed_bytes = 0
     # An error would fail `docker system prune --filter`, after it has removed everything else.
     if not any(map(request.filters(*keys).values, keys)) and not request.integer("keep-storage", 0):

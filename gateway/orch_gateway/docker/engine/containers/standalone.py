@@ -78,7 +78,8 @@ async def _name_conflict(backend: Backend, name: str) -> ApiError:
     """Returns the error for a name that is taken. Clients look for the start of Docker's message."""
     holder = "a service"
     with suppress(OrchError):
-        holder = f'container "{docker_id(key)}"' if (key := await backend.client.containers.find_id(name)) else holder
+        if key := await backend.client.containers.find_id(name):
+            holder = f'container "{docker_id(key)}"'
     advice = "Remove or rename it, or choose another name."
     return ApiError(409, f'Conflict. The container name "/{name}" is already in use by {holder}. {advice}')
 
