@@ -8,7 +8,7 @@ from orch_agent.errors import TaskFailure
 from orch_agent.task.setup import process
 from orch_agent.task.setup.container_config import capabilities, container_config, resources, rlimits, user_of
 from orch_images.model import ImageConfig
-from orch_model.templates.placeholders import NodeFacts, expand
+from orch_model.templates.placeholders import NodeFacts, docker_id, expand
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 from orch_proto import types_pb2 as types
@@ -49,7 +49,7 @@ def test_service_variables_override_the_image() -> None:
     assert "B" not in values
     assert values["WHO"] == "2@alpha"
     assert values["PATH"]
-    assert values["HOSTNAME"] == "t" * 12
+    assert values["HOSTNAME"] == docker_id("t" * 25)[:12]
 
 
 def test_unknown_placeholders_are_left_alone() -> None:
