@@ -136,3 +136,17 @@ def test_a_layer_of_a_fixed_size_survives_a_power_loss(pair: Playground) -> None
     pair.recover()
     wait_for_runs(pair, "sized", 2)
     pair.orch("rm", "-f", "-v", "sized")
+
+
+def test_a_run_that_a_power_loss_ended_has_exited(pair: Playground) -> None:
+    """As in Docker, it keeps its start time and has the exit code 255, on its node and on the manager."""
+    manager, worker = DockerCli(pair), DockerCli(pair, node=2)
+    pair.orch("run", "-d", "--name=lost", "--node", pair.node_layout(2).hostname, "test:1", "sleep", "600")
+    started = manager("inspect", "-f", "{{.State.StartedAt}}", "lost").stdout.strip()
+    pair.power_off(2)
+    pair.recover()
+    assert manager("wait", "lost").stdout == "255\n"
+    template = "{{.State.Status}} {{.State.ExitCode}} {{.State.StartedAt}} {{gt .State.FinishedAt .State.StartedAt}}"
+    for docker in (manager, worker):
+        assert docker("inspect", "-f", template, "lost").stdout == f"exited 255 {started} true\n"
+    pair.orch("rm", "lost")

@@ -224,6 +224,8 @@ class TaskController:
                 await self._start_container()
             elif self.status.state >= types.TASK_STATE_STARTING or self.task.status.state >= types.TASK_STATE_STARTING:
                 self.status.state = max(self.status.state, self.task.status.state)
+                if is_standalone(self.task):
+                    self.tracker.record_loss(self.task.status.container)
                 raise TaskFailure(
                     "the node lost the container (the node or its runtime was restarted); its exit status is unknown",
                     types.FAILURE_REASON_LOST,

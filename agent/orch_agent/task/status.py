@@ -159,6 +159,13 @@ class StatusTracker:
         self.status.container.oom_killed = exit_status.oom_killed
         self.status.container.finished_at_unix_ms = exit_status.finished_at_unix_ms or now_unix_ms()
 
+    def record_loss(self, known: types.ContainerStatus) -> None:
+        """Ends the run of a lost container without reporting it. After a reboot, only the leader knows of its start."""
+        if known.container_id and not self.status.container.container_id:
+            self.status.container.CopyFrom(known)
+        if self.status.container.container_id:
+            self.status.container.finished_at_unix_ms = now_unix_ms()
+
     def age_s(self) -> float:
         """Returns the container's uptime."""
         return time.monotonic() - self._started_at_s

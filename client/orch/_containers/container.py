@@ -13,7 +13,7 @@ from typing import Final, Literal
 from orch._connection.connection import Connection, closing_call
 from orch._objects import as_filters
 from orch._services import Services
-from orch_docker.container_state import has_ended, is_restarting, is_running
+from orch_docker.container_state import exit_code, has_ended, is_restarting, is_running
 from orch_docker.standalone import FOREVER_MS
 from orch_model.services.container_settings import signal_number
 from orch_model.services.modes import is_current_run
@@ -38,7 +38,8 @@ class ContainerNotStartedError(FailedPrecondition):
 
 def _exit_code_of(task: Task) -> int:
     """Returns the exit code of a task that has ended."""
-    return task.status.container.exit_code if task.status.container.HasField("exit_code") else _EXIT_NOT_RUN
+    status = task.status.container
+    return exit_code(task) if status.HasField("exit_code") or status.started_at_unix_ms else _EXIT_NOT_RUN
 
 
 class Container:
