@@ -156,7 +156,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("results", type=Path, metavar="DIR")
     parser.add_argument("--engine", choices=("dockerd", "orch"), help="run only this one")
+    parser.add_argument("--only-swarm", action="store_true", help="run only docker-py's Swarm tests")
     arguments, pytest_options = parser.parse_known_args()
+    if arguments.only_swarm:
+        pytest_options += ["-k", " or ".join(f"{module}_test.py" for module in SWARM)]
     results = arguments.results.resolve()
     results.mkdir(exist_ok=True)
     for name in [arguments.engine] if arguments.engine else ["dockerd", "orch"]:

@@ -73,7 +73,18 @@ def test_every_verb_exists_or_names_a_substitute(docker: DockerCli) -> None:
         "swarm",
         "container",
         *GROUPS.keys()
-        - {"cluster", "cluster user", "task", "registry", "quota", "notify", "doctor", "playground", "completion"},
+        - {
+            "cluster",
+            "cluster user",
+            "task",
+            "registry",
+            "quota",
+            "route",
+            "notify",
+            "doctor",
+            "playground",
+            "completion",
+        },
     ):
         for verb in re.findall(r"(?m)^  ([a-z][a-z-]+) +[A-Z]", docker(*group.split(), "--help").stdout):
             try:
