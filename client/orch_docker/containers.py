@@ -70,6 +70,7 @@ class DescribedContainer:
     image: Document
     #: Where the node keeps its volumes, if that is known.
     volume_directory: str = ""
+    node_address: str = ""
 
     @property
     def labels(self) -> dict[str, str]:
@@ -148,7 +149,7 @@ class DescribedContainer:
         return [mount_point(self.task, mount, self.volume_directory) for mount in self.mounts]
 
     def _endpoints(self) -> Json:
-        return network_endpoints(self.task, self.networks, task_hostname(self.task, self.node))
+        return network_endpoints(self.task, self.networks, task_hostname(self.task, self.node), self.node_address)
 
     def _entrypoint(self) -> list[str]:
         spec = self.task.spec.container

@@ -99,7 +99,7 @@ def host_config(task: Task, networks: Mapping[str, Network]) -> Json:
         "ReadonlyRootfs": spec.read_only_root,
         "SecurityOpt": _security_options(task) or None,
         "Sysctls": dict(spec.sysctls),
-        "Runtime": "orch",
+        "Runtime": "runc" if "Runtime" in standalone.spellings else "orch",
         "Isolation": "default",
         "Init": spec.init,
     }
@@ -229,8 +229,11 @@ def network_settings(endpoints: Json) -> Json:
     return {key: bridge.get(key, empty) for key, empty in _NO_BRIDGE.items()} | {"Networks": endpoints}
 
 
-def network_endpoints(task: Task, networks: Mapping[str, Network], hostname: str) -> Json:
-    """Returns ``NetworkSettings.Networks``, given the networks by ID."""
+def network_endpoints(task: Task, networks: Mapping[str, Network], hostname: str, node_address: str) -> Json:
+    """Returns ``NetworkSettings.Networks``, given the networks by ID.
+
+    Clients use ``Gateway`` to reach the host and its published ports, so it is the node's address if that is IPv4.
+    """
     assigned = {item.network_id: item.addresses for item in task.networks}
     attachments = {key: NetworkAttachmentConfig(target=key) for key in assigned if not is_standalone(task)}
     attachments |= {item.target: item for item in task.spec.networks}
@@ -252,7 +255,7 @@ def network_endpoints(task: Task, networks: Mapping[str, Network], hostname: str
             "MacAddress": task.spec.container.mac_address,
             "NetworkID": network.id,
             "EndpointID": task.id if is_running(task) else "",
-            "Gateway": gateway,
+            "Gateway": node_address if gateway and "." in node_address and not network.spec.internal else gateway,
             "IPAddress": ipv4,
             "IPPrefixLen": ipv4_prefix,
             "IPv6Gateway": ipv6_gateway,

@@ -38,6 +38,7 @@ _REFUSED: Final = {
     "DeviceRequests": "pass the devices with --device",
     "VolumeDriver": "create the volume first",
     "Runtime": "orch has one runtime",
+    **dict.fromkeys(("CpuRealtimePeriod", "CpuRealtimeRuntime"), "use --cpu-shares for a higher priority"),
 }
 #: The values of those fields that ask for nothing special.
 _DEFAULTS: Final = (-1, "local", "orch", "runc")
@@ -45,7 +46,7 @@ _DEFAULTS: Final = (-1, "local", "orch", "runc")
 _OTHER_LOG_DRIVERS: Final = ("awslogs", "fluentd", "gcplogs", "gelf", "journald", "splunk", "syslog")
 _NO_MAC_ADDRESSES: Final = "it is not supported: remove it, because orch assigns MAC addresses itself"
 _IGNORED: Final = (
-    "CgroupParent", "CpusetMems", "CpuRealtimePeriod", "CpuRealtimeRuntime", "OomKillDisable",
+    "CgroupParent", "CpusetMems", "OomKillDisable",
     "BlkioWeightDevice", "BlkioDeviceReadBps", "BlkioDeviceWriteBps", "BlkioDeviceReadIOps", "BlkioDeviceWriteIOps",
     "KernelMemory", "KernelMemoryTCP", "MaskedPaths", "ReadonlyPaths", "MemorySwappiness",
 )  # fmt: skip
@@ -302,6 +303,8 @@ def _read_security(host: Document, task: TaskSpec) -> None:
                 container.privileges.selinux_label = "disable"
             case _:
                 raise host.error("SecurityOpt", f"{option!r} is not supported")
+    if host.text("Runtime") == "runc":  # Docker's name for the default
+        task.standalone.spellings["Runtime"] = "runc"
     for key, name in _NAMESPACES.items():
         mode = host.text(f"{key}Mode")
         if mode == "host":

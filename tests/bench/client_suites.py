@@ -66,7 +66,9 @@ def stand_ins() -> dict[str, Content]:
     modules = subprocess.run(
         ["tar", "--exclude=config-*", "-cC", "/", str(library)[1:]], capture_output=True, check=True
     ).stdout
-    python = modules, program_layer({"python": f"/usr/bin/{library.name}"})
+    # With readline, a resize makes Python repeat a prompt that it printed before the client attached.
+    readline = program_layer({"python": f"/usr/bin/{library.name}"}, *library.glob("lib-dynload/readline*"))
+    python = modules, readline
     registry = program_layer({"registry": "docker-registry"})
     users = b"root:x:0:0::/:/bin/sh\npostgres:x:70:70::/:/bin/sh\n"
     alpine = tar(*map(directory_entry, ("mnt", "var", "var/opt")), entry("etc/passwd", users))

@@ -71,8 +71,3 @@ if [ ! -x "$prefix/bin/ansible-community" ]; then
   "$(dirname "$0")/../../.venv/bin/python" -m venv "$prefix"
   "$prefix/bin/pip" install --quiet --no-compile ansible docker jsondiff
 fi
-
-prefix=/var/cache/orch-tests/testcontainers
-if [ ! -d "$prefix/testcontainers" ]; then
-  "$(dirname "$0")/../../.venv/bin/python" -m pip install --quiet --target "$prefix" 'testcontainers==4.*'
-fi

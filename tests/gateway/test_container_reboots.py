@@ -150,3 +150,25 @@ def test_a_run_that_a_power_loss_ended_has_exited(pair: Playground) -> None:
     for docker in (manager, worker):
         assert docker("inspect", "-f", template, "lost").stdout == f"exited 255 {started} true\n"
     pair.orch("rm", "lost")
+
+
+@pytest.mark.embedded
+def test_files_survive_leaving_and_restoring(tmp_path: Path, busybox: str) -> None:
+    """A node's removal names its stopped containers. A manager that leaves and restores a backup has their files."""
+    playground = Playground(f"leaves-{os.getpid()}", unique_subnet(4), tmp_path, workers=1)
+    with running_playground(playground):
+        build_test_image(playground, Path(busybox))
+        for node in ("node-1", "node-2"):
+            playground.orch(
+                "run", "-d", "--stop-timeout=0", f"--name=on-{node}", f"--node={node}", "-v/data", *COUNT_RUNS
+            )
+            wait_for_runs(playground, f"on-{node}", 1)
+            playground.orch("stop", f"on-{node}")
+        assert "on-node-2" in playground.orch("cluster", "leave", node=2).stderr
+        wait_for(lambda: "on-node-2" in playground.orch("node", "rm", "node-2", ok=False).stderr, "the refusal", 60)
+        assert "on-node-2 leaves its data behind" in playground.orch("node", "rm", "--force", "node-2").stderr
+        playground.orch("cluster", "backup", str(tmp_path / "backup"))
+        playground.orch("cluster", "leave", "--force")
+        playground.orch("cluster", "restore", str(tmp_path / "backup"))
+        wait_for(lambda: playground.orch("start", "on-node-1", ok=False).status == 0, "the restored container", 60)
+        wait_for_runs(playground, "on-node-1", 2)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -112,3 +113,19 @@ def test_user_with_a_stack_prefix(playground: Playground, tmp_path: Path) -> Non
             assert "not part of your stacks" in docker("rename", "team-job-1", name, env=env, ok=False).stderr
     finally:
         docker(*compose, "down", "-v", env=env)
+
+
+def test_attached_up_outlives_a_restart(playground: Playground) -> None:
+    """``compose up`` keeps following its only service while another client restarts it."""
+    docker = DockerCli(playground, plugins=("compose",))
+    project = """services: {a: {image: "test:1", command: "sh -c 'echo run; exec sleep 600'", stop_grace_period: 0s}}"""
+    compose = ("compose", "-p", "again", "-f", playground.file(project, "again.yml"))
+    command = [str(docker.program), *compose, "up", "--no-log-prefix"]
+    with subprocess.Popen(command, env=docker.env, stdout=subprocess.PIPE, text=True) as attached:
+        try:
+            assert "run\n" in (attached.stdout or ())
+            docker(*compose, "restart")
+            assert "run\n" in (attached.stdout or ())
+            assert attached.poll() is None
+        finally:
+            docker(*compose, "down")

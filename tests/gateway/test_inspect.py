@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -101,7 +100,7 @@ def test_default_network_is_bridge(
     settings = details["NetworkSettings"]
     endpoint = settings["Networks"]["bridge"]
     assert (details["HostConfig"]["NetworkMode"], endpoint["NetworkID"]) == ("bridge", network["Id"])
-    assert endpoint["Gateway"] == network["IPAM"]["Config"][0]["Gateway"]
+    assert endpoint["Gateway"] == str(docker.playground.node.address)
     assert network["Containers"][container]["IPv4Address"].startswith(f"{endpoint['IPAddress']}/")
     assert not {"standalone", *([f"{prefix}_standalone"] if prefix else [])} & {*words("network", "ls")}
     for reference in ("bridge", network["Id"][:12]):
@@ -147,16 +146,16 @@ def test_anonymous_volumes_can_be_shared(docker: DockerCli, api: ApiClient, imag
 @pytest.mark.parametrize("ryuk", [False, True], ids=["documented", "with-ryuk"])
 def test_testcontainers(docker: DockerCli, image: str, tmp_path: Path, *, ryuk: bool) -> None:
     """It starts a container, copies a file in before the start, reaches its port and removes it."""
-    if not (CACHE / "testcontainers").exists():
+    if not (python := CACHE / "client-suites/bin/python").exists():
         pytest.skip("Testcontainers is missing: run tests/gateway/install-clients.sh --long")
-    env = docker.env | {"PYTHONPATH": str(CACHE / "testcontainers"), "TESTCONTAINERS_RYUK_DISABLED": str(not ryuk)}
-    env["TESTCONTAINERS_HOST_OVERRIDE"] = str(docker.playground.node.address)
+    env = docker.env | {"TESTCONTAINERS_RYUK_DISABLED": str(not ryuk)}
+    env["TESTCONTAINERS_CONNECTION_MODE"] = "gateway_ip"  # as inside a container: the node is not localhost
     # A stand-in for Ryuk, which mounts the socket as on an installed node.
     env |= {"RYUK_CONTAINER_IMAGE": "ryuk:1", "TESTCONTAINERS_DOCKER_SOCKET_OVERRIDE": "/run/orch/docker.sock"}
     (tmp_path / "Dockerfile").write_text('FROM test:1\nCMD ["httpd", "-f", "-p", "8080"]\n')
     docker.playground.orch("image", "build", "--tag", "ryuk:1", str(tmp_path))
     before = docker("ps", "-aq", f"--filter=ancestor={image}").stdout
-    command = [sys.executable, "-c", TESTCONTAINERS]
+    command = [str(python), "-c", TESTCONTAINERS]
     result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
     assert (result.returncode, result.stdout) == (0, "copied\n"), result.stderr
     assert docker("ps", "-aq", f"--filter=ancestor={image}").stdout == before

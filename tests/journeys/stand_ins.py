@@ -88,14 +88,16 @@ def base_layer(busybox: Path) -> bytes:
     )
 
 
-def program_layer(programs: dict[str, str]) -> bytes:
-    """Returns a layer with programs and their libraries."""
+def program_layer(programs: dict[str, str], *plugins: Path) -> bytes:
+    """Returns a layer with programs, their libraries, and those of the plugins that they load."""
     sources = {}
     for name, program in programs.items():
         path = shutil.which(program)
         if path is None:
             pytest.skip(f"{program} is missing: tests/run.sh --long installs it")
         # ldd omits the loader of a program that needs no libraries, so /bin/true adds it.
-        listing = subprocess.run(["ldd", path, "/bin/true"], capture_output=True, text=True, check=False).stdout
+        listing = subprocess.run(
+            ["ldd", path, *plugins, "/bin/true"], capture_output=True, text=True, check=False
+        ).stdout
         sources |= {f"bin/{name}": path} | {found[1:]: found for found in re.findall(r"(/\S+) \(0x", listing)}
     return tar(*(entry(name, Path(source).read_bytes(), mode=0o755) for name, source in sources.items()))

@@ -430,6 +430,10 @@ class Agent:
             reason, limit_s
         )
 
+    def kept_container_names(self) -> list[str]:
+        """Returns the standalone containers that have files on this node."""
+        return sorted(container.name for container in list(self._containers.records.values()))
+
     async def remove_kernel_state(self, *, force: bool) -> list[str]:
         """Stops the network process, the supervisor and the keeper, and removes their state. Returns any errors."""
         notes = []

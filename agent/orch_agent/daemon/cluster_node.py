@@ -255,7 +255,9 @@ class ClusterNode:
         await self.stop()
 
     async def tear_down(self, *, is_last_manager: bool = False) -> list[str]:
-        """Stops the tasks, network, runtime and manager, and removes their state except volumes and images.
+        """Stops the tasks, network, runtime and manager, and removes their state.
+
+        Volumes, images and the files of standalone containers stay. A restored backup may still have those containers.
 
         Args:
             is_last_manager: also delete the cluster's state from etcd.
@@ -265,7 +267,9 @@ class ClusterNode:
         await self.stop()
         if is_last_manager:
             notes += await erase_state(self._paths.state_dir)
-        for directory in ("manager", "logs", "snapshots", "uploads", "finished-jobs", "usage"):
+        if kept := self.agent.kept_container_names():
+            notes.append(f"the files of these containers stay until the node is in another cluster: {', '.join(kept)}")
+        for directory in ("manager", "uploads", "finished-jobs", "usage", *(() if kept else ("logs", "snapshots"))):
             await asyncio.to_thread(shutil.rmtree, self._paths.state_dir / directory, ignore_errors=True)
         (self._paths.state_dir / "manager.retired").unlink(missing_ok=True)
         for directory in ("tasks", "runtime", "network"):

@@ -31,7 +31,12 @@ _KEYS: Final = {
         "proxy_protocol": "x-orch.proxy_protocol",
         "routes": "x-orch.routes",
     },
-    "PortConfig": {"target_port": "target", "published_port": "published"},
+    "PortConfig": {
+        "target_port": "target",
+        "published_port": "published",
+        "range_first": "published",
+        "range_last": "published",
+    },
     "TaskSpec": {
         "container": "",
         "resources": "deploy.resources",

@@ -69,7 +69,13 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
             "or repeat with --force to leave the data behind"
         )
         raise FailedPrecondition(what, _refusal(dependents), advice)
-    return _warnings(node, dependents)
+    runs = (task for task in reader.find(Task, node_id=node.id) if is_standalone(task))
+    services = (reader.get(Service, task.service_id) for task in runs if not task.spec.standalone.auto_remove)
+    names = sorted({each.spec.annotations.name for each in services if each and not each.pending_delete})
+    if names and not force:
+        advice = "remove them with orch rm, or repeat with --force to leave their files behind"
+        raise FailedPrecondition(what, f"it holds the files of these containers: {', '.join(names)}", advice)
+    return _warnings(node, dependents | {name: set() for name in names if name not in dependents})
 
 
 def _set_state(transaction: Transaction, copy: VolumeCopy, state: VolumeCopyState.ValueType) -> None:
@@ -113,7 +119,10 @@ def _name(node: Node) -> str:
 
 
 def _describe(dependents: dict[str, set[str]]) -> list[str]:
-    return [f"{service} (volume {', '.join(sorted(volumes))})" for service, volumes in sorted(dependents.items())]
+    return [
+        f"{service} (volume {', '.join(sorted(volumes))})" if volumes else service
+        for service, volumes in sorted(dependents.items())
+    ]
 
 
 def _refusal(dependents: dict[str, set[str]]) -> str:

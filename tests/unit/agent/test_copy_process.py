@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from typing import Any
 
 import pytest
@@ -16,7 +15,7 @@ def test_abandoned_copy_ends_despite_unread_output(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(copying, "python_module", lambda *_: ["yes"])
 
     async def scenario() -> None:
-        async with asyncio.timeout(60), copying.Copy(os.open("/", os.O_PATH), {}) as copy:
+        async with asyncio.timeout(60), copying.Copy({}) as copy:
             process: Any = copy._process
             output = process._transport.get_pipe_transport(1)
             while not process.stdout._paused:  # noqa: ASYNC110 - the buffer signals nothing when it is full

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from orch_agent.task.setup.files import hosts_file
-from orch_model.templates.placeholders import NodeFacts, task_hostname
+from orch_model.templates.placeholders import NodeFacts, container_id, task_hostname
 from orch_proto import objects_pb2 as objects
 
 NODE = NodeFacts("id", "machine", "linux", "x86_64")
@@ -31,7 +31,7 @@ def test_other_tasks_get_their_own_entries() -> None:
     """A task on a network resolves its own name to its addresses and gets none of the node's entries."""
     own = task()
     own.networks.add(addresses=["10.0.1.5/24", "fd00::5/64"])
-    assert task_hostname(own, NODE) == "0123456789ab"
+    assert task_hostname(own, NODE) == container_id(own)[:12]
     text = hosts_file(own, "0123456789ab", "10.1.2.3", HOST)
     assert "10.0.1.5\t0123456789ab\nfd00::5\t0123456789ab\n" in text
     assert "printer" not in text

@@ -12,6 +12,7 @@ from orch_agent.assignments import AssignedObjects, AssignmentDelta
 from orch_agent.network.desired_state import LocalNode, desired_network, published_ports, rows_of, service_on_network
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import PacketLink
+from orch_model.templates.placeholders import docker_id
 from orch_network import protocol
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
@@ -134,10 +135,16 @@ def test_task_is_resolvable_by_hostname() -> None:
     sent = service()
     first, second = sent.networks[0].endpoints
     second.task_id = "0123456789abcdefghijklmno"
-    for configured, expected in (("", "t1"), ("web-host", "web-host"), ("no host", None), ("{{.Node.Hostname}}", None)):
+    short_ids = docker_id("t1")[:12], docker_id(second.task_id)[:12]
+    for configured, expected in (
+        ("", short_ids[0]),
+        ("web-host", "web-host"),
+        ("no host", None),
+        ("{{.Node.Hostname}}", None),
+    ):
         first.given_hostname = configured
         names = [endpoint.aliases for endpoint in converted(sent, LOCAL_NODE).endpoints]
-        assert names == [("h1", expected) if expected else ("h1",), ("0123456789ab",)]
+        assert names == [("h1", expected) if expected else ("h1",), (short_ids[1],)]
 
 
 def test_every_remote_task_has_a_route() -> None:

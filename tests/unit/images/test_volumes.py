@@ -78,7 +78,7 @@ def test_half_copied_volume_is_copied_again(volumes: VolumeStore, image: str, tm
 def test_volume_in_use_is_not_removed(volumes: VolumeStore) -> None:
     """Removing a mounted volume fails with the task's name, and succeeds once the volume is released."""
     path = Path(volumes.ensure("db").path)
-    with pytest.raises(VolumeInUse, match=r"mounted by shop_db\.1"):
+    with pytest.raises(VolumeInUse, match=r"in use by shop_db\.1"):
         volumes.remove("db", users=lambda name: [f"shop_{name}.1"])
     assert path.exists()
     volumes.remove("db", users=lambda _name: [])

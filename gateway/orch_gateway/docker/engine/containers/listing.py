@@ -16,7 +16,7 @@ from orch_docker.containers import DescribedContainer
 from orch_docker.documents import Document, Json
 from orch_docker.networks import as_shown
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.containers.lookup import find_container, local_containers
+from orch_gateway.docker.engine.containers.lookup import find_container, find_settled_container, local_containers
 from orch_gateway.docker.engine.containers.sizes import ContainerSizes
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
@@ -76,7 +76,7 @@ async def list_containers(request: ApiRequest) -> web.Response:
 
 async def inspect_container(request: ApiRequest) -> web.Response:
     """Describes one container."""
-    [container] = await describe(request.backend, [await find_container(request.backend, request.reference)])
+    [container] = await describe(request.backend, [await find_settled_container(request)])
     details = container.details()
     if request.flag("size"):
         details |= (await ContainerSizes.measure(request.backend, container.task.node_id)).of(container)
@@ -87,9 +87,10 @@ async def describe(backend: Backend, tasks: Sequence[Task]) -> list[DescribedCon
     """Collects the images and network names of tasks that are on the same node."""
     if not tasks:
         return []
-    node = NodeFacts(tasks[0].node_id, "")
+    node, address = NodeFacts(tasks[0].node_id, ""), ""
     with suppress(OrchError):  # The node may have been removed.
-        node = NodeFacts.of(await backend.client.nodes.get(node.id))
+        stored = await backend.client.nodes.get(node.id)
+        node, address = NodeFacts.of(stored), stored.status.address
     networks = {
         each.id: as_shown(each, backend.principal.stack_prefix) for each in await backend.client.networks.list()
     }
@@ -98,7 +99,8 @@ async def describe(backend: Backend, tasks: Sequence[Task]) -> list[DescribedCon
     ]
     images = {reference: await _image(backend, node.id, reference) for reference in set(references)}
     described = [
-        DescribedContainer(task, node, networks, *images[name]) for task, name in zip(tasks, references, strict=True)
+        DescribedContainer(task, node, networks, *images[name], node_address=address)
+        for task, name in zip(tasks, references, strict=True)
     ]
     if any(mount.type == MOUNT_TYPE_VOLUME for each in described for mount in each.mounts):
         directory = await _volume_directory(backend, node.id)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from orch import InvalidArgument, NotFound
@@ -17,11 +17,14 @@ from orch_model.access.stack_prefix import prefix_covers
 from orch_model.name_resolution import Names, best_matches, may_be_id, task_names
 from orch_model.services.modes import is_standalone
 from orch_model.services.runs import created_at_ms
-from orch_model.templates.placeholders import container_id, task_name
+from orch_model.templates.placeholders import container_id, container_key, task_name
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
+from orch_support.waiting import wait_for_event
 
 _FIRST_POLL_S: Final = 0.02
 _LONGEST_POLL_S: Final = 0.5
+_restarts: Final[dict[str, asyncio.Event]] = {}
 _TEMPORARY_NAME: Final = re.compile("([0-9a-f]{12})_(.+)")
 
 
@@ -77,6 +80,30 @@ async def find_container(backend: Backend, reference: str) -> Task:
         await backend.require_all_containers(reference)
         raise NotFound(f"No such container: {reference}")
     return found[0]
+
+
+@contextmanager
+def restarting(key: str) -> Iterator[None]:
+    """Marks the container with a `container_key` as being restarted by a client of this gateway."""
+    _restarts[key] = done = asyncio.Event()
+    try:
+        yield
+    finally:
+        done.set()
+        if _restarts.get(key) is done:
+            del _restarts[key]
+
+
+async def find_settled_container(request: ApiRequest) -> Task:
+    """Returns the container in the request's path, but not between the two runs of a restart.
+
+    An attached ``compose up`` inspects a container that has died, and ends if it seems to stay stopped.
+    """
+    task = await find_container(request.backend, request.reference)
+    if is_running(task) or (done := _restarts.get(container_key(task))) is None:
+        return task
+    await wait_for_event(done, defaults.RPC_TIMEOUT_MS / 1000)
+    return await find_container(request.backend, container_id(task))
 
 
 def _names_of(task: Task) -> Names:

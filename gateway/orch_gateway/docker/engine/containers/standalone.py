@@ -15,7 +15,7 @@ from orch_docker.container_state import is_restarting, is_running
 from orch_docker.standalone import ignored_warnings, random_name, read_attachment, read_changeable, read_standalone_spec
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.listing import describe
-from orch_gateway.docker.engine.containers.lookup import find_container, local_containers, own_name
+from orch_gateway.docker.engine.containers.lookup import find_container, local_containers, own_name, restarting
 from orch_gateway.docker.engine.containers.sizes import ContainerSizes
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute, Handler
@@ -175,7 +175,8 @@ async def stop(request: ApiRequest, container: Container) -> web.Response:
 
 async def restart(request: ApiRequest, container: Container) -> web.Response:
     """Stops a container if it is running, and starts it."""
-    return await _started(container.restart(**_stop_options(request)))
+    with restarting(container.id):
+        return await _started(container.restart(**_stop_options(request)))
 
 
 async def kill(request: ApiRequest, container: Container) -> web.Response | None:
@@ -199,7 +200,10 @@ async def remove(request: ApiRequest, container: Container) -> web.Response | No
     if request.flag("link"):
         return None
     if container.is_running and not request.flag("force"):
-        raise ApiError(409, f"cannot remove {container.name}: it is running; stop it first or use --force")
+        raise ApiError(
+            409,
+            f"cannot remove {container.name}: it is running; stop the container before you remove it, or use --force",
+        )
     await container.remove(force=True, volumes=request.flag("v"))
     return web.Response(status=204)
 
