@@ -64,19 +64,20 @@ class PortCheck:
     def check(self, spec: ServiceSpec, current: Service | None, what: str) -> None:
         """Rejects new ports that orch reserves or that another service publishes.
 
-        A standalone container takes its ports when it starts.
+        A standalone container takes its ports when it starts. If it runs, its restart policy may start it at any time.
 
         Raises:
             FailedPrecondition: a port is taken. The message names its owner.
         """
-        is_container, starts = spec.task.HasField("standalone"), is_starting(spec, current)
+        starts = is_starting(spec, current)
+        is_stopped = is_stopped_container(self._reader, current) if current else spec.task.HasField("standalone")
         ports = [*spec.endpoint.ports, *(current or Service()).endpoint.ports] if starts else new_ports(spec, current)
         for port in ports:
             subject = "port is already allocated:" if starts else f"service {spec.annotations.name}: port"
             subject += f" {_describe(port)}"
             if use := self._reserved.get(host_port_of(port)[1:]):
                 raise FailedPrecondition(what, f"{subject} is reserved for {use}", "publish another port")
-            if is_container and not starts:
+            if is_stopped and not starts:
                 continue
             if other := self._reader.get(Service, self._taken.owner_of(port, current.id if current else "")):
                 owner = other.spec.annotations.name

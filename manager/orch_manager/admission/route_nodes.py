@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 from orch_manager.admission.ports import ROUTE_PORTS, blocking_programs, has_routes, is_route_port, new_ports, try_ports
+from orch_manager.admission.standalone import is_starting
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state import task_states
 from orch_manager.state.routes import ingress_nodes, owner_of
@@ -30,7 +31,8 @@ def check_route_nodes(
     """
     had = {route_name(route) for _, item in writes if item for route in item.spec.endpoint.routes}
     adds_route = any(route_name(route) not in had for spec, _ in writes for route in spec.endpoint.routes)
-    if not adds_route and not any(is_route_port(port) for write in writes for port in new_ports(*write)):
+    taken = (spec.endpoint.ports if is_starting(spec, old) else new_ports(spec, old) for spec, old in writes)
+    if not adds_route and not any(is_route_port(port) for ports in taken for port in ports):
         return []
     specs = {spec.annotations.name: spec for spec, _ in writes}
     stored = {item.spec.annotations.name: item for item in reader.all(Service) if not item.pending_delete}

@@ -119,7 +119,8 @@ class VolumeCalls:
         container, node = run.spec.container, self._store.get(Node, run.node_id)
         call = NodeCall(volume_prune=VolumePruneCall(only=[f"{anonymous_prefix(run.service_id)}*"]))
         if _COMPOSE_REPLACEMENT in container.labels:
-            call.volume_prune.only.extend(mount.source for mount in container.mounts if creator_key(mount.source))
+            names = (mount.source for mount in container.mounts if mount.type == MOUNT_TYPE_VOLUME)
+            call.volume_prune.only.extend(filter(creator_key, names))
         if node is None:
             return []
         if node_is_up(node):

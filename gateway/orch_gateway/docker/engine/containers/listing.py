@@ -78,9 +78,24 @@ async def inspect_container(request: ApiRequest) -> web.Response:
     """Describes one container."""
     [container] = await describe(request.backend, [await find_settled_container(request)])
     details = container.details()
+    if sources := container.task.spec.standalone.volumes_from:
+        confirmed = [source for source in sources if await _has_mounts_of(request.backend, container.task, source)]
+        details["HostConfig"]["VolumesFrom"] = confirmed or None
     if request.flag("size"):
         details |= (await ContainerSizes.measure(request.backend, container.task.node_id)).of(container)
     return web.json_response(details)
+
+
+async def _has_mounts_of(backend: Backend, task: Task, source: str) -> bool:
+    """Returns whether ``--volumes-from`` would add nothing to a container.
+
+    Its creator can name any source, and a tool that recreates it may have more rights.
+    """
+    own = {mount.target for mount in task.spec.container.mounts if mount.source}
+    with suppress(OrchError):
+        [lender] = await describe(backend, [await find_container(backend, source.partition(":")[0])])
+        return all(mount.target in own for mount in lender.mounts if mount.source)
+    return False
 
 
 async def describe(backend: Backend, tasks: Sequence[Task]) -> list[DescribedContainer]:
