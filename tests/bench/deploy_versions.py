@@ -1,4 +1,4 @@
-"""Compares the deploy time of this checkout with that of another, in alternating pairs.
+"""Compares the times to deploy and remove a stack in this checkout with those in another, in alternating pairs.
 
     python tests/bench/deploy_versions.py OTHER_CHECKOUT [--pairs 12] [--replicas 50 100]
 
@@ -27,7 +27,7 @@ from cluster.playground_driver import ORCH  # noqa: E402 - as above
 
 
 def work() -> None:
-    """Reads one number of replicas per line, and answers with the seconds that their deploy took."""
+    """Reads one number of replicas per line, and answers with the seconds that their deploy and removal took."""
     with bench_playground() as playground:
         environment = {**os.environ, "ORCH_HOST": f"unix://{playground.node.manager_socket}"}
         for replicas in map(int, sys.stdin):
@@ -40,9 +40,11 @@ def work() -> None:
                 assert any(f"{replicas}/{replicas} running" in line for line in deploy.stdout or ())
                 elapsed_s = time.monotonic() - started
                 deploy.kill()
+            started = time.monotonic()
             playground.orch("stack", "rm", "bench")
+            removal_s = time.monotonic() - started
             time.sleep(0.3)  # The node deletes the tasks' files in the background.
-            print(elapsed_s, flush=True)
+            print(elapsed_s, removal_s, flush=True)
 
 
 def start_worker(checkout: Path) -> subprocess.Popen[str]:
@@ -58,11 +60,11 @@ def start_worker(checkout: Path) -> subprocess.Popen[str]:
     )
 
 
-def timed_deploy(worker: subprocess.Popen[str], replicas: int) -> float:
-    """Returns the seconds that a worker's deploy took."""
+def timed_deploy(worker: subprocess.Popen[str], replicas: int) -> list[float]:
+    """Returns the seconds that a worker's deploy and removal took."""
     assert worker.stdout is not None
     print(replicas, file=worker.stdin, flush=True)
-    return float(worker.stdout.readline())
+    return [float(word) for word in worker.stdout.readline().split()]
 
 
 def main() -> None:
@@ -78,14 +80,16 @@ def main() -> None:
         for worker in workers.values():
             timed_deploy(worker, 5)  # warm-up: the first deploy loads modules
         for replicas in options.replicas:
-            times: dict[str, list[float]] = {name: [] for name in workers}
+            times: dict[str, list[list[float]]] = {name: [] for name in workers}
             for pair in range(options.pairs):
                 for name in sorted(workers, reverse=pair % 2 == 1):
                     times[name].append(timed_deploy(workers[name], replicas))
-            for name, values in times.items():
-                print(f"deploy of {replicas}: {name:5} {summary(sorted(values))}")
-            ratio = median(this / other for this, other in zip(times["this"], times["other"], strict=True))
-            print(f"deploy of {replicas}: this checkout takes {ratio:.2f} times as long (median of the pairs)")
+            for index, step in enumerate((f"deploy of {replicas}", f"removal of {replicas}")):
+                for name, values in times.items():
+                    print(f"{step}: {name:5} {summary([each[index] for each in values])}")
+                pairs = zip(times["this"], times["other"], strict=True)
+                ratio = median(this[index] / other[index] for this, other in pairs)
+                print(f"{step}: this checkout takes {ratio:.2f} times as long (median of the pairs)")
 
 
 if __name__ == "__main__":

@@ -212,12 +212,14 @@ async def prune(request: ApiRequest) -> web.Response:
     """Removes this node's standalone containers that are not running."""
     backend, conditions = request.backend, request.filters("label", "label!", "until").prune_filter()
     backend.require_leader()
-    removed, freed_bytes, sizes = [], 0, await ContainerSizes.measure(backend)
+    removed, freed_bytes, sizes = [], 0, None
     for task in await local_containers(backend) if backend.is_manager else ():
         is_wanted = is_selected(conditions, task.spec.container.labels, created_at_ms(task))
-        if is_standalone(task) and is_wanted and await backend.client.containers.remove_if_stopped(task):
-            removed.append(container_id(task))
-            freed_bytes += sizes.layer_bytes(task)
+        if is_standalone(task) and is_wanted and not is_running(task):
+            sizes = sizes or await ContainerSizes.measure(backend)
+            if await backend.client.containers.remove_if_stopped(task):
+                removed.append(container_id(task))
+                freed_bytes += sizes.layer_bytes(task)
     return web.json_response({"ContainersDeleted": removed, "SpaceReclaimed": freed_bytes})
 
 
