@@ -72,7 +72,9 @@ def test_worker_enforces_roles_and_prefixes(pair: Playground) -> None:
         assert {
             item.task.id for item in stub.List(control.ListRequest(kind=OBJECT_KIND_TASK), metadata=owner).objects
         } == own
-        assert {event.id for event in daemon.ContainerEvents(control.ObjectEventsRequest(), metadata=owner)} == own
+        events = list(daemon.ContainerEvents(control.ObjectEventsRequest(), metadata=owner))
+        assert {event.id for event in events if event.kind == OBJECT_KIND_TASK} == own
+        assert "blog" not in str(events)
         stats = stub.CallNodes(
             control.CallNodesRequest(call=calls.NodeCall(task_stats=calls.TaskStatsCall())), metadata=owner
         )

@@ -1,1 +1,1 @@
-"""Remote operations on a running container: exec, cp, top, pause and attach."""
+"""Remote operations on a container: exec, cp, top, pause and attach."""

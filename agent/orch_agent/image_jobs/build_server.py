@@ -119,9 +119,10 @@ class BuildServer:
             try:
                 await stream.write(dispatcher.RelayUp(output=calls.RelayOutput(ready=True)))
                 finder = FailureFinder()
-                while data := await worker.reader.read(defaults.RELAY_CHUNK_BYTES):
-                    finder.feed(data)
-                    await stream.write(dispatcher.RelayUp(output=calls.RelayOutput(data=data)))
+                with contextlib.suppress(ConnectionError):  # the build process exited before it read all input
+                    while data := await worker.reader.read(defaults.RELAY_CHUNK_BYTES):
+                        finder.feed(data)
+                        await stream.write(dispatcher.RelayUp(output=calls.RelayOutput(data=data)))
                 outcome = calls.RelayOutput(result=calls.RelayResult())
                 if finder.failure:  # the manager takes the audit record's outcome from this message
                     outcome.error.code, outcome.error.message = finder.failure["code"], finder.failure["message"]

@@ -60,6 +60,7 @@ from orch_proto import defaults
 MAX_JOBS = defaults.IMAGE_JOBS
 #: How long a cancelled job may spend cleaning up.
 CLEANUP_TIMEOUT_S = 5.0
+_LINGER_S = 1.0
 #: How long a client may stay silent while a build waits for its files.
 UPLOAD_TIMEOUT_S = 300.0
 SETTINGS_BYTES_MAX = 65536
@@ -239,6 +240,17 @@ def build(
             report_refusal(environment.callback_socket, environment.local_uid)
         with contextlib.suppress(SessionBroken):
             session.send_json(protocol.FAILURE, {"code": _status_code(error), "message": _message(error)})
+        _discard_input(connection)
+
+
+def _discard_input(connection: socket.socket) -> None:
+    """Reads what a client is still uploading, for a moment. A reset could overtake the reason for a failure."""
+    deadline_s = time.monotonic() + _LINGER_S
+    with contextlib.suppress(OSError):
+        connection.shutdown(socket.SHUT_WR)
+        connection.settimeout(_LINGER_S)
+        while time.monotonic() < deadline_s and connection.recv(65536):
+            pass
 
 
 # ---- fork server -----------------------------------------------------------------------------------
