@@ -55,7 +55,9 @@ from orch_agent.session.refusals import RefusalReporter
 from orch_agent.session.relay import RelayServer
 from orch_agent.task.controller import TaskContext
 from orch_agent.task.finished_jobs import FinishedJobs
+from orch_agent.task.images import TaskImages
 from orch_agent.task.kept_containers import KeptContainers
+from orch_agent.task.networks import TaskNetworks
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
@@ -218,20 +220,17 @@ class Agent:
         self._preparer = TaskPreparer(
             node=self._node,
             assigned=self._assigned_objects,
-            images=self._images,
+            images=TaskImages(self._images, self._containers, self._assigned_objects, pulls.pull, peers.fetch),
+            networks=TaskNetworks(self._network_link, self._network.attach, self._assigned_objects),
             snapshots=self._snapshots,
             volumes=self._volumes,
             containers=self._containers,
             volume_users=self._volume_users,
             mount_points=self._mount_points,
-            network=self._network_link,
-            attach=self._network.attach,
             records=self._records,
             sockets=TaskSockets(gateway, self._records.directory),
             log_dir=paths.state_dir / "logs",
             host_gateway=membership.host,
-            pull=pulls.pull,
-            fetch=peers.fetch,
             helper_cgroups=self._runtime.helper_cgroups,
             policies=paths.policies,
             daemon_dirs=(str(paths.state_dir), str(paths.run_dir)),

@@ -176,7 +176,7 @@ class TaskController:
         """Runs the task to a final state, then cleans up everything except its log and record."""
         if self.is_finished:
             # The previous agent may have died after recording the final state but before releasing the address.
-            self._context.preparer.release_network(self.task)
+            self._context.preparer.networks.detach(self.task)
             self.output_closed.set()
             self._context.report(self.task.id, self.status)
             await self._clean_up()
@@ -287,7 +287,7 @@ class TaskController:
 
     async def _start(self) -> None:
         if is_standalone(self.task):
-            await self._context.preparer.check_host_ports(self.task)
+            await self._context.preparer.networks.check_host_ports(self.task)
             if self._prepared_version != self.task.limits_version:
                 await self._prepare_again()
         self.status.ports.extend(ports_in_host_mode(self.task))
@@ -406,7 +406,7 @@ class TaskController:
         try:
             if task.spec.container.namespaces.network != "host":
                 previous, self._dependencies = self.dependencies, self._context.preparer.dependencies(task)
-                await self._context.preparer.reattach(task, self._dependencies, previous.networks)
+                await self._context.preparer.networks.reattach(task, self._dependencies, previous.networks)
                 self._context.records.write_task(task, self._dependencies)
         except (TaskFailure, OSError) as error:
             return str(error)
@@ -547,7 +547,7 @@ class TaskController:
 
     def _finish(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:
         # Detach before reporting, so that the next task with this address attaches afterwards.
-        self._context.preparer.release_network(self.task)
+        self._context.preparer.networks.detach(self.task)
         self.tracker.advance(state, message, notice)
         self._is_written = self._context.records.try_write_status(self.task.id, self.status)
 

@@ -16,14 +16,12 @@ from orch_agent.assignments import AssignedObjects
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.gateway.task_sockets import TaskSockets
 from orch_agent.id_ranges import IdShift
-from orch_agent.image_jobs.registry_logins import find_login
-from orch_agent.network.port_conflicts import describe, try_ports
-from orch_agent.packet_client import JsonObject, PacketLink
 from orch_agent.runtime import ContainerRequest
-from orch_agent.single_flight import SingleFlight
 from orch_agent.task.dependencies import TaskDependencies, select_dependencies
 from orch_agent.task.health import HealthPlan, plan_health
+from orch_agent.task.images import TaskImages
 from orch_agent.task.kept_containers import KeptContainer, KeptContainers
+from orch_agent.task.networks import TaskNetworks
 from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.setup import files, mounts, process, userns
@@ -34,24 +32,16 @@ from orch_agent.task.setup.files import write_init_files
 from orch_agent.task.setup.privileges import apply_privileges, check_policy
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
-from orch_images.errors import ImageError, ImageNotFound
-from orch_images.host_platform import host_platform
 from orch_images.layers.snapshots import Snapshots
 from orch_images.model import ImageInfo
-from orch_images.selection import select
-from orch_images.store import ImageStore
 from orch_model.access.node_policy import Policy
 from orch_model.access.paths import path_problems
 from orch_model.images.image_mounts import image_mounts, mounted_image
-from orch_model.images.platforms import ImagePlatform, can_run
-from orch_model.network.addressing import by_family
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import NodeFacts, container_key, hostname_problem, volumes_by_target
 from orch_model.volumes.anonymous import anonymous_prefix
 from orch_model.volumes.drivers import file_system_of
-from orch_network import protocol as network_protocol
 from orch_proto import defaults
-from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
@@ -92,17 +82,14 @@ class TaskPreparer:
     Args:
         node: the node's values for templates.
         assigned: returns the current assignments.
-        images, snapshots, volumes, containers: the node's stores.
+        images, networks: provide those of each task.
+        snapshots, volumes, containers: the node's stores.
         volume_users: returns the tasks and containers that use a volume.
         mount_points: mounts images, and volumes with driver options.
-        network: the link to the network process.
-        attach: sends ``attach`` or ``reattach`` to the network process, and returns the path of the namespace.
         records: provides each task's directory.
         sockets: provides the Docker API to tasks.
         log_dir: the directory for container logs.
         host_gateway: the address that replaces ``host-gateway``.
-        pull: pulls an image from its registry, with the cluster's credentials if there are any.
-        fetch: fetches an image from another node by name and ID.
         helper_cgroups: returns the cgroups in which a process's memory is charged to a quota group.
         policies: the privileges that this node allows.
         daemon_dirs: the directories that hold the daemon's state, keys and sockets.
@@ -113,20 +100,17 @@ class TaskPreparer:
         *,
         node: NodeFacts,
         assigned: Callable[[], AssignedObjects],
-        images: ImageStore,
+        images: TaskImages,
+        networks: TaskNetworks,
         snapshots: Snapshots,
         volumes: VolumeStore,
         containers: KeptContainers,
         volume_users: Callable[[str], list[str]],
         mount_points: MountPoints,
-        network: PacketLink,
-        attach: Callable[[str, network_protocol.Task], Awaitable[str]],
         records: TaskRecords,
         sockets: TaskSockets,
         log_dir: Path,
         host_gateway: str,
-        pull: Callable[[str, calls.RegistryLogin | None, str], Awaitable[None]],
-        fetch: Callable[[str, str], Awaitable[None]],
         helper_cgroups: Callable[[str], Awaitable[list[str]]],
         policies: Collection[str] = (),
         daemon_dirs: Collection[str] = (),
@@ -134,25 +118,20 @@ class TaskPreparer:
         self._node = node
         self._assigned_objects = assigned
         self._images = images
+        self.networks = networks
         self._snapshots = snapshots
         self._volumes = volumes
         self._containers = containers
         self._volume_users = volume_users
         self._mount_points = mount_points
-        self._network = network
-        self._attach_to_networks = attach
         self._records = records
         self._sockets = sockets
         self._log_dir = log_dir
         self._host_gateway = host_gateway
-        self._pull = pull
-        self._fetch = fetch
         self._helper_cgroups = helper_cgroups
         self._apparmor = AppArmor()
         self._policies = policies
         self._daemon_dirs = daemon_dirs
-        #: Replicas that arrive together share one lookup of their image.
-        self._lookups: SingleFlight[ImageInfo] = SingleFlight()
 
     def log_path(self, key: str) -> Path:
         """Returns the path of the current log file for a `container_key`, or for the ID of an assigned task."""
@@ -175,9 +154,9 @@ class TaskPreparer:
             raise TaskFailure(problem, types.FAILURE_REASON_START)
         if not files_only:
             await self._containers.acquire(container_key(task), task.id)
-        attaching = asyncio.create_task(asyncio.sleep(0) if files_only else self._attach(task, dependencies))
+        attaching = asyncio.create_task(asyncio.sleep(0) if files_only else self.networks.attach(task, dependencies))
         try:
-            image = await self._ensure_image(task)
+            image = await self._images.ensure(task, self._check_policy)
             if is_standalone(task):
                 await asyncio.to_thread(self._keep, task, image)
             mounted = await self._mount_images(task) | await self._mount_volumes(task, image)
@@ -197,18 +176,10 @@ class TaskPreparer:
             self._sockets.open(task)
         except TaskFailure as error:  # no reason to stop the container
             log.warning("task.no_docker_api", task=task.id, why=str(error))
-        image = await asyncio.to_thread(self._resolve, task)
+        image = await asyncio.to_thread(self._images.resolve, task)
         return self._assemble(
             task, _Files(image, OverlayRootfs(lower=(), upper="", work=""), (), is_adopted=True), None
         )
-
-    def release_network(self, task: objects.Task) -> None:
-        """Schedules the task's detachment from its networks, ahead of later requests. Does not wait for it."""
-        if task.networks or task.spec.container.namespaces.network != "host":
-            detaching = asyncio.get_running_loop().create_task(
-                self._network.call(network_protocol.OP_DETACH, {"task_id": task.id}, retry=True)
-            )
-            detaching.add_done_callback(_log_detach_failure)
 
     async def release(self, task: objects.Task) -> None:
         """Removes the task's secret files and mounts. Its log and record stay, as do a standalone container's files."""
@@ -244,62 +215,14 @@ class TaskPreparer:
         """Removes the log of a task that is no longer assigned."""
         files.remove_task_files(self._log_dir / task_id)
 
-    async def _ensure_image(self, task: objects.Task) -> ImageInfo:
-        """Returns a task's image. A missing one is obtained from its registry or from another node."""
-        spec = task.spec.container
-        if self._kept_image(task):
-            with contextlib.suppress(TaskFailure):
-                return await asyncio.to_thread(self._resolve, task)
-        desired = spec.image_digest or spec.image
-        is_local = "@" not in desired and bool(spec.image_digest)
-        if spec.pull_policy == "never":
-            return await asyncio.to_thread(self._resolve, task)
-        try:
-            self._check_policy(task)
-            try:
-                key = desired, task_platform(task)
-                return await self._lookups.run(
-                    key, lambda: asyncio.to_thread(select, self._images, *key, best_only=True)
-                )
-            except ImageNotFound:
-                if is_local:
-                    await self._fetch(spec.image, desired)
-                else:
-                    await self._pull_or_fetch(task, desired)
-        except ImageError as error:
-            raise TaskFailure(str(error), types.FAILURE_REASON_IMAGE) from error
-        return await asyncio.to_thread(self._resolve, task)
-
-    async def _pull_or_fetch(self, task: objects.Task, desired: str) -> None:
-        """Pulls an image. If that fails and the image is pinned by digest, fetches it from another node."""
-        name = task.spec.container.image
-        try:
-            await self._pull(
-                desired,
-                find_login(name, task.stack_id, self._assigned_objects().secrets.values(), task.service_name),
-                task_platform(task),
-            )
-        except ImageError as error:
-            with contextlib.suppress(ImageNotFound):  # an older variant that is already here will do
-                await asyncio.to_thread(select, self._images, desired, task_platform(task))
-                return
-            if "@" not in desired:
-                raise
-            try:
-                # Store it by digest only: a local tag would stop the next deploy from querying the registry.
-                await self._fetch(desired, desired)
-            except ImageError:
-                raise error from None
-            log.warning("image.registry_failed", image=name, why=str(error), instead="fetched from another node")
-
     async def _mount_images(self, task: objects.Task) -> dict[str, Path]:
         """Fetches and mounts the images of a task's image mounts; returns their mount points by target."""
         mounted = {}
         for mount in image_mounts(task.spec.container):
             holder = objects.Task(id=task.id, stack_id=task.stack_id)
             holder.spec.container.CopyFrom(mounted_image(task.spec.container, mount))
-            image = await self._ensure_image(holder)
-            layers = await asyncio.to_thread(self._use_image, image)
+            image = await self._images.ensure(holder, self._check_policy)
+            layers = await asyncio.to_thread(self._images.use, image)
             try:
                 mounted[mount.target] = await self._mount_points.mount_image(task.id, image.id, layers)
                 if mount.image.subpath:
@@ -312,7 +235,7 @@ class TaskPreparer:
         if not any(map(file_system_of, task.spec.container.mounts)):
             return {}
         await asyncio.to_thread(self._check_policy, task)
-        layers = await asyncio.to_thread(self._use_image, image)
+        layers = await asyncio.to_thread(self._images.use, image)
         try:
             cgroups = await self._helper_cgroups(self._quota_group(task))
         except (LinkRefused, LinkLost) as error:
@@ -347,7 +270,7 @@ class TaskPreparer:
         upper = self._snapshots.upper(container_key(task))
         if not upper.exists():
             upper = self._mount_points.layer_point(container_key(task)) / upper.name
-        return upper, self._images.lower_dirs(image := self._resolve(task)), image.id
+        return upper, self._images.store.lower_dirs(image := self._images.resolve(task)), image.id
 
     def policy(self) -> Policy:
         """Returns this node's current policy."""
@@ -357,38 +280,16 @@ class TaskPreparer:
     def _check_policy(self, task: objects.Task) -> dict[int, BindSource]:
         return check_policy(task, self.policy(), self._node, self._daemon_dirs)
 
-    def _resolve(self, task: objects.Task) -> ImageInfo:
-        spec = task.spec.container
-        try:
-            if image_id := self._kept_image(task):
-                return self._images.resolve(image_id)
-            return select(self._images, spec.image_digest or spec.image, task_platform(task))
-        except ImageError as error:
-            raise TaskFailure(str(error), types.FAILURE_REASON_IMAGE) from error
-
-    def _kept_image(self, task: objects.Task) -> str:
-        """Returns the ID of the image on which a standalone container was created, wherever its tag points now."""
-        kept = self._containers.records.get(container_key(task))
-        return kept.image_id if kept else ""
-
     def _keep(self, task: objects.Task, image: ImageInfo) -> None:
         volumes = sorted(volumes_by_target(task, image.config.volumes, self._node).values())
         kept = KeptContainer(task.service_name, image.id, volumes, task.spec.standalone.auto_remove)
         self._containers.save(container_key(task), kept)
 
-    def _use_image(self, image: ImageInfo) -> tuple[str, ...]:
-        """Marks an image as used, and returns its layers."""
-        self._images.mark_used(image.id)
-        try:
-            return self._images.lower_dirs(image)
-        except ImageError as error:
-            raise TaskFailure(str(error), types.FAILURE_REASON_IMAGE) from error
-
     def _prepare_files(
         self, task: objects.Task, image: ImageInfo, dependencies: TaskDependencies, mounted: dict[str, Path]
     ) -> _Files:
         sources = self._check_policy(task)
-        lower = self._use_image(image)
+        lower = self._images.use(image)
         binds = files.write_task_files(
             self._records.directory(task.id),
             task,
@@ -434,64 +335,7 @@ class TaskPreparer:
                 with contextlib.suppress(VolumeNotFound, VolumeInUse):
                     self._volumes.remove(volume.name, users=users)
 
-    # ---- network and configuration -----------------------------------------------------------------
-
-    async def _attach(self, task: objects.Task, dependencies: TaskDependencies) -> str | None:
-        mode = task.spec.container.namespaces.network
-        if mode == "host":
-            return None
-        if not is_standalone(task):  # a container takes its ports when it starts
-            await self.check_host_ports(task)
-        return await self._send_networks(network_protocol.OP_ATTACH, task, dependencies)
-
-    async def reattach(self, task: objects.Task, dependencies: TaskDependencies, previous: Collection[str]) -> None:
-        """Updates a running task's networks. `previous` holds the IDs of the networks it was attached to.
-
-        Raises:
-            TaskFailure: the network process refused them.
-        """
-        await self._send_networks(network_protocol.OP_REATTACH, task, dependencies)
-        # These networks could not be removed when they were unassigned, because the task was still attached to them.
-        for network_id in previous:
-            if network_id not in self._assigned_objects().networks:
-                with contextlib.suppress(LinkRefused, LinkLost):  # reconciliation retries
-                    await self._network.call(network_protocol.OP_NETWORK_REMOVE, {"id": network_id})
-
-    async def _send_networks(self, operation: str, task: objects.Task, dependencies: TaskDependencies) -> str:
-        addresses = [
-            network_protocol.TaskAddress(attachment.network_id, *by_family(attachment.addresses))
-            for attachment in task.networks
-            if attachment.addresses
-        ]
-        external = [
-            address.network_id
-            for address in addresses
-            if address.network_id in dependencies.networks
-            and not dependencies.networks[address.network_id].spec.internal
-        ]
-        desired = network_protocol.Task(
-            task_id=task.id,
-            networks=tuple(addresses),
-            default_network=external[0] if external else "",
-            resolvers=tuple(task.spec.container.dns.nameservers),
-            stack_id=task.stack_id,
-        )
-        try:
-            return await self._attach_to_networks(operation, desired)
-        except (LinkRefused, LinkLost) as error:
-            raise TaskFailure(f"network: {error}", types.FAILURE_REASON_NETWORK) from error
-
-    async def check_host_ports(self, task: objects.Task) -> None:
-        """Fails the task if another program on this node uses one of its host-mode ports."""
-        ports = [port for port in task.endpoint.ports if port.mode == types.PUBLISH_MODE_HOST]
-        try:
-            trials = await try_ports(self._network, ports)
-        except (LinkRefused, LinkLost) as error:
-            raise TaskFailure(f"network: {error}", types.FAILURE_REASON_NETWORK) from error
-        for trial in trials:
-            if trial.holder:
-                reason = f"port {describe(trial.port)} on this node is in use by {trial.holder}"
-                raise TaskFailure(f"{reason}: stop that program, or publish another port", types.FAILURE_REASON_NETWORK)
+    # ---- configuration -----------------------------------------------------------------------------
 
     def _assemble(self, task: objects.Task, prepared_files: _Files, netns_path: str | None) -> PreparedTask:
         spec = task.spec.container
@@ -530,22 +374,3 @@ class TaskPreparer:
             stop_signal=stop_signal(task, image),
             stop_grace_s=(spec.stop_grace_ms if spec.HasField("stop_grace_ms") else defaults.STOP_GRACE_MS) / 1000,
         )
-
-
-def _log_detach_failure(detaching: asyncio.Task[JsonObject]) -> None:
-    if not detaching.cancelled() and (error := detaching.exception()) is not None:
-        log.warning("network.detach_failed", why=str(error))
-
-
-def task_platform(task: Task) -> str:
-    """Returns the service's platform for this node. Empty if none is specified or the image is pinned by ID."""
-    pin = task.spec.container.image_digest
-    if pin and "@" not in pin:
-        return ""
-    native = host_platform().architecture
-    named = [
-        ImagePlatform.of(platform.os, platform.architecture, platform.variant)
-        for platform in task.spec.placement.platforms
-    ]
-    runnable = [platform for platform in named if platform.architecture and can_run(native, platform.architecture)]
-    return str(min(runnable, key=lambda platform: platform.architecture != native)) if runnable else ""

@@ -102,7 +102,12 @@ class ScriptedPreparer:
         """Returns a log that does not exist."""
         return Path("/nonexistent/log")
 
-    def release_network(self, _task: objects.Task) -> None:
+    @property
+    def networks(self) -> ScriptedPreparer:
+        """It also stands for the networks."""
+        return self
+
+    def detach(self, _task: objects.Task) -> None:
         """Records the call."""
         self.detached += 1
 

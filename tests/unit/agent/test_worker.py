@@ -288,7 +288,7 @@ def test_a_new_task_waits_for_an_abandoned_task(tmp_path: Path, change: str) -> 
 def test_a_task_that_raises_fails_alone(tmp_path: Path) -> None:
     """An exception outside a task's life cycle fails that task and leaves the agent running."""
 
-    def release_network(task: objects.Task) -> None:
+    def detach(task: objects.Task) -> None:
         if task.id == "t1":
             raise ValueError("a bug")
 
@@ -296,7 +296,7 @@ def test_a_task_that_raises_fails_alone(tmp_path: Path) -> None:
         runtime = ScriptedNode()
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, runtime)
-            node.preparer.release_network = release_network  # type: ignore[method-assign,assignment]
+            node.preparer.detach = detach  # type: ignore[method-assign,assignment]
             await node.worker.runtime_connected()
             node.worker.apply_assignments(assigned(make_task(), make_task("t2", slot=2)))
             await node.until("t1", types.TASK_STATE_RUNNING)

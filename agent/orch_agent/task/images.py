@@ -1,0 +1,141 @@
+"""Finds the image of a task on this node, in a registry or on another node."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+
+from orch_agent.assignments import AssignedObjects
+from orch_agent.errors import TaskFailure
+from orch_agent.image_jobs.registry_logins import find_login
+from orch_agent.single_flight import SingleFlight
+from orch_agent.task.kept_containers import KeptContainers
+from orch_images.errors import ImageError, ImageNotFound
+from orch_images.host_platform import host_platform
+from orch_images.model import ImageInfo
+from orch_images.selection import select
+from orch_images.store import ImageStore
+from orch_model.images.platforms import ImagePlatform, can_run
+from orch_model.templates.placeholders import container_key
+from orch_proto import node_pb2 as calls
+from orch_proto import objects_pb2 as objects
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Task
+from orch_support import loggers
+
+log = loggers.get("task")
+
+
+class TaskImages:
+    """The images of this node's tasks.
+
+    Args:
+        store, containers: the node's stores.
+        assigned: returns the current assignments.
+        pull: pulls an image from its registry, with the cluster's credentials if there are any.
+        fetch: fetches an image from another node by name and ID.
+    """
+
+    def __init__(
+        self,
+        store: ImageStore,
+        containers: KeptContainers,
+        assigned: Callable[[], AssignedObjects],
+        pull: Callable[[str, calls.RegistryLogin | None, str], Awaitable[None]],
+        fetch: Callable[[str, str], Awaitable[None]],
+    ) -> None:
+        self.store = store
+        self._containers = containers
+        self._assigned_objects = assigned
+        self._pull = pull
+        self._fetch = fetch
+        #: Replicas that arrive together share one lookup of their image.
+        self._lookups: SingleFlight[ImageInfo] = SingleFlight()
+
+    async def ensure(self, task: objects.Task, check_policy: Callable[[Task], object]) -> ImageInfo:
+        """Returns a task's image. A missing one is obtained from its registry or from another node.
+
+        Raises:
+            TaskFailure: there is no such image, or `check_policy` refuses the task before anything is pulled.
+        """
+        spec = task.spec.container
+        if self._kept_image(task):
+            with contextlib.suppress(TaskFailure):
+                return await asyncio.to_thread(self.resolve, task)
+        desired = spec.image_digest or spec.image
+        is_local = "@" not in desired and bool(spec.image_digest)
+        if spec.pull_policy == "never":
+            return await asyncio.to_thread(self.resolve, task)
+        try:
+            check_policy(task)
+            try:
+                key = desired, task_platform(task)
+                return await self._lookups.run(key, lambda: asyncio.to_thread(select, self.store, *key, best_only=True))
+            except ImageNotFound:
+                if is_local:
+                    await self._fetch(spec.image, desired)
+                else:
+                    await self._pull_or_fetch(task, desired)
+        except ImageError as error:
+            raise TaskFailure(str(error), types.FAILURE_REASON_IMAGE) from error
+        return await asyncio.to_thread(self.resolve, task)
+
+    async def _pull_or_fetch(self, task: objects.Task, desired: str) -> None:
+        """Pulls an image. If that fails and the image is pinned by digest, fetches it from another node."""
+        name = task.spec.container.image
+        try:
+            await self._pull(
+                desired,
+                find_login(name, task.stack_id, self._assigned_objects().secrets.values(), task.service_name),
+                task_platform(task),
+            )
+        except ImageError as error:
+            with contextlib.suppress(ImageNotFound):  # an older variant that is already here will do
+                await asyncio.to_thread(select, self.store, desired, task_platform(task))
+                return
+            if "@" not in desired:
+                raise
+            try:
+                # Store it by digest only: a local tag would stop the next deploy from querying the registry.
+                await self._fetch(desired, desired)
+            except ImageError:
+                raise error from None
+            log.warning("image.registry_failed", image=name, why=str(error), instead="fetched from another node")
+
+    def resolve(self, task: objects.Task) -> ImageInfo:
+        """Returns a task's image from the store. Raises `TaskFailure` if it is missing."""
+        spec = task.spec.container
+        try:
+            if image_id := self._kept_image(task):
+                return self.store.resolve(image_id)
+            return select(self.store, spec.image_digest or spec.image, task_platform(task))
+        except ImageError as error:
+            raise TaskFailure(str(error), types.FAILURE_REASON_IMAGE) from error
+
+    def _kept_image(self, task: objects.Task) -> str:
+        """Returns the ID of the image on which a standalone container was created, wherever its tag points now."""
+        kept = self._containers.records.get(container_key(task))
+        return kept.image_id if kept else ""
+
+    def use(self, image: ImageInfo) -> tuple[str, ...]:
+        """Marks an image as used, and returns its layers."""
+        self.store.mark_used(image.id)
+        try:
+            return self.store.lower_dirs(image)
+        except ImageError as error:
+            raise TaskFailure(str(error), types.FAILURE_REASON_IMAGE) from error
+
+
+def task_platform(task: Task) -> str:
+    """Returns the service's platform for this node. Empty if none is specified or the image is pinned by ID."""
+    pin = task.spec.container.image_digest
+    if pin and "@" not in pin:
+        return ""
+    native = host_platform().architecture
+    named = [
+        ImagePlatform.of(platform.os, platform.architecture, platform.variant)
+        for platform in task.spec.placement.platforms
+    ]
+    runnable = [platform for platform in named if platform.architecture and can_run(native, platform.architecture)]
+    return str(min(runnable, key=lambda platform: platform.architecture != native)) if runnable else ""
