@@ -152,6 +152,19 @@ def test_a_run_that_a_power_loss_ended_has_exited(pair: Playground) -> None:
     pair.orch("rm", "lost")
 
 
+def test_a_rebooted_worker_lists_its_stopped_containers(pair: Playground) -> None:
+    """Its own socket shows their exit codes and logs."""
+    docker = DockerCli(pair, node=2)
+    assert pair.orch("run", "--name=ended", "--node=node-2", "test:1", "sh", "-c", "echo out; exit 3", ok=False).status
+    os.sync()
+    pair.power_off(2)
+    pair.start(2)
+    wait_for(lambda: "Exited (3)" in docker("ps", "-a", "-f", "name=ended", ok=False).stdout, "the container", 60)
+    assert docker("logs", "ended").stdout == "out\n"
+    assert "manager" in docker("cp", "ended:/bin/sh", "-", ok=False).stderr
+    pair.orch("rm", "ended")
+
+
 @pytest.mark.embedded
 def test_files_survive_leaving_and_restoring(tmp_path: Path, busybox: str) -> None:
     """A node's removal names its stopped containers. A manager that leaves and restores a backup has their files."""

@@ -318,6 +318,7 @@ class Agent:
             ContainerEventRecorder(),
             self._preparer.policy,
             self._group.create_task,
+            self._assigned_objects,
         )
         self._send_events_to(self.local_view.events)
         self._managers = ManagerQueue(membership.managers)

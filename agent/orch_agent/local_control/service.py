@@ -136,7 +136,8 @@ class LocalControlService:
         """Runs a command or another call in a task."""
         start: control.ExecStart = await _start_of(requests)
         view = self._view()
-        controller = view.controllers[view.resolve(OBJECT_KIND_TASK, start.target).id]
+        if (controller := view.controllers.get(view.resolve(OBJECT_KIND_TASK, start.target).id)) is None:
+            raise needs_manager("open a container that stopped before the last reboot")
         call = start.task_call if start.task_call.WhichOneof("call") else RelayCall(exec=start.call)
         kind, task = call.WhichOneof("call") or "exec", controller.task
         current_call().action = task_action(start, task, view.node.description.hostname)

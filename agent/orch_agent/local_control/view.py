@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from orch_agent.assignments import AssignedObjects
 from orch_agent.local_control.events import ContainerEventRecorder
 from orch_agent.local_control.scope import is_visible
 from orch_agent.session.calls import NodeCallHandler
@@ -13,6 +14,7 @@ from orch_agent.session.relay import RelayServer
 from orch_agent.task.controller import TaskController
 from orch_model.access.node_policy import Policy
 from orch_model.name_resolution import Names, best_matches, current_tasks, task_names
+from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import slot_name
 from orch_model.volumes.drivers import redact
 from orch_proto import types_pb2 as types
@@ -48,6 +50,8 @@ class LocalView:
     policy: Callable[[], Policy]
     #: Runs a coroutine until it ends or the agent stops.
     spawn: Callable[[Any], object]
+    #: Returns the current assignments.
+    assigned: Callable[[], AssignedObjects]
 
     def select(self, kind: types.ObjectKind.ValueType, filters: Sequence[Filter]) -> list[LocalObject]:
         """Returns the visible objects that match the filters, oldest first.
@@ -86,7 +90,9 @@ class LocalView:
     def _all(self, kind: types.ObjectKind.ValueType) -> Iterable[LocalObject]:
         controllers = self.controllers.values()
         if kind == types.OBJECT_KIND_TASK:
-            return [controller.snapshot() for controller in controllers]
+            # After a reboot, a container that had stopped has no controller.
+            others = (task for key, task in self.assigned().tasks.items() if key not in self.controllers)
+            return [*filter(is_standalone, others), *(controller.snapshot() for controller in controllers)]
         if kind == types.OBJECT_KIND_NETWORK:
             return {
                 key: item for controller in controllers for key, item in controller.dependencies.networks.items()
