@@ -157,7 +157,7 @@ def swarm(*options: str) -> Iterator[Docker]:
                 "--host",
                 f"unix://{peer.socket}",
                 "--cgroup-parent",
-                directory.name,
+                f"/{directory.name}",
             ),
             *options,
         ],
