@@ -479,8 +479,11 @@ async def test_floods(rig: Rig) -> None:
     first, *others = [await rig.connect("shop.test") for _ in range(5)]
     for _ in range(10):
         assert (await first.ask()).status == 200
-    slow = asyncio.create_task(others[0].ask("/slow"))
-    await until(lambda: rig.waiting)
+    for _ in range(10):  # another thread of HAProxy may still be counting the previous request
+        slow = asyncio.create_task(others[0].ask("/slow"))
+        await until(lambda: rig.waiting or slow.done())  # noqa: B023
+        if rig.waiting:
+            break
     assert (await first.ask()).status == 429
     with pytest.raises((ssl.SSLError, ConnectionError)):
         await rig.connect("shop.test")
