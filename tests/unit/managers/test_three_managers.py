@@ -227,6 +227,6 @@ def test_workers_learn_of_changes_without_a_heartbeat(tmp_path: Path) -> None:
                 await first.update_cluster(spec)
                 while not (period_ms := (await session.read()).heartbeat.period_ms):
                     pass
-                assert period_ms == pytest.approx(60_000, abs=2 * defaults.HEARTBEAT_JITTER_MS)  # it is also rounded
+                assert period_ms == pytest.approx(60_000, abs=defaults.HEARTBEAT_JITTER_MS + 100)  # half a slot
 
     asyncio.run(scenario())
