@@ -134,7 +134,7 @@ if [ -n "$long" ]; then
   # The same for HAProxy.
   other_haproxy=$(tests/install-haproxy.sh)
   [ -z "$other_haproxy" ] || PATH="$other_haproxy:$PATH" run_tests \
-    tests/unit/agent/test_haproxy.py tests/unit/agent/test_route_traffic.py tests/cluster/test_route*.py "$@"
+    tests/unit/agent/test_haproxy{,_process}.py tests/unit/agent/test_route_traffic.py tests/cluster/test_route*.py "$@"
 fi
 leaked=$(comm -13 <(echo "$cgroups_before") <(cgroups))
 if [ "${CI:-}" = true ] && [ -n "$leaked" ]; then
