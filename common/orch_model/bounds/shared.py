@@ -1,0 +1,60 @@
+"""The bounds that several fields share."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from orch_model.bounds.kinds import Bound, Data, Many, Number, Text, as_cpus, as_duration, as_size
+from orch_proto import defaults
+from orch_proto.defaults import KIB
+from orch_support.units import MAX_INT64, MAX_UINT32
+
+WORD: Final = Text(128)  # IDs, keywords and addresses
+NAME: Final = Text(255)
+REFERENCE: Final = Text(1024)  # to an object or an image
+PATH: Final = Text(4096)  # PATH_MAX
+PRIVILEGE: Final = Text(4096 + 16)  # a kind and a path
+PEM: Final = Data(defaults.SMALL_REQUEST_BYTES)
+LABELS: Final = Many(defaults.LIST_ENTRIES, Data(defaults.SPEC_BYTES), PATH)
+OPTIONS: Final = Many(256, Text(16 * KIB), NAME)
+VALUES: Final = Many(defaults.LIST_ENTRIES, Text(defaults.SPEC_BYTES))  # arguments and environment variables
+
+COUNT: Final = Number(0, 10**12)
+#: Leaves room to count on in an unsigned field.
+SERIAL: Final = Number(0, MAX_INT64)
+UINT32: Final = Number(0, MAX_UINT32)
+UINT64: Final = Number(0, 2**64 - 1)
+DURATION: Final = Number(0, defaults.DURATION_MAX_MS, as_duration)
+TIME: Final = Number(-(10**14), 10**14)  # Unix milliseconds, within 3,000 years
+SIZE: Final = Number(0, defaults.SIZE_MAX_BYTES, as_size)
+PORT: Final = Number(0, 65_535)
+CELLS: Final = Number(0, 65_535)  # of a terminal
+SIGNAL: Final = Number(0, 64)
+FILE_MODE: Final = Number(0, 0o7777, lambda mode: f"0{int(mode):o}")
+RATIO: Final = Number(0, 1)
+REPLICAS: Final = Number(0, defaults.MAX_REPLICAS)
+CPUS: Final = Number(defaults.MIN_NANO_CPUS, 10**15, as_cpus, (0,))
+MEMORY: Final = Number(defaults.MIN_MEMORY_BYTES, defaults.SIZE_MAX_BYTES, as_size, (0,))
+PIDS: Final = Number(0, 1 << 22)  # PID_MAX_LIMIT
+IO_WEIGHT: Final = Number(10, 1000, special=(0,))
+ULIMIT: Final = Number(-1, MAX_INT64)
+REMAINDER: Final = Number(0, 999_999)
+HEALTH_PERIOD: Final = Number(defaults.HEALTH_MIN_MS, defaults.DURATION_MAX_MS, as_duration, (0,))
+
+# A node quotes what it finds in images, containers and registries. Refusing that would let a user end the node's
+# session, so these limits are only those of a message.
+QUOTED: Final = Data(defaults.REQUEST_BYTES)
+MEASURED: Final = Number(-MAX_INT64 - 1, MAX_INT64)
+FOUND: Final = Many(defaults.REQUEST_VALUES)
+QUOTED_LIST: Final = Many(defaults.REQUEST_VALUES, QUOTED)
+QUOTED_MAP: Final = Many(defaults.REQUEST_VALUES, QUOTED, QUOTED)
+STATUS_TEXT: Final = Data(defaults.BATCH_BYTES)
+
+
+def fields(bound: Bound, names: str) -> dict[str, Bound]:
+    """Gives one bound to several fields, whose names are separated by spaces."""
+    return dict.fromkeys(names.split(), bound)
+
+
+Table = Mapping[str, Mapping[str, Bound]]
