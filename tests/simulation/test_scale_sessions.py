@@ -173,6 +173,7 @@ def test_attaching_again_writes_nothing_and_visits_no_other_node() -> None:
 
     async def scenario(count: int) -> Counter[str]:
         async with leading(count) as registry:
+            await asyncio.sleep(2)  # until the paced broadcasts of the setup have ended
             index = registry.store.index
             with lines_run() as lines:
                 registry.unregister(registry.sessions["node1"])
