@@ -32,6 +32,7 @@ from orch_manager.control.plans import plan_write
 from orch_manager.control.references import check_not_removed, removal_obstacle, users_of
 from orch_manager.control.service_changes import restart_or_rollback_spec, write_scales
 from orch_manager.control.stacks import pruning
+from orch_manager.control.stacks.history import Request
 from orch_manager.control.stacks.images import apply_pins, check_restorable, pins_of, resolve_images
 from orch_manager.control.stacks.membership import StackMembership, current_author
 from orch_manager.control.stacks.route_ports import read_exposed_ports, set_route_ports
@@ -137,11 +138,11 @@ class ObjectApi:
         warnings: list[str] = []
         if label == "service":
             spec, warnings = await self._prepare_service(spec, None, request.credentials, what)
-        object_id, author = self._ids.new(), current_author()
+        object_id, origin = self._ids.new(), Request(current_author())
 
         def write(transaction: Transaction) -> StoreObject:
             item = self._write_new(transaction, label, spec, object_id, what)
-            self._membership.record(transaction, None, item, author)
+            self._membership.record(transaction, None, item, origin)
             self._write_credentials(transaction, request.credentials, what)
             return item
 
@@ -276,7 +277,7 @@ class ObjectApi:
             await in_thread(self._store, partial(check_spec, label_of(kind), spec, what, is_update=True))
             if kind is Service:
                 spec, image_warnings = await self._prepare_service(spec, current, request.credentials, what)
-        author = current_author()
+        origin = Request(current_author())
 
         def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:
             old = transaction.get(kind, current.id)
@@ -286,7 +287,7 @@ class ObjectApi:
                 check_volume(transaction, spec, item.spec, what)
             check_version(current if has_same_settings(current, item) else item, request.version_index, what)
             new, more = self._write_update(transaction, request, item, spec=spec, what=what)
-            self._membership.record(transaction, old, new, author)
+            self._membership.record(transaction, old, new, origin)
             self._write_credentials(transaction, request.credentials, what)
             return new, warnings + more
 
@@ -470,7 +471,7 @@ class ObjectApi:
         """
         kind: Any = kind_of(request.kind)
         what = f"cannot remove {label_of(kind)} {request.reference}"
-        author = current_author()
+        origin = Request(current_author())
 
         def write(transaction: Transaction) -> tuple[str, str]:
             item = resolve(transaction, kind, request.reference)
@@ -492,7 +493,7 @@ class ObjectApi:
                 if isinstance(item, Node):
                     revoke_node(transaction, item)
                 transaction.delete(kind, item.id)
-            self._membership.record(transaction, item, None, author)
+            self._membership.record(transaction, item, None, origin)
             return item.id, name_of(item)
 
         node: Node | None = resolve(self._store, kind, request.reference) if kind is Node else None

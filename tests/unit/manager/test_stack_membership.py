@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from orch_manager.control.stacks.history import DeployStep, SeriesTracker
+from orch_manager.control.stacks.history import DeployStep, Request, SeriesTracker
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -103,6 +104,21 @@ def test_a_limited_user_builds_a_stack_under_a_quota(tmp_path: Path) -> None:
     with_manager(tmp_path, scenario)
 
 
+@pytest.mark.slow
+def test_concurrent_requests_form_one_version(tmp_path: Path) -> None:
+    """Docker's client creates services in parallel. All write the stack, so the store runs some of them twice."""
+
+    async def scenario(manager: ManagerProcess) -> None:
+        async with attached(manager) as agent:
+            client = LimitedClient(agent.control)
+            await client.create(labelled("network", "shop_net"))
+            await asyncio.gather(*(client.create(web(0, f"shop_{number}")) for number in range(10)))
+            current = (await client.stack()).current
+            assert (current.number, len(current.spec.services)) == (1, 10)
+
+    with_manager(tmp_path, scenario)
+
+
 @pytest.mark.parametrize(
     ("request_fields", "is_same_deploy"),
     [
@@ -118,8 +134,8 @@ def test_requests_are_grouped_into_deploys(
 ) -> None:
     """A repeated object, an earlier step, another author or a pause starts the next deploy."""
     tracker = SeriesTracker()
-    first = tracker.add("shop", "dave", DeployStep.SERVICES, "web", 0)
-    assert (tracker.add("shop", *request_fields) is first) is is_same_deploy
+    first = tracker.add("shop", Request("dave"), DeployStep.SERVICES, "web", 0)
+    assert (tracker.add("shop", Request(request_fields[0]), *request_fields[1:]) is first) is is_same_deploy
 
 
 @pytest.mark.slow

@@ -71,13 +71,22 @@ class DeployStep(IntEnum):
     SERVICES = 4
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class Request:
+    """One request. The store may run its transaction several times, so its identity tells a rerun from a repetition."""
+
+    #: See `current_author`.
+    author: str
+
+
 @dataclass(slots=True)
 class RequestSeries:
     """Requests that appear to belong to one deploy."""
 
     step: DeployStep = DeployStep.REMOVE
     last_unix_ms: int = 0
-    object_ids: set[str] = field(default_factory=set)
+    #: By the ID of the object that each has written.
+    requests: dict[str, Request] = field(default_factory=dict)
     #: The stack version that the series created, or 0 if it has not changed anything yet.
     version: int = 0
 
@@ -92,13 +101,13 @@ class SeriesTracker:
     def __init__(self) -> None:
         self._open: dict[tuple[str, str], RequestSeries] = {}
 
-    def add(self, stack_id: str, author: str, step: DeployStep, object_id: str, now_ms: int) -> RequestSeries:
-        """Adds a request to its series, and returns the series."""
+    def add(self, stack_id: str, request: Request, step: DeployStep, object_id: str, now_ms: int) -> RequestSeries:
+        """Adds a request to its series unless it is already there, and returns the series."""
         oldest_ms = now_ms - defaults.STACK_VERSION_GAP_MS
         self._open = {key: series for key, series in self._open.items() if series.last_unix_ms >= oldest_ms}
-        series = self._open.get((stack_id, author))
-        if series is None or step < series.step or object_id in series.object_ids:
-            series = self._open[stack_id, author] = RequestSeries()
+        series = self._open.get((stack_id, request.author))
+        if series is None or step < series.step or series.requests.get(object_id, request) is not request:
+            series = self._open[stack_id, request.author] = RequestSeries()
         series.step, series.last_unix_ms = step, now_ms
-        series.object_ids.add(object_id)
+        series.requests[object_id] = request
         return series

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from orch_manager.clock import Clock, IdSource
-from orch_manager.control.stacks.history import DeployStep, SeriesTracker, push_version
+from orch_manager.control.stacks.history import DeployStep, Request, SeriesTracker, push_version
 from orch_manager.control.stacks.snapshots import amend, declaration, is_declared, snapshot
 from orch_manager.state.queries import name_of
 from orch_manager.store.schema import StoreObject, copy_of
@@ -82,14 +82,16 @@ class StackMembership:
             transaction.update(Stack(id=stack.id, meta=stack.meta, annotations=stack.annotations))
         return stack.id
 
-    def record(self, transaction: Transaction, old: StoreObject | None, new: StoreObject | None, author: str) -> None:
+    def record(
+        self, transaction: Transaction, old: StoreObject | None, new: StoreObject | None, request: Request
+    ) -> None:
         """Adds a write to the history of the stacks that it concerns. A stack ends with its last object.
 
         Args:
             transaction: already contains the write.
             old: the object before the write, or None if it was created.
             new: the object after the write, or None if it was removed.
-            author: see `current_author`.
+            request: created outside the transaction.
 
         Raises:
             InvalidArgument: the stack would become too large.
@@ -99,22 +101,22 @@ class StackMembership:
         for stack_id in before | after:
             stack = transaction.get(Stack, stack_id)
             if stack is not None and not stack.pending_delete:
-                self._record(transaction, stack, before.get(stack_id), after.get(stack_id), author)
+                self._record(transaction, stack, before.get(stack_id), after.get(stack_id), request)
 
     def _record(
-        self, transaction: Transaction, stack: Stack, old: _Member | None, new: _Member | None, author: str
+        self, transaction: Transaction, stack: Stack, old: _Member | None, new: _Member | None, request: Request
     ) -> None:
         item = old or new
         assert item is not None
         now_ms = self._clock.unix_ms()
-        series = self._series.add(stack.id, author, _STEPS[type(item)] if new else DeployStep.REMOVE, item.id, now_ms)
+        series = self._series.add(stack.id, request, _STEPS[type(item)] if new else DeployStep.REMOVE, item.id, now_ms)
         if old and new and declaration(transaction, old) == declaration(transaction, new):
             return
         stack = copy_of(stack)
         if series.version != stack.current.number or stack.current.message != _MESSAGE:
             series.version = stack.current.number + 1
             version = snapshot(transaction, stack.id, stack.annotations.name)
-            version.number, version.author, version.message = series.version, author, _MESSAGE
+            version.number, version.author, version.message = series.version, request.author, _MESSAGE
             push_version(transaction, stack, version)
         stack.current.deployed_at_unix_ms = now_ms
         if stack.current.outcome != RELEASE_OUTCOME_ROLLED_BACK:
