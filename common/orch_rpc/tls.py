@@ -201,14 +201,15 @@ async def fetch_root(address: Address, root_digest: str) -> bytes:
     """
     what = f"cannot join through {address}"
     presented = await asyncio.to_thread(_server_certificate, address.for_joining, what)
-    # The server's own certificate is trusted for this one call only. The digest check below verifies the result.
-    async with joining_channel(address, presented.encode()) as channel:
-        with rpc_errors(f"ask {address} for the cluster's root certificate"):
-            response = await CAStub(channel).GetRootCertificate(
-                ca.GetRootCertificateRequest(digest=root_digest), timeout=_CONNECT_TIMEOUT_S
-            )
     try:
-        root = first(response.certificate_pem)
+        root_pem = await _ask_for_root(address, presented, root_digest)
+    except Unavailable:
+        renewed = await asyncio.to_thread(_server_certificate, address.for_joining, what)
+        if renewed == presented:
+            raise
+        root_pem = await _ask_for_root(address, renewed, root_digest)
+    try:
+        root = first(root_pem)
     except InvalidArgument as error:
         raise Unavailable(what, "the server is not an orch manager", "check the address") from error
     if digest(root) != root_digest:
@@ -219,6 +220,16 @@ async def fetch_root(address: Address, root_digest: str) -> bytes:
             "check the address, and print the token again on a manager: orch cluster token worker",
         )
     return root
+
+
+async def _ask_for_root(address: Address, presented_pem: str, root_digest: str) -> bytes:
+    """Returns an unverified root. The server's own certificate is trusted for this one call only."""
+    async with joining_channel(address, presented_pem.encode()) as channel:
+        with rpc_errors(f"ask {address} for the cluster's root certificate"):
+            response = await CAStub(channel).GetRootCertificate(
+                ca.GetRootCertificateRequest(digest=root_digest), timeout=_CONNECT_TIMEOUT_S
+            )
+    return bytes(response.certificate_pem)
 
 
 def _server_certificate(address: Address, what: str) -> str:

@@ -21,6 +21,7 @@ from orch_proto.dispatcher_pb2_grpc import DispatcherStub, RelayStub
 from orch_proto.objects_pb2 import NodeState
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc import certificates
+from orch_rpc.addresses import Address
 from orch_rpc.certificates import CertificateRole
 from orch_rpc.channels import tls_channel
 from orch_rpc.errors import (
@@ -140,6 +141,25 @@ def test_a_token_is_never_sent_to_the_wrong_cluster(tmp_path: Path) -> None:
         with pytest.raises((Unauthenticated, NotFound), match="another cluster"):
             await join(manager, foreign)
         assert "IssueNodeCertificate" not in manager.log.read_text()
+
+    with_manager(tmp_path, scenario)
+
+
+def test_a_join_survives_the_renewal_of_the_manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The manager may get a new certificate between the two connections that fetch the root."""
+
+    async def scenario(manager: RealManager) -> None:
+        token = (await manager.tokens()).worker
+        renewals = [manager.cluster.manager(FIRST_MANAGER)]
+
+        def renew_and_connect(address: Address, roots_pem: bytes) -> grpc.aio.Channel:
+            if renewals:
+                manager.identities.save(renewals.pop())
+            return joining_channel(address, roots_pem)
+
+        monkeypatch.setattr("orch_rpc.tls.joining_channel", renew_and_connect)
+        assert (await join(manager, token)).identity.role is CertificateRole.WORKER
+        assert not renewals
 
     with_manager(tmp_path, scenario)
 
