@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest import TestCase
+from unittest.mock import patch
 
 import pytest
 
@@ -299,6 +300,7 @@ async def test_no_spelling_of_a_header_forges_the_client(rig: Rig) -> None:
     assert answer.headers.get("asked-for") in (None, "foo")  # HAProxy 3.0 removes only that protocol
 
 
+@patch("orch_agent.ingress.config._MAX_THREADS", 1)  # with several, a limit may be hit a request early
 @with_rig(crowd=6)
 async def test_floods(rig: Rig) -> None:
     """One client cannot use up the proxy, and neither can the requests that wait for one route."""
@@ -307,11 +309,8 @@ async def test_floods(rig: Rig) -> None:
     first, *others = [await rig.connect("shop.test") for _ in range(5)]
     for _ in range(10):
         assert (await first.ask()).status == 200
-    for _ in range(10):  # another thread of HAProxy may still be counting the previous request
-        slow = asyncio.create_task(others[0].ask("/slow"))
-        await until(lambda: rig.waiting or slow.done())  # noqa: B023
-        if rig.waiting:
-            break
+    slow = asyncio.create_task(others[0].ask("/slow"))
+    await until(lambda: rig.waiting)
     assert (await first.ask()).status == 429
     with pytest.raises((ssl.SSLError, ConnectionError)):
         await rig.connect("shop.test")
