@@ -128,6 +128,9 @@ def read_standalone_spec(
         container.stop_grace_ms = FOREVER_MS if grace_ms < 0 else grace_ms
     _read_mounts(body, host, task, inherited)
     _read_security(host, task)
+    # This is Docker's name for the default runtime. docker-py may put it outside HostConfig.
+    if "runc" in (host.text("Runtime"), body.text("Runtime")):
+        task.standalone.spellings["Runtime"] = "runc"
     spec.endpoint.mode = types.ENDPOINT_MODE_DNSRR
     spec.endpoint.ports.extend(_ports(host.child("PortBindings")))
     _read_networks(body, host, spec)
@@ -303,8 +306,6 @@ def _read_security(host: Document, task: TaskSpec) -> None:
                 container.privileges.selinux_label = "disable"
             case _:
                 raise host.error("SecurityOpt", f"{option!r} is not supported")
-    if host.text("Runtime") == "runc":  # Docker's name for the default
-        task.standalone.spellings["Runtime"] = "runc"
     for key, name in _NAMESPACES.items():
         mode = host.text(f"{key}Mode")
         if mode == "host":

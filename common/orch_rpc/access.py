@@ -116,9 +116,9 @@ _NODE_CALLS: Final = {
     "image_remove": Callers.UNLIMITED_DEPLOYERS,
     "image_resolve": Callers.DEPLOYERS,
     "volume_create": Callers.DEPLOYERS,
-    "volume_prune": Callers.UNLIMITED_DEPLOYERS,
+    "volume_prune": Callers.DEPLOYERS,
     "volume_supersede": Callers.NOBODY,  # only the leader sends it
-    "volume_remove": Callers.UNLIMITED_DEPLOYERS,
+    "volume_remove": Callers.DEPLOYERS,
     "network_examine": Callers.UNLIMITED_DEPLOYERS,
     "ports_try": Callers.UNLIMITED_DEPLOYERS,
 }

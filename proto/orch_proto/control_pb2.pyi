@@ -2350,6 +2350,7 @@ class ClusterInfoResponse(_message.Message):
     NO_LEADER_FOR_MS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     QUOTA_USAGE_FIELD_NUMBER: _builtins.int
+    STACK_PREFIX_FIELD_NUMBER: _builtins.int
     MANAGERS_NEEDED_FIELD_NUMBER: _builtins.int
     NO_LEADER_REASON_FIELD_NUMBER: _builtins.int
     NO_LEADER_ADVICE_FIELD_NUMBER: _builtins.int
@@ -2370,6 +2371,8 @@ class ClusterInfoResponse(_message.Message):
     """Empty if there is no leader."""
     no_leader_for_ms: _builtins.int
     """How long the cluster has had no leader. If set, the response reflects only this manager's view."""
+    stack_prefix: _builtins.str
+    """The stack prefix that the caller is limited to, if any."""
     managers_needed: _builtins.int
     """How many of the voting managers must be alive: a majority, or one on etcd."""
     no_leader_reason: _builtins.str
@@ -2421,6 +2424,7 @@ class ClusterInfoResponse(_message.Message):
         no_leader_for_ms: _builtins.int = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         quota_usage: _abc.Iterable[Global___QuotaUsage] | None = ...,
+        stack_prefix: _builtins.str = ...,
         managers_needed: _builtins.int = ...,
         no_leader_reason: _builtins.str = ...,
         no_leader_advice: _builtins.str = ...,
@@ -2431,7 +2435,7 @@ class ClusterInfoResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "quota_usage", b"quota_usage", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "tolerates", b"tolerates", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "quota_usage", b"quota_usage", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stack_prefix", b"stack_prefix", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "tolerates", b"tolerates", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -792,8 +792,11 @@ class VolumePruneCall(_message.Message):
     FILTER_FIELD_NUMBER: _builtins.int
     KEEP_FIELD_NUMBER: _builtins.int
     ONLY_FIELD_NUMBER: _builtins.int
+    STACK_PREFIX_FIELD_NUMBER: _builtins.int
     all: _builtins.bool
     """Also remove named volumes."""
+    stack_prefix: _builtins.str
+    """Set by the manager for a limited user: other users' volumes are kept."""
     @_builtins.property
     def filter(self) -> Global___PruneFilter: ...
     @_builtins.property
@@ -811,10 +814,11 @@ class VolumePruneCall(_message.Message):
         filter: Global___PruneFilter | None = ...,
         keep: _abc.Iterable[_builtins.str] | None = ...,
         only: _abc.Iterable[_builtins.str] | None = ...,
+        stack_prefix: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "filter", b"filter", "keep", b"keep", "only", b"only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "filter", b"filter", "keep", b"keep", "only", b"only", "stack_prefix", b"stack_prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -903,18 +907,22 @@ class VolumeRemoveCall(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     IS_LOCAL_FIELD_NUMBER: _builtins.int
+    STACK_PREFIX_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     is_local: _builtins.bool
     """Set by the server: no manager knows of this removal."""
+    stack_prefix: _builtins.str
+    """Set by the manager for a limited user: the volume must be an anonymous one of theirs."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         is_local: _builtins.bool = ...,
+        stack_prefix: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_local", b"is_local", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_local", b"is_local", "name", b"name", "stack_prefix", b"stack_prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

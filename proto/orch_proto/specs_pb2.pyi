@@ -804,6 +804,7 @@ class StandaloneConfig(_message.Message):
     COLUMNS_FIELD_NUMBER: _builtins.int
     ALWAYS_FIELD_NUMBER: _builtins.int
     STAYS_STOPPED_FIELD_NUMBER: _builtins.int
+    IS_RESTART_FIELD_NUMBER: _builtins.int
     LIKE_SERVICE_ID_FIELD_NUMBER: _builtins.int
     EXPOSED_PORTS_FIELD_NUMBER: _builtins.int
     PUBLISH_ALL_FIELD_NUMBER: _builtins.int
@@ -826,6 +827,8 @@ class StandaloneConfig(_message.Message):
     """The restart policy was given as "always", not as "unless-stopped"."""
     stays_stopped: _builtins.bool
     """The user has sent the stop signal, so the restart policy does not apply until the next start."""
+    is_restart: _builtins.bool
+    """The user asked for this run with a restart, not with a start. It only causes an event."""
     like_service_id: _builtins.str
     """The service that the container was modelled on. If its creator may run commands in that service's tasks, the
     container may have the service's networks, pinned images and volume passwords.
@@ -861,6 +864,7 @@ class StandaloneConfig(_message.Message):
         columns: _builtins.int = ...,
         always: _builtins.bool = ...,
         stays_stopped: _builtins.bool = ...,
+        is_restart: _builtins.bool = ...,
         like_service_id: _builtins.str = ...,
         exposed_ports: _abc.Iterable[_builtins.str] | None = ...,
         publish_all: _builtins.bool = ...,
@@ -872,7 +876,7 @@ class StandaloneConfig(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms", "stop_grace_ms", b"stop_grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms", "always", b"always", "attach_stderr", b"attach_stderr", "attach_stdin", b"attach_stdin", "attach_stdout", b"attach_stdout", "auto_remove", b"auto_remove", "columns", b"columns", "exposed_ports", b"exposed_ports", "like_service_id", b"like_service_id", "publish_all", b"publish_all", "rows", b"rows", "spellings", b"spellings", "stays_stopped", b"stays_stopped", "stdin_once", b"stdin_once", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal", "volumes_from", b"volumes_from"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms", "always", b"always", "attach_stderr", b"attach_stderr", "attach_stdin", b"attach_stdin", "attach_stdout", b"attach_stdout", "auto_remove", b"auto_remove", "columns", b"columns", "exposed_ports", b"exposed_ports", "is_restart", b"is_restart", "like_service_id", b"like_service_id", "publish_all", b"publish_all", "rows", b"rows", "spellings", b"spellings", "stays_stopped", b"stays_stopped", "stdin_once", b"stdin_once", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal", "volumes_from", b"volumes_from"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__stop_grace_ms: _TypeAlias = _typing.Literal["stop_grace_ms"]  # noqa: Y015
     _WhichOneofArgType__stop_grace_ms: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms"]  # noqa: Y015

@@ -47,6 +47,15 @@ def leftovers(playground: Playground) -> list[Path]:
     return [path for path in contexts.glob("*/") if not (path / "index.json").exists()]
 
 
+@pytest.mark.long
+def test_standard_error_is_red(api: ApiClient) -> None:
+    """Only the lines of standard error are, including a last one without a newline."""
+    text = build(api, context("FROM test:1\nRUN echo out; echo one >&2; printf two >&2; false\n"))
+    assert "\x1b[91mone\n\x1b[0m" in text
+    assert "\x1b[91mtwo\n\x1b[0m" in text
+    assert (text.count("\x1b[91m"), text.count("out\n")) == (2, 1)
+
+
 def test_output_is_dockers(api: ApiClient) -> None:
     """Every instruction is a step, the second build is cached, and the image has its names."""
     archive = context("FROM test:1\nARG who=me\nRUN echo $who\n")

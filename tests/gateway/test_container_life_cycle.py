@@ -173,3 +173,36 @@ def test_the_network_none_can_be_reconnected(docker: DockerCli) -> None:
     assert list(inspect(docker, "one")["NetworkSettings"]["Networks"]) == ["none"]
     docker("create", "--name=two", *SLEEPER)
     assert docker("network", "connect", "none", "two", ok=False).status
+
+
+def test_events_of_restart_kill_and_stop(docker: DockerCli) -> None:
+    """Each command has Docker's events, and a later start is not a restart."""
+    container = docker("run", "-d", *SLEEPER).stdout.strip()
+    for command in ("restart", "kill", "restart", "stop", "start", "rm -f"):
+        docker(*command.split(), container)
+    events = ("events", "--since=1", "--until=0s", "--filter=type=container", f"--filter=container={container}")
+    wait_for(lambda: "destroy" in docker(*events).stdout, "the last event")
+    assert docker(*events, "--format={{.Action}}").stdout.split() == [
+        *("create", "start"),
+        *("kill", "die", "stop", "start", "restart"),
+        *("kill", "die"),
+        *("start", "restart"),
+        *("kill", "die", "stop"),
+        "start",
+        *("kill", "die", "destroy"),
+    ]
+
+
+def test_status_lists_an_unhealthy_container(docker: DockerCli, playground: Playground) -> None:
+    """It is a problem until it recovers."""
+    docker("run", "-d", "--name=sick", "--health-cmd=cat /well", "--health-interval=200ms", *SLEEPER)
+    wait_for(lambda: "sick fails its health check" in playground.orch("status", ok=False).stdout, "the problem")
+    docker("exec", "sick", "touch", "/well")
+    wait_for(lambda: "sick" not in playground.orch("status", ok=False).stdout, "the recovery")
+
+
+def test_runc_names_the_default_runtime(docker: DockerCli, api: ApiClient) -> None:
+    """Clients and Compose files ask for Docker's default runtime by name."""
+    docker("run", "--name=named", "--runtime=runc", "test:1", "true")
+    api.request("POST", "/containers/create?name=from-python", {"Image": "test:1", "Cmd": ["true"], "Runtime": "runc"})
+    assert [inspect(docker, name)["HostConfig"]["Runtime"] for name in ("named", "from-python")] == ["runc", "runc"]

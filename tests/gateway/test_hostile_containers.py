@@ -36,7 +36,7 @@ def _create_as_limited_user(playground: Playground, folder: Path, spec: ServiceS
     async def create() -> None:
         async with (
             orch.connect(orch.ContextStore(folder / "orch").load("mallory")) as cluster,
-            cluster.containers.create(spec, stack_prefix="shop") as container,
+            cluster.containers.create(spec) as container,
         ):
             await container.prepare()
 

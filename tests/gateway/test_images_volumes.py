@@ -200,7 +200,7 @@ def test_a_limited_user_stays_within_the_prefix(playground: Playground, api: Api
         ("/services/create", {"Name": "shop_a", "Labels": {NAMESPACE_LABEL: "bank"}, **template}),
         ("/volumes/create", {"Name": "bank_data"}),
         ("/volumes/create", {"Name": "shop_nfs", "DriverOpts": {"type": "nfs", "device": ":/"}}),
-        ("/volumes/prune", None),
+        ('/volumes/prune?filters={"all":["true"]}', None),
         ("/images/test:1/tag?repo=bank", None),
         ("/images/create?fromSrc=-&repo=bank", None),
     ]

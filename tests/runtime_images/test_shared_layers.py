@@ -53,7 +53,7 @@ def test_ten_containers_use_little_disk_space(
         arguments = ("/bin/busybox", "sh", "-c", script)
         command = StepCommand(store.lower_dirs(image), upper, work, arguments, (), "/", "", stop=stop)
         with pytest.raises(BuildError, match="was cancelled"):
-            runner.run(command, print)
+            runner.run(command, lambda line, **_: print(line))
 
     with ThreadPoolExecutor(CONTAINERS) as threads:
         running = [threads.submit(run, number) for number in range(CONTAINERS)]

@@ -10,6 +10,7 @@ import asyncio
 import fcntl
 import os
 import socket
+import termios
 from pathlib import Path
 
 from orch_agent.client_stream import ClientStream
@@ -148,7 +149,8 @@ class Attachment(StreamForwarder):
             os.close(input_fd)
         if self.terminal >= 0 and self._call.rows:
             # A size change makes the program redraw, so a client that attaches later sees the whole screen.
-            self.resize(self._call.rows + 1, self._call.columns)
+            if termios.tcgetwinsize(self.terminal) == (self._call.rows, self._call.columns):
+                self.resize(self._call.rows + 1, self._call.columns)
             self.resize(self._call.rows, self._call.columns)
 
     async def _report_exit(self) -> None:

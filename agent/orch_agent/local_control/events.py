@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Mapping
+from signal import SIGKILL
 from typing import Final
 
 from orch_agent.local_control.event_history import EventHistory
@@ -64,7 +65,7 @@ class ContainerEventRecorder:
         if status.HasField("container"):
             self._latest_tasks[container_key(task)] = task.id
             self._record_uses(controller, old, status)
-        for action in _actions(old, status):
+        for action in _actions(task, old, status):
             self.record(task, status, action)
         self._notify()
 
@@ -130,16 +131,20 @@ def _exists(task: Task, status: types.TaskStatus) -> bool:
     return status.HasField("container") or (is_standalone(task) and status.state == types.TASK_STATE_READY)
 
 
-def _actions(old: types.TaskStatus, new: types.TaskStatus) -> Iterator[str]:
+def _actions(task: Task, old: types.TaskStatus, new: types.TaskStatus) -> Iterator[str]:
     if not new.HasField("container"):
         return
+    requested = task.spec.standalone
     if not old.HasField("container"):
-        yield "start"
+        yield from ("start", "restart") if requested.is_restart and not task.runs.restarts else ("start",)
     if new.health.state != old.health.state and new.health.state in _HEALTH:
         yield f"health_status: {_HEALTH[new.health.state]}"
     if new.oom_kills > old.oom_kills or (new.container.oom_killed > old.container.oom_killed and not old.oom_kills):
         yield "oom"
     if old.state < types.TASK_STATE_COMPLETE <= new.state:
-        yield from ("die", "stop") if new.state == types.TASK_STATE_SHUTDOWN else ("die",)
+        is_killed = (
+            requested.stop_signal == SIGKILL and requested.HasField("stop_grace_ms") and not requested.stop_grace_ms
+        )
+        yield from ("die", "stop") if new.state == types.TASK_STATE_SHUTDOWN and not is_killed else ("die",)
     elif new.paused != old.paused:
         yield "pause" if new.paused else "unpause"

@@ -13,7 +13,7 @@ from orch_model.access.confinement import escalations
 from orch_model.access.node_policy import Policy, how_to_grant
 from orch_model.access.privileges import required_by_task
 from orch_model.access.shared_data import SharedData
-from orch_model.access.stack_prefix import covered_stacks, is_surely_owned
+from orch_model.access.stack_prefix import covered_stacks, is_anonymous_within, is_surely_owned
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import READ_ONLY_CALLS
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX
@@ -139,11 +139,12 @@ def require_admin_for_names(kind: str) -> None:
 
 def hide_other_stacks(result: NodeCallResult, tasks: Iterable[Task]) -> None:
     """Filters a result, removing the volumes and tasks that the current caller may not read."""
-    if not current_call().caller.stack_prefix:
+    if not (prefix := current_call().caller.stack_prefix):
         return
     visible = {task.id: task.service_id for task in tasks if is_visible(task)}
     for volume in list(result.volume_list.volumes):
-        if not _owns_volume(volume.name, volume.labels):
+        is_own = "_" not in prefix and is_anonymous_within(prefix, volume.name, volume.labels)  # see `is_surely_owned`
+        if not is_own and not _owns_volume(volume.name, volume.labels):
             result.volume_list.volumes.remove(volume)
     for stats in list(result.task_stats.stats):
         if stats.task_id not in visible:

@@ -26,6 +26,7 @@ from orch_images.registry.credentials import decode_login, encode_login
 from orch_images.registry.errors import NotInRegistry
 from orch_images.registry.pull import describe, exposed_ports, resolve
 from orch_images.store import ImageStore
+from orch_model.access.stack_prefix import is_anonymous_within
 from orch_model.nodes import CALLS_AFTER_REMOVALS
 from orch_model.prune_filters import is_selected
 from orch_model.templates.placeholders import NodeFacts
@@ -204,10 +205,19 @@ class NodeCallHandler:
             case "volume_supersede":
                 self._volumes.supersede(call.volume_supersede.name, call.volume_supersede.below)
             case "volume_remove":
+                self._check_owner(call.volume_remove)
                 self._volumes.remove(call.volume_remove.name, users=self._volume_users)
                 if call.volume_remove.is_local:
                     self._volumes.note_removal(call.volume_remove.name)
                 result.volume_remove.SetInParent()
+
+    def _check_owner(self, call: calls.VolumeRemoveCall) -> None:
+        if not (prefix := call.stack_prefix):
+            return
+        with suppress(VolumeNotFound):  # the answer must not reveal another stack's volume
+            if is_anonymous_within(prefix, call.name, self._volumes.inspect(call.name).labels):
+                return
+        raise VolumeNotFound(f"volume {call.name} is not among the anonymous volumes of your containers")
 
     def _local_volume(self, volume: Volume) -> calls.LocalVolume:
         return calls.LocalVolume(
@@ -253,6 +263,7 @@ class NodeCallHandler:
 def _is_prunable(volume: Volume, call: calls.VolumePruneCall) -> bool:
     return (
         (call.all or ANONYMOUS_LABEL in volume.labels or bool(creator_key(volume.name)))
+        and (not call.stack_prefix or is_anonymous_within(call.stack_prefix, volume.name, volume.labels))
         and not volume.damage  # the lost labels might have excluded the volume from pruning
         and is_selected(call.filter, volume.labels, unix_ms(volume.created))
         and not any(fnmatchcase(volume.name, pattern) for pattern in call.keep)

@@ -298,8 +298,9 @@ class TaskPreparer:
             secrets=dependencies.secrets,
             configs=dependencies.configs,
         )
+        quotas = self._records.policy.quotas
         oci_mounts = mounts.build_mounts(
-            task, image, lower, node=self._node, volumes=self._volumes, mounted=mounted, binds=sources
+            task, image, lower, node=self._node, volumes=self._volumes, mounted=mounted, binds=sources, quotas=quotas
         )
         upper, work = self._snapshots.prepare(container_key(task), mounted.get("/"))
         if not any(Path(upper).iterdir()):

@@ -8,8 +8,13 @@ from typing import Protocol, TypeVar
 from orch_images.errors import NotPermitted
 
 _Result = TypeVar("_Result")
-#: Receives one line of the command's output, without the newline.
-Output = Callable[[str], None]
+
+
+class Output(Protocol):
+    """The receiver of a step's output."""
+
+    def __call__(self, line: str, /, *, is_error: bool = False) -> None:
+        """Receives one line without its newline. Only a command with `splits_streams` sets `is_error`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +111,8 @@ class StepCommand:
     #: Set to cancel the command when another step fails.
     stop: threading.Event | None = None
     network: BuildNetwork | None = None
+    #: Whether to tell standard error from standard output. The order between their lines is then lost.
+    splits_streams: bool = False
 
 
 class StepRunner(Protocol):

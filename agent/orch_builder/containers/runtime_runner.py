@@ -10,7 +10,8 @@ import select
 import stat
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 
 from orch_builder.containers import step_containers
@@ -73,18 +74,21 @@ class RuntimeStepRunner:
         """
         deadline = time.monotonic() + self._timeout_s
         container_id = step_containers.new_id()
-        read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
+        (read_fd, write_fd), (error_read_fd, error_fd) = os.pipe2(os.O_CLOEXEC), os.pipe2(os.O_CLOEXEC)
+        outputs = {read_fd: output, error_read_fd: partial(output, is_error=True)}
         try:
             with self._connect() as client, open(os.devnull, "rb") as null:  # noqa: PTH123
                 try:
                     plan = _plan(command, container_id)
                     if self._quota_group:  # when it is full, the kernel kills the step rather than a task
                         plan["group"], plan["oom_score_adj"] = self._quota_group, _OOM_SCORE_MAX
-                    started = client.run(plan, descriptors=(null.fileno(), write_fd, write_fd))
+                    stderr = error_fd if command.splits_streams else write_fd
+                    started = client.run(plan, descriptors=(null.fileno(), write_fd, stderr))
                 finally:
                     os.close(write_fd)
+                    os.close(error_fd)
             limit = LayerLimit(command.upper_dir, started.pid, self._layer_bytes)
-            is_drained = self._follow(read_fd, output, deadline, command.stop, limit)
+            is_drained = self._follow(outputs, deadline, command.stop, limit)
             exit_state = is_drained and self._wait_for_exit(container_id, deadline, limit)
             if command.stop is not None and command.stop.is_set():
                 raise BuildError("the command was cancelled because another build step failed")
@@ -95,6 +99,7 @@ class RuntimeStepRunner:
             raise BuildError(f"the command could not be run: {error}") from error
         finally:
             os.close(read_fd)
+            os.close(error_read_fd)
             self._delete_container(container_id)
             _remove_mount_targets(command)
 
@@ -103,32 +108,32 @@ class RuntimeStepRunner:
 
     @staticmethod
     def _follow(
-        descriptor: int, output: Output, deadline: float, stop: threading.Event | None, limit: LayerLimit
+        outputs: Mapping[int, Output], deadline: float, stop: threading.Event | None, limit: LayerLimit
     ) -> bool:
-        """Forwards output lines until end of file. Returns False on timeout or if `stop` is set."""
-        pending = b""
+        """Forwards each descriptor's lines until end of file. Returns False on timeout or if `stop` is set."""
+        pending = dict.fromkeys(outputs, b"")
         readable = select.poll()  # select() cannot handle file descriptors above 1023
-        readable.register(descriptor, select.POLLIN)
-        while True:
+        for descriptor in outputs:
+            readable.register(descriptor, select.POLLIN)
+        while pending:
             left_s = deadline - time.monotonic()
             if left_s <= 0 or (stop is not None and stop.is_set()):
                 return False
             _check_space(limit)
-            if not readable.poll(min(left_s, _STOP_POLL_S) * 1000):
-                continue
-            data = os.read(descriptor, 65536)
-            pending += data
-            *lines, pending = pending.split(b"\n")
-            while len(pending) > LINE_BYTES_MAX:
-                lines.append(pending[:LINE_BYTES_MAX])
-                pending = pending[LINE_BYTES_MAX:]
-            if not data and pending:
-                lines.append(pending)
-            for line in lines:
-                # Progress bars redraw their line. Keep only the final state.
-                output(line.decode("utf-8", "replace").rstrip("\r").rpartition("\r")[2])
-            if not data:
-                return True
+            for descriptor, _ in readable.poll(min(left_s, _STOP_POLL_S) * 1000):
+                data = os.read(descriptor, 65536)
+                *lines, rest = (pending.pop(descriptor) + data).split(b"\n")
+                while len(rest) > (LINE_BYTES_MAX if data else 0):
+                    lines.append(rest[:LINE_BYTES_MAX])
+                    rest = rest[LINE_BYTES_MAX:]
+                for line in lines:
+                    # Progress bars redraw their line. Keep only the final state.
+                    outputs[descriptor](line.decode("utf-8", "replace").rstrip("\r").rpartition("\r")[2])
+                if data:
+                    pending[descriptor] = rest
+                else:
+                    readable.unregister(descriptor)
+        return True
 
     def _wait_for_exit(self, container_id: str, deadline: float, limit: LayerLimit) -> ContainerState | None:
         """Waits for the command to exit, which may be long after it closed its output. Returns None on timeout."""

@@ -19,9 +19,9 @@ class StepProgress:
         """Reports a cache hit."""
         self._emit(BuildEventKind.CACHED)
 
-    def output(self, line: str) -> None:
+    def output(self, line: str, *, is_error: bool = False) -> None:
         """Reports one line of command output."""
-        self._emit(BuildEventKind.OUTPUT, line)
+        self._emit(BuildEventKind.ERROR_OUTPUT if is_error else BuildEventKind.OUTPUT, line)
 
     def done(self) -> None:
         """Reports that the step succeeded."""

@@ -73,6 +73,7 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
                 settings=job.run,
                 is_insecure=is_insecure,
                 stop=job.stop,
+                splits_streams=job.classic,
             )
             code = job.runner.run(command, output)
         if code != 0 and job.classic:  # clients look for these words

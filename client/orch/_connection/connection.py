@@ -13,10 +13,11 @@ import grpc.aio
 from orch._connection.notices import NoticeHandler, log_notice
 from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import CAStub
+from orch_proto.control_pb2 import ClusterInfoRequest
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.daemon_pb2_grpc import DaemonStub
 from orch_rpc.channels import STALE_METADATA
-from orch_rpc.errors import PermissionDenied, Unavailable
+from orch_rpc.errors import PermissionDenied, Unavailable, rpc_errors
 
 if TYPE_CHECKING:
     from orch_proto.ca_pb2_grpc import CAAsyncStub
@@ -42,15 +43,23 @@ class Connection:
         metadata: permits stale reads, or names the user to act as.
         on_notice: receives problems that do not end a call.
         local_socket: the path of the manager's socket, or an empty string if the manager is remote.
+        stack_prefix: that of the user, if it is known.
     """
 
     def __init__(
-        self, channel: Any, metadata: Metadata = (), *, on_notice: NoticeHandler = log_notice, local_socket: str = ""
+        self,
+        channel: Any,
+        metadata: Metadata = (),
+        *,
+        on_notice: NoticeHandler = log_notice,
+        local_socket: str = "",
+        stack_prefix: str | None = None,
     ) -> None:
         self._channel = cast("grpc.aio.Channel", _CallDefaults(channel, metadata))
         self._plain_channel, self._metadata = channel, metadata
         self.on_notice = on_notice
         self.local_socket = local_socket
+        self._stack_prefix = stack_prefix
         #: Whether the last list came from a full datastore. Only a change is worth a notice.
         self.is_datastore_full = False
 
@@ -62,6 +71,13 @@ class Connection:
         """Returns a connection over the same channel whose calls also carry `metadata`."""
         both = (*self._metadata, *metadata)
         return Connection(self._plain_channel, both, on_notice=self.on_notice, local_socket=self.local_socket)
+
+    async def stack_prefix(self) -> str:
+        """Returns the stack prefix that the user is limited to, or an empty string."""
+        if self._stack_prefix is None:
+            with rpc_errors("look up your stack prefix"):
+                self._stack_prefix = (await self.control.ClusterInfo(ClusterInfoRequest())).stack_prefix
+        return self._stack_prefix
 
     @cached_property
     def control(self) -> ControlAsyncStub:

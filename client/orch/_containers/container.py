@@ -170,7 +170,7 @@ class Container:
 
     async def restart(self, *, signal: str | int = "", grace_ms: int | None = None) -> None:
         """Stops and starts it, with the arguments of `stop`. Unlike `stop`, this does not trigger ``--rm``."""
-        await self._set_state(types.TASK_STATE_READY, signal, grace_ms, new_run=True)
+        await self._set_state(types.TASK_STATE_READY, signal, grace_ms, new_run=True, is_restart=True)
         await self.start()
 
     async def stop(self, *, signal: str | int = "", grace_ms: int | None = None) -> None:
@@ -263,6 +263,7 @@ class Container:
         grace_ms: int | None = None,
         *,
         new_run: bool = False,
+        is_restart: bool = False,
     ) -> None:
         stop_signal = signal_number(str(signal))
         if signal and not stop_signal:
@@ -270,7 +271,9 @@ class Container:
 
         def edit(spec: ServiceSpec) -> None:
             spec.standalone_state = state
-            spec.task.force_update += new_run
+            if new_run:
+                spec.task.force_update += 1
+                spec.task.standalone.is_restart = is_restart
             spec.task.standalone.stop_signal, spec.task.standalone.stays_stopped = stop_signal, False
             spec.task.standalone.ClearField("stop_grace_ms")
             if grace_ms is not None:

@@ -47,7 +47,8 @@ def container_spec(
     Args:
         image: the image, which is pulled if no node has it.
         command: replaces the image's command, but not its entrypoint.
-        name: the container's name and DNS name. The default is random.
+        name: the container's name and DNS name. The default is random. With a stack prefix, use
+            `Containers.new_name`.
         env: environment variables.
 
     Raises:
@@ -62,11 +63,15 @@ def container_spec(
 class Containers:
     """Standalone containers, which belong to no service. `Tasks` reads their logs and runs commands in them.
 
-    A user who is limited to a stack prefix passes it as `stack_prefix`, to get a default network of their own.
+    A user who is limited to a stack prefix gets default names and a default network within it.
     """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
+
+    async def new_name(self) -> str:
+        """Returns a random name that this user may give to a container."""
+        return random_name(await self._connection.stack_prefix())
 
     async def run(
         self,
@@ -85,7 +90,9 @@ class Containers:
             ContainerNotStartedError: no node can run it, or its command could not be started.
             ResourceExhausted: the output exceeds 16 MiB.
         """
-        spec = container_spec(image, command, env=env) if isinstance(image, str) else copy.deepcopy(image)
+        if isinstance(image, str):
+            image = container_spec(image, command, name=await self.new_name(), env=env)
+        spec = copy.deepcopy(image)
         spec.task.standalone.auto_remove = True
         spec.task.standalone.stdin_once = spec.task.container.open_stdin = bool(input)
         async with self.create(spec) as container:
@@ -122,7 +129,7 @@ class Containers:
         return spec
 
     @asynccontextmanager
-    async def create(self, spec: ServiceSpec, *, stack_prefix: str = "") -> AsyncIterator[Container]:
+    async def create(self, spec: ServiceSpec) -> AsyncIterator[Container]:
         """Creates a container from a `container_spec`, and yields it once it is ready for `Container.start`.
 
         The container outlives the ``async with`` block.
@@ -135,7 +142,7 @@ class Containers:
         request = CreateRequest(spec=Spec(service=spec))
         publish_exposed_ports(request.spec.service)
         for attachment in request.spec.service.task.networks:
-            attachment.target = await resolve_network(self._connection, attachment.target, stack_prefix)
+            attachment.target = await resolve_network(self._connection, attachment.target)
         try:
             with rpc_errors("create the container"):
                 created = await self._connection.control.Create(request)
@@ -211,7 +218,7 @@ class Containers:
                 return task.service_id
         return None
 
-    async def connect(self, target: str, network: str | NetworkAttachmentConfig, *, stack_prefix: str = "") -> Service:
+    async def connect(self, target: str, network: str | NetworkAttachmentConfig) -> Service:
         """Connects a container or a service to a network.
 
         A service begins a rolling update. A container keeps running, and the change is in effect on return.
@@ -219,7 +226,6 @@ class Containers:
         Args:
             target: the name or ID of a container or service.
             network: a name or ID, or an attachment that also has aliases or addresses.
-            stack_prefix: the user's stack prefix, if they are limited to one.
 
         Returns:
             The container or service as it was before.
@@ -229,12 +235,12 @@ class Containers:
             FailedPrecondition: its networks cannot be changed, or the node could not apply the change.
         """
         attachment = NetworkAttachmentConfig(target=network) if isinstance(network, str) else copy.copy(network)
-        attachment.target = await resolve_network(self._connection, attachment.target, stack_prefix)
+        attachment.target = await resolve_network(self._connection, attachment.target)
         return await self._set_attachment(target, attachment.target, attachment)
 
-    async def disconnect(self, target: str, network: str, *, stack_prefix: str = "") -> Service:
+    async def disconnect(self, target: str, network: str) -> Service:
         """Undoes `connect`, in the same way. Raises `FailedPrecondition` if the target is not connected."""
-        return await self._set_attachment(target, await resolve_network(self._connection, network, stack_prefix), None)
+        return await self._set_attachment(target, await resolve_network(self._connection, network), None)
 
     async def _set_attachment(self, target: str, reference: str, attachment: NetworkAttachmentConfig | None) -> Service:
         service = await Services(self._connection).get(await self.find_id(target) or target)

@@ -19,14 +19,14 @@ from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 
 
-async def resolve_network(connection: Connection, reference: str, stack_prefix: str) -> str:
+async def resolve_network(connection: Connection, reference: str) -> str:
     """Returns a reference unchanged, unless it selects the default network, which is then created if necessary.
 
     Users who are limited to a stack prefix have a default network of their own.
     """
     if reference != defaults.STANDALONE_NETWORK:
         return reference
-    name = default_network_name(stack_prefix)
+    name = default_network_name(await connection.stack_prefix())
     with suppress(NotFound):
         await Networks(connection).get(name)
         return name

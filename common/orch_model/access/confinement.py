@@ -206,6 +206,7 @@ _SERVICES: Final[_Table] = {
             "auto_remove stdin_once stop_grace_ms stop_signal rows columns always stays_stopped like_service_id"
         ),
         **_allowed("exposed_ports publish_all attach_stdin attach_stdout attach_stderr volumes_from spellings"),
+        **_allowed("is_restart"),
     },
     "RestartPolicy": {
         **_allowed("condition delay_ms delay_remainder_ns max_attempts window_ms"),
@@ -320,8 +321,8 @@ _CALLS: Final[_Table] = {
     "NodeCall": {
         **_allowed("call_id client"),  # the server overwrites these
         **_allowed("image_list image_inspect image_resolve image_transfers routes_served"),
-        **_allowed("volume_list volume_create task_stats usage disk_usage"),
-        **_forbidden("image_remove image_tag volume_remove volume_prune volume_supersede network_examine ports_try"),
+        **_allowed("volume_list volume_create volume_remove volume_prune task_stats usage disk_usage"),
+        **_forbidden("image_remove image_tag volume_supersede network_examine ports_try"),
     },
     "RelayCall": {
         **_allowed("client stack_prefix reserved_images"),  # the server overwrites these
@@ -345,6 +346,10 @@ _CALLS: Final[_Table] = {
         **_allowed("name labels holds_data is_expected"),
         "options": lambda call: _volume_options("", call.options),
     },
+    # The manager sets `stack_prefix`, and allows only anonymous volumes.
+    "VolumeRemoveCall": _allowed("name is_local stack_prefix"),
+    "VolumePruneCall": _allowed("all filter keep only stack_prefix"),
+    "PruneFilter": _allowed("labels excluded_labels until_unix_ms"),
     "TaskStatsCall": _allowed("task_ids"),
     "UsageCall": _allowed("since_unix_ms step_ms steps detail service_id stack_id slots only_cpu wait_ms"),
     "DiskUsageCall": _allowed("only_containers"),

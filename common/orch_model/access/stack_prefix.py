@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Final
+
+from orch_model.volumes.anonymous import OWNER_LABEL, creator_key
 
 _SEPARATORS: Final = ("-", "_", ".")
 
@@ -43,3 +46,8 @@ def is_surely_owned(prefix: str, name: str, stack: str) -> bool:
     """
     # Without a stack, "team_a_data" may belong to the stack "team" rather than to the prefix "team_a".
     return prefix_covers(prefix, name) and (prefix_covers(prefix, stack) if stack else "_" not in prefix)
+
+
+def is_anonymous_within(prefix: str, volume: str, labels: Mapping[str, str]) -> bool:
+    """Returns whether a volume is anonymous, and was created for a container or stack that a prefix covers."""
+    return bool(creator_key(volume)) and prefix_covers(prefix, labels.get(OWNER_LABEL, ""))

@@ -11,6 +11,8 @@ class BuildEventKind(enum.Enum):
     STARTED = "started"
     CACHED = "cached"
     OUTPUT = "output"
+    #: Standard error in the builds of Docker's clients. Other builds report it as `OUTPUT`.
+    ERROR_OUTPUT = "error_output"
     DONE = "done"
     FAILED = "failed"
     WARNING = "warning"

@@ -62,6 +62,11 @@ def is_standalone(item: Service | Task) -> bool:
     return (item.spec if isinstance(item, Task) else item.spec.task).HasField("standalone")
 
 
+def mention(spec: ServiceSpec) -> str:
+    """Returns "service NAME" or "container NAME", for messages."""
+    return f"{'container' if spec.task.HasField('standalone') else 'service'} {spec.annotations.name}"
+
+
 def is_current_run(task: Task, container: Service) -> bool:
     """Returns whether a task belongs to the latest start of a standalone container."""
     return task.spec.force_update == container.spec.task.force_update

@@ -85,7 +85,12 @@ class _Check:
         if self.service.pending_delete:
             return []
         by_topic: dict[str, Finding] = {}
-        for finding in (self._given_up(), *map(self._check_task, self._suspects()), self._memory_kills()):
+        for finding in (
+            self._given_up(),
+            *map(self._check_task, self._suspects()),
+            self._memory_kills(),
+            self._unhealthy(),
+        ):
             if finding:
                 by_topic.setdefault(finding.topic, finding)
         if not by_topic and (finding := self._without_tasks()):
@@ -189,6 +194,17 @@ class _Check:
 
     # ---- tasks that should run -------------------------------------------------------------------
 
+    def _unhealthy(self) -> Finding | None:
+        """Finds an unhealthy standalone container. Unlike a service's task, it keeps running."""
+        running = self._running.values() if is_standalone(self.service) else ()
+        task = next((each for each in running if each.status.health.state == types.HEALTH_STATE_UNHEALTHY), None)
+        return self._failed_checks(task) if task else None
+
+    def _failed_checks(self, task: Task) -> Finding:
+        health, name = task.status.health, self._snapshot.task_name(task)
+        cause = f"{name}: {counted(health.failing_streak, 'check')} in a row failed: {health.last_output.strip()}"
+        return replace(findings.unhealthy(self.service, cause), task=task)
+
     def _suspects(self) -> Iterator[Task]:
         """Yields the live tasks that are worth a closer look. That look is too slow for all tasks of a large deploy."""
         if len(self._running) == len(self._live) and not self._unsteady:
@@ -244,9 +260,8 @@ class _Check:
         """Catches whatever else keeps a task from running."""
         status, name = task.status, self._snapshot.task_name(task)
         up_ms = self._now_ms - status.container.started_at_unix_ms
-        if (streak := status.health.failing_streak) and up_ms >= defaults.STATUS_UNASSIGNED_MS:
-            cause = f"{name}: {counted(streak, 'check')} in a row failed: {status.health.last_output.strip()}"
-            return replace(findings.unhealthy(self.service, cause), task=task)
+        if status.health.failing_streak and up_ms >= defaults.STATUS_UNASSIGNED_MS:
+            return self._failed_checks(task)
         since_ms = max(task.meta.created_at_unix_ms, task.not_before_unix_ms)
         waited_ms = self._now_ms - since_ms
         is_assigned = status.state >= types.TASK_STATE_ASSIGNED

@@ -9,6 +9,8 @@ from typing import Final
 
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX
 
+#: Names the stack or container that an anonymous volume was created for, if the volume can outlast its task.
+OWNER_LABEL: Final = "orch.owner"
 _NAME: Final = re.compile(ANONYMOUS_PREFIX + "([0-9a-z]{25})-[0-9a-f]{8}")
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from orch_manager.store.tables import StoreReader
 from orch_model.ids import ID_LENGTH
 from orch_model.services.constraints import first_violated
+from orch_model.services.modes import mention
 from orch_model.templates.placeholders import NodeFacts, expand, hostname_problem
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import ServiceSpec
@@ -34,7 +35,7 @@ def check_hostname(reader: StoreReader, spec: ServiceSpec, what: str, previous: 
     if not template or not (problem := _first_problem(reader, spec)):
         return
     if previous is None or previous.task.container.hostname != template or not _first_problem(reader, previous):
-        raise InvalidArgument(what, f"service {spec.annotations.name}: {problem}", "give it a shorter hostname")
+        raise InvalidArgument(what, f"{mention(spec)}: {problem}", "give it a shorter hostname")
 
 
 def sample_task(spec: ServiceSpec) -> Task:

@@ -17,6 +17,7 @@ from orch_model.access.node_policy import DEFAULT_RULES, Rules, how_to_allow, ho
 from orch_model.images.image_mounts import image_mounts
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import required_features
+from orch_model.services.modes import mention
 from orch_model.volumes.drivers import FileSystem, file_system_of, is_local_driver
 from orch_proto.control_pb2 import Grant
 from orch_proto.objects_pb2 import Network, Node, Service
@@ -103,7 +104,7 @@ class PolicyCheck:
             return
         missing += protected
         needs = "; ".join(
-            f"service {spec.annotations.name} asks for {', '.join(fewest_rules(names))}{_causes(spec, names)}"
+            f"{mention(spec)} asks for {', '.join(fewest_rules(names))}{_causes(spec, names)}"
             for spec, names in missing
         )
         refused = [name for _, names in missing for name in names]

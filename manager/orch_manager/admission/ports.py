@@ -13,6 +13,7 @@ from orch_manager.state.containers import is_stopped_container
 from orch_manager.store.tables import StoreReader
 from orch_model.network.addressing import data_path_ports
 from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of
+from orch_model.services.modes import mention
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, PortsTryCall
@@ -73,7 +74,7 @@ class PortCheck:
         is_stopped = is_stopped_container(self._reader, current) if current else spec.task.HasField("standalone")
         ports = [*spec.endpoint.ports, *(current or Service()).endpoint.ports] if starts else new_ports(spec, current)
         for port in ports:
-            subject = "port is already allocated:" if starts else f"service {spec.annotations.name}: port"
+            subject = "port is already allocated:" if starts else f"{mention(spec)}: port"
             subject += f" {_describe(port)}"
             if use := self._reserved.get(host_port_of(port)[1:]):
                 raise FailedPrecondition(what, f"{subject} is reserved for {use}", "publish another port")
@@ -83,7 +84,7 @@ class PortCheck:
                 owner = other.spec.annotations.name
                 more = " (which is being removed)" if other.pending_delete else ""
                 advice = f"publish another port, or remove {owner} first"
-                raise FailedPrecondition(what, f"{subject} is published by service {owner}{more}", advice)
+                raise FailedPrecondition(what, f"{subject} is published by {mention(other.spec)}{more}", advice)
         for port in (port for port in spec.endpoint.ports if port.range_last):
             uses = self._reserved | {(PORT_PROTOCOL_TCP, number): "routes" for number in ROUTE_PORTS}
             for (protocol, number), use in uses.items():

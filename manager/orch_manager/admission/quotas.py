@@ -18,7 +18,7 @@ from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
 from orch_model.services.constraints import first_violated
-from orch_model.services.modes import concurrent_tasks, is_global
+from orch_model.services.modes import concurrent_tasks, is_global, mention
 from orch_proto.control_pb2 import QuotaUsage
 from orch_proto.objects_pb2 import Node, Service
 from orch_proto.specs_pb2 import Quota
@@ -107,8 +107,7 @@ def _covered(reader: StoreReader, quota: Quota) -> dict[str, Service]:
 def _missing_limits(quota: Quota, services: Iterable[Service]) -> str:
     for service in services:
         if not service.pending_delete and lacks_memory_limit(quota, service.spec.task):
-            name = service.spec.annotations.name
-            return f"service {name} has no memory limit, which the memory quota for {quota.prefix}* requires"
+            return f"{mention(service.spec)} has no memory limit, which the memory quota for {quota.prefix}* requires"
     return ""
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 
 from orch_manager.store.tables import StoreReader
+from orch_model.services.modes import mention
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import ServiceSpec
@@ -38,7 +39,7 @@ class ReservationCheck:
             if needed and 0 < self._largest[label] < needed:  # a new cluster's node has not reported its resources yet
                 raise FailedPrecondition(
                     what,
-                    f"service {spec.annotations.name} reserves {_format_amount(label, needed)} of {label}, and the "
+                    f"{mention(spec)} reserves {_format_amount(label, needed)} of {label}, and the "
                     f"largest node has {_format_amount(label, self._largest[label])}",
                     "lower deploy.resources.reservations, or add a node that is large enough; nothing was changed",
                 )

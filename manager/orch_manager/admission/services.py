@@ -30,7 +30,7 @@ from orch_manager.state.objects import copy_spec
 from orch_manager.state.volume_options import inherit_drivers, restore_passwords
 from orch_manager.store.tables import StoreReader
 from orch_model.services.constraints import preference_problem
-from orch_model.services.modes import is_standalone
+from orch_model.services.modes import is_standalone, mention
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
@@ -177,7 +177,9 @@ def _check_change(current: Service, spec: ServiceSpec, what: str) -> None:
     """Refuses what cannot change. As in Swarm, this includes the mode, because slots differ in each mode."""
     name = current.spec.annotations.name
     if current.pending_delete:
-        raise FailedPrecondition(what, f"service {name} is being removed", "wait until it is gone and try again")
+        raise FailedPrecondition(
+            what, f"{mention(current.spec)} is being removed", "wait until it is gone and try again"
+        )
     if spec.annotations.name != name and not is_standalone(current):
         raise InvalidArgument(what, "a service cannot change its name", "create another service")
     old, new = (
@@ -203,11 +205,11 @@ def _check_networks(
             if _takes_addresses(reader, write):
                 taken.check_container(write.spec, write.current.id if write.current else "")
         except AllocationError as error:
-            raise FailedPrecondition(what, f"service {write.name}: {error}", error.advice) from error
+            raise FailedPrecondition(what, f"{mention(write.spec)}: {error}", error.advice) from error
         for attachment in write.spec.task.networks:
             for address in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
                 if (owner := owners.setdefault((attachment.target, address), write.name)) != write.name:
-                    reason = f"service {write.name}: address {address} is also requested by service {owner}"
+                    reason = f"{mention(write.spec)}: address {address} is also requested by service {owner}"
                     raise FailedPrecondition(what, reason, "choose another one")
 
 

@@ -12,7 +12,7 @@ from orch_manager.state.objects import referenced_ids
 from orch_manager.state.queries import Predicate, name_of, predicate
 from orch_manager.store.schema import InternalObject, Kind, StoreObject
 from orch_manager.store.tables import StoreReader
-from orch_model.access.stack_prefix import covered_stacks, prefix_covers
+from orch_model.access.stack_prefix import covered_stacks, is_anonymous_within, prefix_covers
 from orch_model.images.registries import is_cluster_login
 from orch_model.network.ingress import INGRESS_NAME
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX
@@ -122,7 +122,9 @@ def hide_other_stacks(reader: StoreReader, result: NodeCallResult) -> None:
         usage.ClearField("item_bytes")
     volumes, stats = result.volume_list.volumes, result.task_stats.stats
     for index in reversed(range(len(volumes))):
-        if not owns_name(reader, prefix, Volume, volumes[index].name):
+        name, labels = volumes[index].name, volumes[index].labels
+        is_own = is_anonymous_within(prefix, name, labels) and covers_name(reader, prefix, Service, prefix)
+        if not is_own and not owns_name(reader, prefix, Volume, name):
             del volumes[index]
     for index in reversed(range(len(stats))):
         task = reader.get(Task, stats[index].task_id)

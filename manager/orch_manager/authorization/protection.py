@@ -23,7 +23,7 @@ from orch_model.images.image_mounts import all_images, image_mounts
 from orch_model.images.references import can_pin
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.constraints import first_violated
-from orch_model.services.modes import is_job
+from orch_model.services.modes import is_job, mention
 from orch_model.templates.placeholders import container_key
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX, is_local_driver
 from orch_proto.node_pb2 import NodeCall
@@ -178,7 +178,7 @@ class Protection:
                 verb = "remove" if new is None or getattr(new, "pending_delete", False) else "change"
                 raise self._denial(f"cannot {verb} {label_of(type(old))} {name_of(old)}", owner, _hint(old, new))
             elif isinstance(new, Service) and not new.pending_delete:
-                self._check_mounts(new.spec.task.container, f"cannot deploy service {name_of(new)}")
+                self._check_mounts(new.spec.task.container, f"cannot deploy {mention(new.spec)}")
             for volume in (item for item in (old, new) if isinstance(item, Volume)):
                 self.check_volume(name_of(volume), "change")
 

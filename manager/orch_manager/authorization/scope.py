@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 from google.protobuf.message import Message
 
 from orch_manager.authorization.lookup import find_target, resolve
-from orch_manager.authorization.ownership import is_shared, not_shared, out_of_scope, owns, owns_name
+from orch_manager.authorization.ownership import covers_name, is_shared, not_shared, out_of_scope, owns, owns_name
 from orch_manager.authorization.protection import NodePolicies, Protection, stack_label
 from orch_manager.authorization.socket_access import check_socket_access
 from orch_manager.control_loops.allocator.planning import cluster_range_check
@@ -39,7 +39,7 @@ from orch_model.ids import ID_LENGTH
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import PortIndex, host_port_of
-from orch_model.services.modes import is_standalone
+from orch_model.services.modes import is_standalone, mention
 from orch_model.volumes.anonymous import creator_key
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX
 from orch_proto import control_pb2 as control
@@ -207,7 +207,16 @@ class StackScope:
             self._require_object(prefix, resolve(self._reader, Service, scale.service))
 
     def _call_nodes(self, prefix: str, request: control.CallNodesRequest) -> None:
-        """Checks a new volume. The handler filters the responses to the other calls."""
+        """Checks changes to volumes. Nodes know who owns an anonymous one. The handler filters the responses."""
+        if request.call.WhichOneof("call") in ("volume_remove", "volume_prune"):
+            is_anonymous = request.call.HasField("volume_prune") or creator_key(request.call.volume_remove.name)
+            if (
+                not is_anonymous
+                or request.call.volume_prune.all
+                or not covers_name(self._reader, prefix, Service, prefix)
+            ):
+                why = "users with a stack prefix may remove only the anonymous volumes of their containers"
+                raise PermissionDenied("cannot remove named volumes", why, "ask an admin", denial=Denial.SCOPE)
         if request.call.HasField("volume_create"):
             call = request.call.volume_create
             spec = VolumeSpec(annotations=Annotations(name=call.name, labels=call.labels), driver_options=call.options)
@@ -306,7 +315,7 @@ class StackScope:
             for address in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
                 if (network.id, address) not in assigned:
                     raise PermissionDenied(
-                        f"cannot give service {spec.annotations.name} the address {address}",
+                        f"cannot give {mention(spec)} the address {address}",
                         f"network {name_of(network)} is shared with other stacks",
                         "leave out the address, or ask an admin to deploy it",
                     )
@@ -353,9 +362,7 @@ class StackScope:
             self._require_names(prefix, Service, (item.service for item in spec.depends_on))
             # A request can only leave a protected service as it is.
             if spec.annotations.name not in protected:
-                self._task(
-                    prefix, spec.task, f"cannot deploy service {spec.annotations.name}", stack_label(spec), tasks
-                )
+                self._task(prefix, spec.task, f"cannot deploy {mention(spec)}", stack_label(spec), tasks)
                 certificates = (route.certificate_id or route.certificate for route in spec.endpoint.routes)
                 self._references(prefix, Secret, dict.fromkeys(filter(None, certificates)))
             self._check_addresses(prefix, spec)
@@ -391,7 +398,7 @@ class StackScope:
         quotas = all_quotas(self._reader)
         for spec in specs:
             name = spec.annotations.name
-            what, stack = f"cannot deploy service {name}", spec.annotations.labels.get(NAMESPACE_LABEL, name)
+            what, stack = f"cannot deploy {mention(spec)}", spec.annotations.labels.get(NAMESPACE_LABEL, name)
             for port in spec.endpoint.ports:
                 if not port.published_port or (name, host_port_of(port)) in current:
                     continue

@@ -84,6 +84,7 @@ class ClusterApi:
         """Returns the status of the cluster, with this manager's view of etcd if the caller may see it."""
         response = await self._cluster_view(stale=stale)
         status, caller = self._store.engine.status(), current_call().caller
+        response.stack_prefix = caller.stack_prefix
         response.engine = "embedded" if status.datastore is None else "etcd"
         if status.datastore is None:
             return response

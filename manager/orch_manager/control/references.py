@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 
 from orch_manager.control.nodes import removal_problem
 from orch_manager.control.stacks import pruning
@@ -12,6 +12,7 @@ from orch_manager.state.objects import missing_references, used_ids
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
+from orch_model.services.modes import is_standalone
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import NotFound
@@ -47,8 +48,11 @@ def users_of(reader: StoreReader, item: Network | Secret | Config) -> set[str]:
     return users
 
 
-def _used_by(services: Collection[str]) -> str:
-    return f"it is used by service{'s' * (len(services) > 1)} {', '.join(sorted(services))}" if services else ""
+def _used_by(reader: StoreReader, names: set[str]) -> str:
+    containers = {name for name in names if any(map(is_standalone, reader.find(Service, name=name)))}
+    groups = (("service", names - containers), ("container", containers))
+    users = [f"{noun}{'s' * (len(group) > 1)} {', '.join(sorted(group))}" for noun, group in groups if group]
+    return f"it is used by {' and '.join(users)}" if users else ""
 
 
 def removal_obstacle(reader: StoreReader, item: StoreObject, *, force: bool) -> str:  # noqa: PLR0911 - one return per kind
@@ -62,10 +66,10 @@ def removal_obstacle(reader: StoreReader, item: StoreObject, *, force: bool) -> 
         return "it is used by the services without networks, and disappears with the last of them"
     if isinstance(item, (Network, Secret, Config)):
         removed = {name_of(service) for service in reader.all(Service) if service.pending_delete}
-        return _used_by(users_of(reader, item) - removed)
+        return _used_by(reader, users_of(reader, item) - removed)
     if isinstance(item, Volume):
         mounts = ((name, mount) for name, spec in _specs_in_use(reader) for mount in spec.task.container.mounts)
-        return _used_by({name for name, mount in mounts if mount.source == item.spec.annotations.name})
+        return _used_by(reader, {name for name, mount in mounts if mount.source == item.spec.annotations.name})
     if isinstance(item, Stack):
         return "stacks are removed with orch stack rm"
     if isinstance(item, Task):

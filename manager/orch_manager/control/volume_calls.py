@@ -70,10 +70,11 @@ class VolumeCalls:
             with translate_errors("cannot change the volumes"):
                 await self._store.read_barrier()  # a new leader may not have applied the latest services yet
         if call.HasField("volume_prune"):
+            call.volume_prune.stack_prefix = current_call().caller.stack_prefix
             held = {copy.volume for copy in held_copies(self._store)}
             call.volume_prune.keep.extend(self._mounted_patterns(with_rollbacks=True) | held)
         if call.HasField("volume_remove"):
-            call.volume_remove.is_local = False
+            call.volume_remove.is_local, call.volume_remove.stack_prefix = False, current_call().caller.stack_prefix
             self._check_not_held(call.volume_remove.name, nodes)
         if call.HasField("volume_create"):
             await self._prepare_creation(call.volume_create, nodes)
@@ -100,7 +101,7 @@ class VolumeCalls:
                     describe(self._store, response.node_id, response.result.volume_create)
             case "volume_remove":
                 name = call.volume_remove.name
-                for response in responses:
+                for response in () if call.volume_remove.stack_prefix else responses:
                     if response.result.error.code == "NOT_FOUND" and copy_on(self._store, name, response.node_id):
                         response.result.ClearField("error")  # only its record was left
                         response.result.volume_remove.SetInParent()
@@ -129,6 +130,7 @@ class VolumeCalls:
                     while self._store.get(Service, run.service_id) and not signal.closed:
                         await signal.wait()
         await self.prepare(call, [node])
+        call.volume_prune.ClearField("stack_prefix")  # the caller owns the container, whatever its name was at first
         responses = await self._calls.call_all([node], call)
         await self.complete(call, responses, node)
         if responses[0].result.HasField("error") or self._store.get(Service, run.service_id):
@@ -153,7 +155,8 @@ class VolumeCalls:
 
     async def _record_creation(self, call: VolumeCreateCall, node_id: str) -> None:
         has_options = any(record.spec.driver_options for record in self._store.find(Volume, name=call.name))
-        if not has_options and ANONYMOUS_LABEL not in call.labels:
+        # The label must not take a limited user's volume out of the quota.
+        if not has_options and (ANONYMOUS_LABEL not in call.labels or current_call().caller.stack_prefix):
             write = partial(record_created, volume=call.name, node_id=node_id, holds_data=call.holds_data)
             with translate_errors(f"cannot record volume {call.name}"):
                 await self._store.update(write, reason="create volume")

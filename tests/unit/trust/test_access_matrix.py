@@ -26,11 +26,11 @@ CONTROL = "/orch.v1.Control/"
 #: Written out independently of the table, so that a new kind of call needs a decision here too.
 FOR_LIMITED = {
     "image_build", "image_fetch", "image_import", "image_load", "image_pull", "image_resolve", "registry_check",
-    "volume_create",
+    "volume_create", "volume_prune", "volume_remove",
 }  # fmt: skip
 FOR_UNLIMITED = {
     "image_prune", "image_remove", "image_push", "image_save", "image_tag", "network_examine",
-    "ports_try", "volume_prune", "volume_remove",
+    "ports_try",
 }  # fmt: skip
 EXPECTED = {
     **dict.fromkeys(READ_ONLY_CALLS, Callers.READERS),

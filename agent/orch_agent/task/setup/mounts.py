@@ -16,14 +16,17 @@ from orch_agent.volumes.store import VolumeError, VolumeStore
 from orch_images.model import ImageInfo
 from orch_kernel import KernelError
 from orch_kernel.mounts import open_in_root
+from orch_model.access.stack_prefix import is_anonymous_within, prefix_covers
 from orch_model.access.task_access import is_api_socket
 from orch_model.services.container_settings import tmpfs_option
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import NodeFacts, container_key, expand, volumes_by_target
-from orch_model.volumes.anonymous import anonymous_name, anonymous_prefix
+from orch_model.volumes.anonymous import OWNER_LABEL, anonymous_name, anonymous_prefix, creator_key
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, FileSystem, file_system_of
+from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_proto.specs_pb2 import Quota
 from orch_runtime.config.mounts import COPY_OPTION, SUBPATH_OPTION
 
 OciMount = dict[str, Any]
@@ -105,6 +108,7 @@ def build_mounts(
     volumes: VolumeStore,
     mounted: Mapping[str, Path],
     binds: Mapping[int, BindSource],
+    quotas: Sequence[Quota] = (),
 ) -> tuple[OciMount, ...]:
     """Creates the task's volumes and returns its mounts, sorted by target.
 
@@ -112,10 +116,10 @@ def build_mounts(
     sources of bind mounts, by position among the task's mounts.
 
     Raises:
-        TaskFailure: a source is missing or not usable.
+        TaskFailure: a source is missing or not usable, or one of the `quotas` allows no further volumes.
     """
     mounts: dict[str, OciMount] = {}
-    volume = partial(_volume, lower_dirs=lower_dirs, volumes=volumes, is_kept=is_standalone(task))
+    volume = partial(_volume, lower_dirs=lower_dirs, volumes=volumes, task=task, quotas=quotas)
     for position, mount in enumerate(task.spec.container.mounts):
         target = os.path.normpath(expand(mount.target, task, node))
         source = expand(mount.source, task, node)
@@ -163,6 +167,17 @@ def _require_data(volumes: VolumeStore, name: str, generation: int, node: NodeFa
         raise TaskFailure(str(error), types.FAILURE_REASON_MOUNT) from error
 
 
+def _require_room(volumes: VolumeStore, name: str, quota_prefixes: Sequence[str]) -> None:
+    """Counts a new anonymous volume towards quotas. Only its node knows of it once its container is gone."""
+    if not quota_prefixes or not volumes.is_empty(name):
+        return
+    labels, prefix = {each.name: each.labels for each in volumes.list()}, min(quota_prefixes)  # it covers the others
+    count = sum(is_anonymous_within(prefix, *each) for each in labels.items())
+    if name not in labels and count >= defaults.QUOTA_VOLUME_COPIES:
+        why = f"the quota for {prefix}* allows no further anonymous volumes on this node"
+        raise TaskFailure(f"{why}; remove the unused ones with orch volume prune", types.FAILURE_REASON_MOUNT)
+
+
 def _volume(
     mount: types.Mount,
     name: str,
@@ -170,17 +185,27 @@ def _volume(
     *,
     lower_dirs: Sequence[str],
     volumes: VolumeStore,
-    is_kept: bool,
+    task: objects.Task,
+    quotas: Sequence[Quota],
     point: Path | None = None,
 ) -> OciMount:
+    labels = {**mount.volume.labels, **({} if mount.source else {ANONYMOUS_LABEL: ""})}
+    is_kept = bool(mount.source) or is_standalone(task)
+    if creator_key(name):
+        labels.pop(OWNER_LABEL, None)
+        if is_kept:
+            labels[OWNER_LABEL] = task.owner_name
+            _require_room(
+                volumes, name, [each.prefix for each in quotas if prefix_covers(each.prefix, task.owner_name)]
+            )
     try:
         volume = volumes.ensure(
             name,
-            labels={**mount.volume.labels, **({} if mount.source else {ANONYMOUS_LABEL: ""})},
+            labels=labels,
             image_layers=lower_dirs,
             image_path=target,
             nocopy=mount.volume.no_copy or point is not None,
-            durable=bool(mount.source) or is_kept,
+            durable=is_kept,
         )
     except VolumeError as error:
         raise TaskFailure(f"mount at {target}: {error}", types.FAILURE_REASON_MOUNT) from error

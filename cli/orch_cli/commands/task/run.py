@@ -17,7 +17,7 @@ from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.terminal import forwarding_signals, terminal_size
 from orch_docker.documents import Document, InvalidDocumentError
-from orch_docker.standalone import random_name, read_standalone_spec
+from orch_docker.standalone import read_standalone_spec
 from orch_support.detach_keys import DetachKeys
 
 _EXIT_NOT_RUN: Final = orch.ContainerNotStartedError.exit_code
@@ -49,7 +49,7 @@ async def _create_and_start(arguments: argparse.Namespace) -> int:
     keys, body = detach_keys_of(arguments), Document(create_request(arguments))
     async with connect(arguments) as cluster:
         node_id = (await cluster.nodes.get(arguments.node)).id if arguments.node else ""
-        spec, warnings = read_standalone_spec(body, arguments.name or random_name(), node_id)
+        spec, warnings = read_standalone_spec(body, arguments.name or await cluster.containers.new_name(), node_id)
         spec.task.container.pull_policy = arguments.pull
         add_secrets(arguments, spec.task.container)
         if arguments.like:

@@ -25,6 +25,7 @@ _LINES: Final = {
     BuildEventKind.STARTED: "{}\n",
     BuildEventKind.CACHED: " ---> Using cache\n",
     BuildEventKind.OUTPUT: "{}\n",
+    BuildEventKind.ERROR_OUTPUT: "\x1b[91m{}\n\x1b[0m",  # red
     BuildEventKind.NOTE: "{}\n",
     BuildEventKind.WARNING: "[Warning] {}\n",
 }

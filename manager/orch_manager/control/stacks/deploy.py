@@ -529,7 +529,7 @@ class DeploymentPlanner:
         for item in marked:
             if item.id in users:
                 what = f"{SCHEMA[type(item)].label} {item.spec.annotations.name}"
-                self._result.warnings.append(f"{what} is not removed: service {users[item.id]} uses it")
+                self._result.warnings.append(f"{what} is not removed: {users[item.id]} uses it")
             else:
                 self._result.updates.append(item)
                 self._result.note(ChangeKind.CHANGE_KIND_REMOVE, item)

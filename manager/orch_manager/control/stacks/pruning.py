@@ -9,6 +9,7 @@ from orch_manager.state.objects import used_ids
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.labels import KEPT_FOR_ROLLBACK, PRUNED_LABEL, SUPERSEDED_LABEL
+from orch_model.services.modes import mention
 from orch_proto.objects_pb2 import Config, Network, Secret, Service
 
 _Resource = TypeVar("_Resource", bound=Network | Secret | Config)
@@ -67,9 +68,9 @@ def marked_contents(owned: Collection[Secret | Config], declared: Collection[str
 
 
 def outside_users(reader: StoreReader, stack_id: str) -> dict[str, str]:
-    """Returns the name of a user for each object ID that other stacks or the one-off containers of this one use."""
+    """Names a user for each object ID that other stacks or the one-off containers of this one use."""
     return {
-        object_id: service.spec.annotations.name
+        object_id: mention(service.spec)
         for service in reader.all(Service)
         if (service.stack_id != stack_id or service.spec.task.standalone.like_service_id) and not service.pending_delete
         for object_id in used_ids(service.spec)

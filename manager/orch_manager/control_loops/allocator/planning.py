@@ -30,7 +30,7 @@ from orch_model.network import features
 from orch_model.network.ingress import ingress_network, uses_ingress
 from orch_model.network.published_ports import is_interface_name
 from orch_model.network.routes import Subnet, nodes_by_route
-from orch_model.services.modes import concurrent_tasks
+from orch_model.services.modes import concurrent_tasks, mention
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NetworkSpec, ServiceSpec
@@ -346,7 +346,7 @@ class TakenAddresses:
             attached = [network for network in service.spec.task.networks if network.target == network_id]
             fixed = (address for network in attached for address in (network.ipv4_address, network.ipv6_address))
             if attached and not is_stopped_container(self._reader, service):
-                uses += [(address, service.id, f"the fixed address of service {name}") for address in fixed]
+                uses += [(address, service.id, f"the fixed address of {mention(service.spec)}") for address in fixed]
             for task in self._reader.find(Task, service_id=service.id) if attached else ():
                 if task_states.should_run(task) and not task_states.is_terminal(task):
                     held = (

@@ -12,7 +12,7 @@ from aiohttp import web
 
 from orch import AlreadyExists, Container, ContainerNotStartedError, InvalidArgument, NotFound, OrchError, UserRole
 from orch_docker.container_state import is_restarting, is_running
-from orch_docker.standalone import ignored_warnings, random_name, read_attachment, read_changeable, read_standalone_spec
+from orch_docker.standalone import ignored_warnings, read_attachment, read_changeable, read_standalone_spec
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.listing import describe
 from orch_gateway.docker.engine.containers.lookup import find_container, local_containers, own_name, restarting
@@ -55,8 +55,8 @@ async def create(request: ApiRequest) -> web.Response:
     """Creates a container on this node, and responds once it is ready to start."""
     backend, node = request.backend, await request.backend.node_info()
     backend.require_manager(f'To run a container here, use "orch run --node {node.hostname} IMAGE" on a manager')
-    prefix, node_id, body = backend.principal.stack_prefix, node.node_id, await request.document()
-    name = own_name(backend, request.text("name")) or random_name(prefix)
+    node_id, body = node.node_id, await request.document()
+    name = own_name(backend, request.text("name")) or await backend.client.containers.new_name()
     sources = body.child("HostConfig").texts("VolumesFrom")
     inherited = [mount for source in reversed(sources) for mount in await _mounts_from(backend, node_id, source)]
     spec, warnings = read_standalone_spec(body, name, node_id, inherited)
@@ -64,7 +64,7 @@ async def create(request: ApiRequest) -> web.Response:
         warnings.append("the platform has no effect: the container uses the image for its node")
     await _require_image(backend, node_id, body.text("Image"))
     try:
-        async with backend.client.containers.create(spec, stack_prefix=prefix) as container:
+        async with backend.client.containers.create(spec) as container:
             return web.json_response(
                 {"Id": docker_id(container.id), "Warnings": warnings + container.warnings}, status=201
             )
@@ -245,11 +245,11 @@ async def change_networks(request: ApiRequest) -> web.Response:
     backend, body = request.backend, await request.document()
     member = await _network_member(backend, body.text("Container"))
     attachment = read_attachment(request.reference, body.child("EndpointConfig"))
-    containers, prefix = backend.client.containers, backend.principal.stack_prefix
+    containers = backend.client.containers
     if request.http.path.endswith("/connect"):
-        await containers.connect(member, attachment, stack_prefix=prefix)
+        await containers.connect(member, attachment)
     else:
-        await containers.disconnect(member, attachment.target, stack_prefix=prefix)
+        await containers.disconnect(member, attachment.target)
     return web.Response()
 
 

@@ -1,0 +1,61 @@
+"""Users with a stack prefix run containers as easily as others do, and clean up after them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster.playground_driver import Playground
+from gateway.clients import DockerCli
+from gateway.test_tls import user_env
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def env(playground: Playground, docker: DockerCli, tmp_path: Path) -> Iterator[dict[str, str]]:
+    """Returns the variables with which `docker` and `orch` act as a user with the prefix `lab`."""
+    variables = user_env(playground, tmp_path, "lara", "--role=deploy", "--stack-prefix=lab")
+    yield variables | {"XDG_CONFIG_HOME": str(tmp_path), "ORCH_CONTEXT": "lara", "ORCH_HOST": ""}
+    if left := docker("ps", "-aq", "--filter=is-task=false").stdout.split():
+        docker("rm", "-fv", *left)
+    docker("volume", "prune", "-f")
+    docker("volume", "rm", "lab_data", ok=False)
+    playground.orch("network", "rm", "standalone", "lab_standalone", ok=False)
+
+
+def test_orch_run_needs_no_options(playground: Playground, docker: DockerCli, env: dict[str, str]) -> None:
+    """The default name and network lie within the prefix, as with ``docker run``."""
+    assert playground.orch("run", "test:1", "echo", "hello", env=env).stdout == "hello\n"
+    name, network = docker("ps", "-a", "--format={{.Names}} {{.Networks}}", env=env).stdout.split()
+    assert (name.startswith("lab-"), network) == (True, "bridge")
+    playground.orch("network", "disconnect", "standalone", name, env=env)
+    playground.orch("network", "connect", "standalone", name, env=env)
+    refusal = playground.orch("network", "rm", "lab_standalone", env=env, ok=False).stderr
+    assert f"it is used by container {name}" in refusal
+
+
+def test_owners_remove_the_anonymous_volumes_that_rm_leaves(
+    playground: Playground, docker: DockerCli, env: dict[str, str]
+) -> None:
+    """They can neither see nor remove those of others, whatever labels these have."""
+
+    def leave_volume(name: str, user: dict[str, str]) -> str:
+        docker("run", f"--name={name}", "--mount=dst=/data,volume-label=orch.owner=lab", "test:1", "true", env=user)
+        volume = json.loads(docker("inspect", name).stdout)[0]["Mounts"][0]["Name"]
+        docker("rm", name, env=user)
+        return str(volume)
+
+    foreign, own = leave_volume("labour", {}), [leave_volume("lab-job", env) for _ in range(4)]
+    docker("volume", "create", "lab_data", env=env)
+    assert set(docker("volume", "ls", "-q", env=env).stdout.split()) == {*own, "lab_data"}
+    assert "no such volume" in docker("volume", "rm", foreign, env=env, ok=False).stderr
+    assert "anonymous volumes" in docker("volume", "rm", "lab_data", env=env, ok=False).stderr
+    assert "anonymous volumes" in docker("volume", "prune", "-af", env=env, ok=False).stderr
+    docker("volume", "rm", own[0], env=env)
+    playground.orch("volume", "rm", own[1], env=env)
+    assert set(docker("volume", "prune", "-f", env=env).stdout.split()) & {*own, foreign} == set(own[2:])
+    assert {foreign, "lab_data"} <= set(docker("volume", "ls", "-q").stdout.split())
