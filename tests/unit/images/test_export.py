@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import shutil
 import subprocess
 import tarfile
@@ -32,6 +33,8 @@ def built(store: ImageStore, name: str, *contents: bytes) -> str:
             stage = store.layers.stage()
             (stage / "tree").mkdir()
             (stage / "tree" / f"file{number}").write_bytes(content)
+            for path in (stage / "tree" / f"file{number}", stage / "tree"):
+                os.utime(path, (0, 0))  # the same content gives the same layer, even a second later
             layer = store.layers.adopt(stage / "tree", chain)
             chain = layer.chain_id
             diff_ids.append(layer.diff_id)
