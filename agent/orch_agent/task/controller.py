@@ -11,7 +11,7 @@ import asyncio
 import signal
 import time
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
@@ -21,7 +21,7 @@ from orch_agent.runtime import ContainerExit, ContainerView, Runtime
 from orch_agent.task.connection_draining import ConnectionDrain
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.finished_jobs import FinishedJobs
-from orch_agent.task.health import HealthView, run_next_probe
+from orch_agent.task.health_monitor import HealthMonitor
 from orch_agent.task.hooks import run_hooks
 from orch_agent.task.limits import set_limits
 from orch_agent.task.log_reader import last_output
@@ -82,7 +82,6 @@ class TaskController:
         self.known_since_s = time.monotonic()
         self._log = log.bind(task=task.id, service=task.service_name, slot=task.slot)
         self.tracker = StatusTracker(task, context.node_id, context.report, record=record, existing=existing)
-        self.health = HealthView()
         self.output_closed = asyncio.Event()
         self.prepared: PreparedTask | None = None
         self.is_cleaned_up = False
@@ -347,7 +346,8 @@ class TaskController:
         elif self.status.state == types.TASK_STATE_STARTING and not self._should_stop():
             self.status.message = "starting: waiting for the health check to pass"
             self.tracker.report()
-        probing = asyncio.get_running_loop().create_task(self._probe_health())
+        monitor = HealthMonitor(self.task, self.tracker, self._context.runtime, self._context.records)
+        probing = asyncio.get_running_loop().create_task(monitor.run(self.prepared.health, self._mark_running))
         stop_requested = asyncio.get_running_loop().create_task(self._wait_for_stop_request())
         limiting = asyncio.get_running_loop().create_task(self._sync_limits())
         try:
@@ -356,13 +356,9 @@ class TaskController:
             if self._exit in done:
                 self._handle_exit(self._exit.result())
             elif probing in done:
-                probing.result()
+                failure = probing.result()
                 await self._stop()
-                raise TaskFailure(
-                    f"unhealthy: {self.health.failing_streak} health checks in a row failed"
-                    + (f": {self.health.last_output.strip()[-200:]}" if self.health.last_output.strip() else ""),
-                    types.FAILURE_REASON_UNHEALTHY,
-                )
+                raise failure
             else:
                 await self._stop()
                 self._finish(types.TASK_STATE_SHUTDOWN, "stopped")
@@ -411,51 +407,6 @@ class TaskController:
         except (TaskFailure, OSError) as error:
             return str(error)
         return ""
-
-    # ---- health ------------------------------------------------------------------------------------
-
-    async def _probe_health(self) -> None:
-        """Runs health checks, and returns when a service's task is unhealthy. It never returns otherwise."""
-        assert self.prepared is not None
-        plan = self.prepared.health
-        if plan is None:
-            await asyncio.get_running_loop().create_future()
-            return
-        if is_standalone(self.task):
-            self.health = HealthView(self.status.health.state, self.status.health.failing_streak)
-        elif self.status.state >= types.TASK_STATE_RUNNING:
-            self.health = HealthView(types.HEALTH_STATE_HEALTHY)
-        while True:
-            before = self.health
-            self.health = await run_next_probe(
-                self._context.runtime,
-                self.task.id,
-                plan,
-                self.health,
-                age_s=self.tracker.age_s,
-                is_paused=lambda: self.tracker.paused,
-            )
-            if is_standalone(self.task):
-                self._report_health(before)
-                continue
-            self.tracker.record_health(self.health)
-            if self.health.state == types.HEALTH_STATE_UNHEALTHY:
-                self.tracker.report()  # Takes the task out of load balancing while it is being stopped.
-                return
-            if self.health.state == types.HEALTH_STATE_HEALTHY and before.state != types.HEALTH_STATE_HEALTHY:
-                self._mark_running("healthy")
-
-    def _report_health(self, before: HealthView) -> None:
-        """Reports a standalone container's health when it changes. Nothing else follows from it."""
-        if not before.was_probed and self.health.failing_streak:
-            # The first probe comes earlier than in Docker, so it must not use up a retry.
-            self.health = replace(before, was_probed=True)
-            return
-        self.tracker.record_health(self.health)
-        is_settled = self.health.state == before.state == types.HEALTH_STATE_UNHEALTHY
-        if not is_settled and (self.health.state, self.health.failing_streak) != (before.state, before.failing_streak):
-            self._context.records.try_write_status(self.task.id, self.status)
-            self.tracker.report()
 
     # ---- stopping ----------------------------------------------------------------------------------
 
