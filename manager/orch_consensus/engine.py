@@ -8,6 +8,7 @@ The store works with any engine that gives these guarantees:
 - `ProposalOutcomeUnknown` is the only error after which a proposal may still take effect.
 """
 
+import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from enum import Enum
@@ -20,9 +21,22 @@ from orch_consensus.quorum import Quorum, majority
 SnapshotWriter = Callable[[BinaryIO], None]
 #: Replaces the live state with the state read from a snapshot. Called once, on the event loop.
 SnapshotInstaller = Callable[[], None]
-#: How far to advance the term when a cluster continues from an older state. Agents reject a leader with an older term
-#: than they have seen, and the cluster may have held elections since.
+#: More terms than elections ever use up. A jump of this size starts a new history.
 TERMS_AHEAD = 1 << 20
+
+
+def history_of(term: int) -> int:
+    """Returns the number of a term's history. No committed write is lost within one history."""
+    return term // TERMS_AHEAD
+
+
+def term_of_new_history(term: int) -> int:
+    """Returns the term in which a cluster continues from an older state, whose last term is given.
+
+    Agents reject a leader with an older term than they have seen, and the state knows nothing of later elections or
+    restores. The clock puts the term ahead of those too.
+    """
+    return max(term + TERMS_AHEAD, int(time.time()) * TERMS_AHEAD)
 
 
 class Role(Enum):

@@ -7,7 +7,7 @@ are rejected.
 
 from pathlib import Path
 
-from orch_consensus.engine import TERMS_AHEAD, Member, MembershipAction, MembershipChange, Observer, Suffrage
+from orch_consensus.engine import Member, MembershipAction, MembershipChange, Observer, Suffrage, term_of_new_history
 from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.errors import MembershipError
 from orch_consensus.files import Files
@@ -82,7 +82,7 @@ def _recovery_records(
 ) -> tuple[list[Entry], HardState]:
     last = recovered.log.entries[-1] if recovered.log.entries else None
     last_index = max(recovered.snapshot.index, last.index if last else 0)
-    term = TERMS_AHEAD + max(recovered.log.hard_state.term, recovered.snapshot.term, last.term if last else 0)
+    term = term_of_new_history(max(recovered.log.hard_state.term, recovered.snapshot.term, last.term if last else 0))
     entries = [
         Entry(last_index + position, term, EntryKind.MEMBERSHIP, encode_change(change))
         for position, change in enumerate(changes, start=1)

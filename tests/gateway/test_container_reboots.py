@@ -185,3 +185,76 @@ def test_files_survive_leaving_and_restoring(tmp_path: Path, busybox: str) -> No
         playground.orch("cluster", "restore", str(tmp_path / "backup"))
         wait_for(lambda: playground.orch("start", "on-node-1", ok=False).status == 0, "the restored container", 60)
         wait_for_runs(playground, "on-node-1", 2)
+
+
+def wait_for_orphans(playground: Playground, name: str, count: int) -> list[str]:
+    """Waits until a number of volumes hold the files of containers of one name, and returns them."""
+
+    def find() -> list[str]:
+        listed = playground.orch("volume", "ls", "-q", ok=False).stdout.split()
+        found = [volume for volume in listed if volume.startswith(f"orphan-{name}-")]
+        return found if len(found) == count else []
+
+    return wait_for(find, f"the files of {name}", 40)
+
+
+def assert_has_one_run(playground: Playground, volume: str) -> None:
+    """Reads the layer and the log of a container that ran `COUNT_RUNS`, and checks that its volume can be saved."""
+    script = "cat /old/layer/upper/layer; grep -c run /old/log/container.log"
+    read = ("run", "--rm", "-v", f"{volume}:/old", "test:1", "sh", "-c", script)
+    assert playground.orch(*read).stdout == "run\n1\n"
+    playground.orch("volume", "export", volume, "-o", str(playground.folder / f"{volume}.tar"))
+
+
+@pytest.mark.embedded
+def test_files_outlive_a_cluster_that_forgets_their_container(tmp_path: Path, busybox: str) -> None:
+    """A restore, a repeated one, a new node ID and a new cluster delete nothing. Removals still do."""
+    playground = Playground(f"forgets-{os.getpid()}", unique_subnet(4), tmp_path, workers=1)
+
+    def run(name: str, *options: str) -> None:
+        playground.orch("run", "-d", "--stop-timeout=0", f"--name={name}", "-v/data", *options, *COUNT_RUNS)
+        wait_for_runs(playground, name, 1)
+        playground.orch("exec", name, "rm", "/bin/sleep")  # leaves a whiteout
+
+    def restore(backup: str) -> None:
+        playground.orch("cluster", "leave", "--force")
+        playground.orch("cluster", "restore", str(tmp_path / backup))
+        wait_for(lambda: not playground.orch("exec", "old", "true", ok=False).status, "the worker to return", 60)
+
+    with running_playground(playground):
+        build_test_image(playground, Path(busybox))
+        run("old", "--node=node-2")
+        playground.orch("cluster", "backup", str(tmp_path / "older"))
+        for count in (1, 2):
+            run("new", "--node=node-2", *(["--rm"] if count == 1 else []))
+            playground.orch("cluster", "backup", str(tmp_path / f"newer-{count}"))
+            restore("older")
+            volumes = wait_for_orphans(playground, "new", count)
+            assert playground.orch("volume", "ls", "-q").stdout.count("anon-") == 1 + count
+        for volume in volumes:
+            assert_has_one_run(playground, volume)
+
+        restore("newer-2")
+        playground.orch("stop", "new")
+        assert "orphan-new-" in playground.orch("start", "new", ok=False).stderr
+        playground.orch("volume", "rm", *volumes)
+        playground.orch("start", "new")
+        playground.orch("stop", "old", "new")
+        playground.power_off(2)
+        playground.orch("rm", "old", "new")
+        playground.recover()
+        wait_for(lambda: not files_on(playground, 2), "the files to go")
+        assert "orphan" not in playground.orch("volume", "ls", "-q").stdout
+
+        run("moved", "--node=node-2")
+        playground.orch("cluster", "leave", node=2)
+        playground.orch("node", "rm", "--force", "node-2")
+        token = playground.orch("cluster", "token", "-q", "worker").stdout.strip()
+        playground.run_on(2, "orch", "cluster", "join", "--token", token, str(playground.node.address))
+        assert_has_one_run(playground, *wait_for_orphans(playground, "moved", 1))
+
+        run("first", "--node=node-1")
+        playground.orch("cluster", "leave", "--force")
+        playground.run_on(1, "orch", "cluster", "init", "--advertise-addr", str(playground.node.address))
+        assert_has_one_run(playground, *wait_for_orphans(playground, "first", 1))
+        wait_for(lambda: not files_on(playground, 1), "the records to go")

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import io
+import os
+import signal
 import socket
 import tarfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -17,6 +20,7 @@ from cluster.test_audit import records
 from gateway.clients import ApiClient, DockerCli
 from gateway.test_object_events import past
 from gateway.test_tls import user_env
+from orch_proto import defaults
 from unit.images.registries import DOCKER_REGISTRY
 
 STACK = """
@@ -230,3 +234,50 @@ def test_commit_keeps_exposed_ports_and_both_are_events(docker: DockerCli, api: 
     download(api, "/containers/files/export")
     events = past(api, 1, container=[container], event=["commit", "export"])
     assert [each["Action"] for each in events] == ["commit", "export"]
+
+
+@pytest.mark.long
+def test_a_commit_that_orchd_does_not_survive(docker: DockerCli, playground: Playground) -> None:
+    """The container runs again, unless a user has paused it."""
+
+    def is_paused(name: str) -> str:
+        return docker("inspect", "-f", "{{.State.Paused}}", name, ok=False).stdout.strip()
+
+    for name in ("files", "files_own"):
+        docker("run", "-d", f"--name={name}", "--stop-timeout=0", "test:1", "sleep", "600")
+    docker("pause", "files_own")
+    docker("exec", "files", "busybox", "dd", "if=/dev/zero", "of=/large", "bs=1M", "count=400")
+    daemon = playground.process("orchd")
+    with ThreadPoolExecutor() as pool:
+        pool.submit(docker, "commit", "files", ok=False)
+        helper = wait_for(lambda: pack_worker_of(daemon.pid), "the commit")
+        os.kill(helper, signal.SIGSTOP)
+        wait_for(lambda: is_paused("files") == "true", "the pause")
+        playground.kill("orchd")
+        os.kill(helper, signal.SIGKILL)
+    playground.restart_daemon()
+    playground.recover()
+    wait_for(lambda: is_paused("files") == "false", "the container to run again")
+    docker("exec", "files", "true")
+    assert is_paused("files_own") == "true"
+    docker("unpause", "files_own")
+
+
+def pack_worker_of(daemon: int) -> int | None:
+    """Returns the PID of the helper that reads a layer for a commit."""
+    with suppress(OSError):
+        for pid in Path(f"/proc/{daemon}/task/{daemon}/children").read_text().split():
+            if b"pack_worker" in Path(f"/proc/{pid}/cmdline").read_bytes():
+                return int(pid)
+    return None
+
+
+@pytest.mark.long
+def test_a_copy_stops_at_the_limit_of_the_layer(docker: DockerCli, api: ApiClient) -> None:
+    """A file that does not fit is refused before it is written. The limit does not apply to volumes."""
+    docker("create", "--name=files", "-v", "/data", "test:1", "ls", "/")
+    info = tarfile.TarInfo("huge")
+    info.size = defaults.STORAGE_SIZE_BYTES
+    for path, reason in (("/", b"storage_opt.size"), ("/data", b"not a valid tar archive")):
+        assert reason in api.request("PUT", f"/containers/files/archive?path={path}", info.tobuf() + bytes(9999)).body
+    assert "huge" not in docker("start", "-a", "files").stdout

@@ -2,8 +2,9 @@
 
 It takes one JSON argument. ``{"root": fd, "work": "out", "path", "follow_link"}`` writes an archive to standard output.
 ``{"root": fd, "work": "in", "path", "source_name", "contents_only", "source_is_directory", "keep_owners", "cgroups",
-"quota_cgroups"}`` joins the container's cgroups, or else its quota's, and reads one from standard input. On failure it
-prints ``{"error": …, "code": …}`` to standard error and exits with status 1.
+"quota_cgroups"}`` joins the container's cgroups, or else its quota's, and reads one from standard input. An optional
+``"layer": [upper, bytes]`` limits the writable layer. On failure it prints ``{"error": …, "code": …}`` to standard
+error and exits with status 1.
 
 The container keeps running and may change its files at any time. The kernel therefore resolves every path inside the
 root (openat2, RESOLVE_IN_ROOT, no magic links), and each file is checked and accessed through the same descriptor.
@@ -27,6 +28,7 @@ from typing import IO, Any, BinaryIO
 from orch_agent.charging import charge_to, limit_memory
 from orch_agent.containers import attributes
 from orch_agent.id_ranges import IdShift
+from orch_images.layers.size_limit import LayerLimit
 from orch_kernel import KernelError
 from orch_kernel.mounts import TMPFS_MAGIC, filesystem_magic, open_in_root
 from orch_support.text import base_name
@@ -225,8 +227,9 @@ def destination(root: int, request: dict[str, Any]) -> Destination:
 class ContainerUnpacker:
     """Extracts a tar archive inside a container's root."""
 
-    def __init__(self, root: int, target: Destination, *, keep_owners: bool) -> None:
+    def __init__(self, root: int, target: Destination, *, keep_owners: bool, limit: LayerLimit | None = None) -> None:
         self._root = root
+        self._limit = limit
         self._destination = target
         self._shift = id_shift(root)
         self._keep_owners = keep_owners
@@ -252,6 +255,18 @@ class ContainerUnpacker:
     def _owner(self, info: tarfile.TarInfo) -> tuple[int, int]:
         uid, gid = (info.uid, info.gid) if self._keep_owners else (0, 0)
         return self._shift.to_host(uid), self._shift.to_host(gid)
+
+    def _reserve(self, place: int, path: str, size_bytes: int = 0) -> None:
+        """Refuses an entry that does not fit, if `place` is in the writable layer."""
+        if (
+            self._limit
+            and os.fstat(place).st_dev == os.fstat(self._root).st_dev
+            and not self._limit.reserve(size_bytes)
+        ):
+            raise CopyFailedError(
+                "RESOURCE_EXHAUSTED",
+                f"{path}: no space left in the container's writable layer; copy to a volume, or raise storage_opt.size",
+            )
 
     def _parent(self, path: str) -> tuple[int, str]:
         directory, _, name = path.rstrip("/").rpartition("/")
@@ -286,7 +301,8 @@ class ContainerUnpacker:
             return  # GNU tar writes this for a file that is listed twice
         self._make_parents(path)
         if self._destination.in_place and info.isreg():
-            _write_file(_open_for_overwrite(self._root, path), tar.extractfile(info), self._shift)
+            self._reserve(descriptor := _open_for_overwrite(self._root, path), path, info.size)
+            _write_file(descriptor, tar.extractfile(info), self._shift)
             return
         if info.isdir():
             self._extract_directory(path, info)
@@ -294,6 +310,7 @@ class ContainerUnpacker:
         parent, name = self._parent(path)
         try:
             _remove(parent, name, path)
+            self._reserve(parent, path, info.size)
             if info.isreg() and filesystem_magic(f"/proc/self/fd/{parent}") == TMPFS_MAGIC:
                 # The file gets its name last. If it does not fit, it must not stay and fill the task's memory.
                 with os.fdopen(os.open(".", os.O_WRONLY | os.O_TMPFILE, 0o600, dir_fd=parent), "wb") as file:
@@ -322,6 +339,8 @@ class ContainerUnpacker:
         if path.strip("/"):
             parent, name = self._parent(path)
             try:
+                if not os.access(name, os.F_OK, dir_fd=parent, follow_symlinks=False):
+                    self._reserve(parent, path)
                 os.mkdir(name, 0o700, dir_fd=parent)
             except FileExistsError:
                 # An existing directory keeps its owner and mode. A link to a directory counts as a directory.
@@ -398,9 +417,10 @@ def copy_in(root: int, request: dict[str, Any], source: BinaryIO) -> None:
         CopyFailedError: the archive cannot be read or extracted.
     """
     target = destination(root, request)
+    limit = LayerLimit(layer[0], 0, layer[1]) if (layer := request.get("layer")) else None
     try:
         with tarfile.open(fileobj=source, mode="r|*", bufsize=COPY_BYTES, encoding="utf-8") as tar:
-            ContainerUnpacker(root, target, keep_owners=bool(request["keep_owners"])).extract_all(tar)
+            ContainerUnpacker(root, target, keep_owners=bool(request["keep_owners"]), limit=limit).extract_all(tar)
     except tarfile.TarError as error:
         raise CopyFailedError("INVALID_ARGUMENT", f"not a valid tar archive: {error}") from error
 

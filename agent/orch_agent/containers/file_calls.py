@@ -13,12 +13,13 @@ from orch_agent.containers.copying import Copy
 from orch_agent.containers.file_info import INIT_FILES, list_changes, stat_path
 from orch_agent.containers.roots import ContainerRoot, ContainerRoots
 from orch_agent.errors import LinkRefused, RelayFailed
-from orch_agent.task.controller import TaskContext
+from orch_agent.task.controller import TaskContext, TaskController
 from orch_agent.task.quota_groups import group_of
 from orch_agent.worker.worker import Worker
 from orch_images.files import require_space
 from orch_model.enums import enum_word
 from orch_model.templates.placeholders import NodeFacts, expand
+from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
@@ -50,7 +51,7 @@ class FileCalls:
                     await _send_archive(Copy({"work": "out", "root": root.directory, **request}), client)
                 case "copy_in":
                     request = _fields(call.copy_in, "path source_name contents_only source_is_directory keep_owners")
-                    request |= await self._cgroups(root)
+                    request |= await self._cgroups(root) | await asyncio.to_thread(self._layer_limit, root.task)
                     async with Copy({"work": "in", "root": root.directory, **request}) as copy:
                         await client.send(calls.RelayOutput(ready=True))
                         await copy.receive_archive(client)
@@ -89,19 +90,34 @@ class FileCalls:
 
     @asynccontextmanager
     async def _paused(self, root: ContainerRoot, *, is_wanted: bool) -> AsyncIterator[None]:
-        async def set_paused(operation: str) -> None:
-            if is_needed and (run := root.run):
-                with suppress(LinkRefused):  # It has exited.
-                    await self._context.runtime.link.call(operation, {"id": run.task.id}, retry=True)
-                    run.tracker.record_pause(paused=operation == names.OP_PAUSE)
+        async def set_paused(run: TaskController, operation: str) -> None:
+            with suppress(LinkRefused):  # It has exited.
+                await self._context.runtime.link.call(operation, {"id": run.task.id}, retry=True)
+                run.tracker.record_pause(paused=operation == names.OP_PAUSE)
 
         async with root.lock:
-            is_needed = is_wanted and root.run and not root.run.tracker.paused
+            if not is_wanted or (run := root.run) is None or run.is_finished or run.tracker.paused:
+                yield
+                return
+            marker = self._context.records.commit_pause(run.task.id)
+            marker.touch()  # If this process dies, the next one resumes the container.
             try:
-                await set_paused(names.OP_PAUSE)
+                await set_paused(run, names.OP_PAUSE)
                 yield
             finally:
-                await set_paused(names.OP_RESUME)
+                if marker.exists():
+                    await set_paused(run, names.OP_RESUME)
+                    marker.unlink(missing_ok=True)
+
+    def leave_pause_to_user(self, task_id: str) -> None:
+        """Keeps a commit in progress from resuming a container that a user has paused or resumed."""
+        self._context.records.commit_pause(task_id).unlink(missing_ok=True)
+
+    def _layer_limit(self, task: Task) -> dict[str, object]:
+        """Returns the limit that a copy must observe. A layer with a file system of its own enforces it."""
+        upper, _, _ = self._context.preparer.layers(task)
+        limit_bytes = task.spec.container.storage_size_bytes or defaults.STORAGE_SIZE_BYTES
+        return {} if upper.parent.is_mount() else {"layer": (str(upper), limit_bytes)}
 
     async def _cgroups(self, root: ContainerRoot) -> dict[str, list[str]]:
         """Returns the cgroups that pay for the memory which a copy fills."""

@@ -95,6 +95,7 @@ class ContainerCalls:
                 case _:
                     operation = names.OP_PAUSE if call.pause.paused else names.OP_RESUME
                     await supervisor.call(operation, {"id": task_id})
+                    self._files.leave_pause_to_user(task_id)
                     controller.tracker.record_pause(paused=call.pause.paused)
                     await client.send(calls.RelayOutput(result=calls.RelayResult()))
 

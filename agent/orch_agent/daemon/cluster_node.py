@@ -268,7 +268,7 @@ class ClusterNode:
         if is_last_manager:
             notes += await erase_state(self._paths.state_dir)
         if kept := self.agent.kept_container_names():
-            notes.append(f"the files of these containers stay until the node is in another cluster: {', '.join(kept)}")
+            notes.append(f"the files of these containers become volumes in the node's next cluster: {', '.join(kept)}")
         for directory in ("manager", "uploads", "finished-jobs", "usage", *(() if kept else ("logs", "snapshots"))):
             await asyncio.to_thread(shutil.rmtree, self._paths.state_dir / directory, ignore_errors=True)
         (self._paths.state_dir / "manager.retired").unlink(missing_ok=True)

@@ -32,6 +32,8 @@ class KeptContainer:
     volumes: list[str] = field(default_factory=list)
     #: Its anonymous volumes go with it (``--rm``).
     auto_remove: bool = False
+    #: The node ID and the history of the cluster that last assigned it. Only that cluster can have removed it.
+    assigned_in: str = ""
 
 
 _Delete = Callable[[str, KeptContainer], None]
@@ -69,6 +71,17 @@ class KeptContainers:
         """Undoes `acquire`, if the task has the files."""
         if key in self._holders and self._holders[key][0] == task_id:
             self._holders.pop(key)[1].set()
+
+    def note_assigned(self, keys: Collection[str], assigned_in: str, group: asyncio.TaskGroup) -> None:
+        """Starts updating the records of containers that a cluster assigns for the first time since its restore."""
+
+        def update(key: str) -> None:
+            with FaultBoundary(key):
+                self.save(key, replace(self.records[key], assigned_in=assigned_in))
+
+        for key, container in list(self.records.items()):
+            if key in keys and container.assigned_in != assigned_in:
+                group.create_task(asyncio.to_thread(update, key))
 
     def retain(self, keys: Collection[str], group: asyncio.TaskGroup, delete: _Delete) -> None:
         """Starts removing all other containers. `delete` removes the files of one, and runs in a thread."""

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from orch_agent.assignments import AssignedObjects
@@ -22,6 +23,7 @@ from orch_agent.task.health import HealthPlan, plan_health
 from orch_agent.task.images import TaskImages
 from orch_agent.task.kept_containers import KeptContainer, KeptContainers
 from orch_agent.task.networks import TaskNetworks
+from orch_agent.task.orphans import check_not_orphaned, move_to_volume
 from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.setup import files, mounts, process, userns
@@ -191,10 +193,16 @@ class TaskPreparer:
         finally:
             self._containers.release(container_key(task), task.id)
 
-    def retain_containers(self, tasks: Iterable[objects.Task], group: asyncio.TaskGroup) -> None:
-        """Starts removing the files of the standalone containers that none of `tasks` belongs to."""
+    def retain_containers(self, local: Iterable[objects.Task], group: asyncio.TaskGroup) -> None:
+        """Starts removing the standalone containers that have neither an assigned task nor one among `local`."""
         if self._containers.records:
-            self._containers.retain(set(map(container_key, tasks)), group, self._delete_container)
+            keys, assigned_in = set(map(container_key, self._assigned_objects().tasks.values())), self._assigned_in()
+            self._containers.note_assigned(keys, assigned_in, group)
+            delete = partial(self._delete_container, assigned_in)
+            self._containers.retain(keys.union(map(container_key, local)), group, delete)
+
+    def _assigned_in(self) -> str:
+        return f"{self._node.id}/{self._assigned_objects().history}"
 
     async def sweep_mounts(self, live: Collection[str]) -> None:
         """Removes the mounts that a previous agent left behind for deleted tasks. `live` may grow while this runs."""
@@ -282,7 +290,10 @@ class TaskPreparer:
 
     def _keep(self, task: objects.Task, image: ImageInfo) -> None:
         volumes = sorted(volumes_by_target(task, image.config.volumes, self._node).values())
-        kept = KeptContainer(task.service_name, image.id, volumes, task.spec.standalone.auto_remove)
+        if (before := self._containers.records.get(container_key(task))) is None:
+            check_not_orphaned(container_key(task), self._volumes)
+        assigned_in = before.assigned_in if before else self._assigned_in()
+        kept = KeptContainer(task.service_name, image.id, volumes, task.spec.standalone.auto_remove, assigned_in)
         self._containers.save(container_key(task), kept)
 
     def _prepare_files(
@@ -324,7 +335,11 @@ class TaskPreparer:
             # A container may have them through --volumes-from.
             self._remove_anonymous_volumes(task.id, lambda volume: list(self._containers.users(volume)))
 
-    def _delete_container(self, key: str, container: KeptContainer) -> None:
+    def _delete_container(self, assigned_in: str, key: str, container: KeptContainer) -> None:
+        if container.assigned_in != assigned_in:
+            parts = {"layer": self._snapshots.upper(key).parent, "log": self._log_dir / key}
+            move_to_volume(key, container.name, parts, self._volumes)
+            return
         self._snapshots.remove(key)
         self.forget(key)
         if container.auto_remove:

@@ -103,6 +103,10 @@ class TaskRecords:
         with contextlib.suppress(FileNotFoundError):
             (self.directory(task_id) / _ACKNOWLEDGED_FILE).touch()
 
+    def commit_pause(self, task_id: str) -> Path:
+        """Returns the path of a file that exists while a task is paused only for a commit."""
+        return self.directory(task_id) / "paused-for-commit"
+
     def drop_dependencies(self, task_id: str) -> None:
         """Removes every copy of a task's secrets and configs; the rest of its record stays."""
         (self.directory(task_id) / _DEPENDENCIES_FILE).unlink(missing_ok=True)

@@ -76,6 +76,7 @@ class StatusTracker:
             self.status.container.pid = existing.pid
             self.status.container.started_at_unix_ms = existing.started_at_unix_ms
         self.paused = existing is not None and existing.paused
+        self.status.paused = self.paused and self.status.state == types.TASK_STATE_RUNNING
         self._oom_count = 0
         self._summary, self._summary_is_warning = "started", False
         self._port_problem = ""

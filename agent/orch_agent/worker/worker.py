@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from itertools import chain
+from contextlib import suppress
 
 from orch_agent.assignments import AssignedObjects, Assignments
 from orch_agent.errors import LinkLost, LinkRefused
@@ -196,7 +196,7 @@ class Worker:
         """Removes the files of standalone containers that have no task left. Only a leader can tell."""
         if self._assignments.result:
             local = (controller.task for task_id, controller in self.controllers.items() if task_id in self._local)
-            self._preparer.retain_containers(chain(self.assigned.tasks.values(), local), self._group)
+            self._preparer.retain_containers(local, self._group)
 
     def _start(self, controller: TaskController) -> None:
         task_id = controller.task.id
@@ -400,6 +400,12 @@ class Worker:
                 with FaultBoundary(record.task.id):
                     self._adopt(record, containers.get(record.task.id))
         await self._remove_leftovers(containers)
+        for task_id, controller in self.controllers.items():
+            if (marker := self._records.commit_pause(task_id)).exists():
+                with suppress(LinkRefused):  # It has exited.
+                    await self._context.runtime.link.call_now(runtime_protocol.OP_RESUME, {"id": task_id})
+                controller.tracker.record_pause(paused=False)
+                marker.unlink()
         self._adopted.set()
         if self._assignments.result:
             self._reconcile()

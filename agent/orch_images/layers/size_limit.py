@@ -18,6 +18,7 @@ DEPTH_MAX = 256
 _MEASURE_INTERVAL_S = 60.0
 _BLOCK_BYTES = 512  # the unit of st_blocks (stat(2))
 _ENTRY_BYTES = 4096  # the minimum charge per file, so that empty files cannot exhaust inodes
+_SPARE_BYTES = 1 << 16  # for what `reserve` cannot foresee, such as parent directories that are copied up
 
 
 class _TooDeepError(Exception):
@@ -59,6 +60,17 @@ class LayerLimit:
         if self._room_bytes >= 0:
             return ""
         return f"the writable layer exceeds its limit of {self._limit_bytes / (1 << 20):g} MiB"
+
+    def reserve(self, size_bytes: int) -> bool:
+        """Returns whether a new file fits, and counts it if so. Use either this or `violation`. This call blocks."""
+        needed_bytes = size_bytes + 2 * _ENTRY_BYTES  # its last block, and its share of the directory
+        if self._room_bytes < needed_bytes:
+            with contextlib.suppress(_TooDeepError):
+                self._room_bytes = self._measure_room() - _SPARE_BYTES
+        if self._room_bytes < needed_bytes:
+            return False
+        self._room_bytes -= needed_bytes
+        return True
 
     def _measure_room(self) -> int:
         room_bytes = self._limit_bytes

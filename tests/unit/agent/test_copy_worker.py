@@ -19,6 +19,7 @@ from orch_agent.containers.copy_worker import (
     copy_in,
     copy_out,
 )
+from orch_images.layers.size_limit import LayerLimit
 from unit.images import archives
 
 JOB: dict[str, Any] = {"source_name": "", "contents_only": False, "source_is_directory": False, "keep_owners": True}
@@ -221,3 +222,17 @@ def test_link_into_proc_is_not_written(tmp_path: Path) -> None:
             file_in(descriptor, str(tmp_path / "link"), name.read_bytes().strip())
     finally:
         os.close(descriptor)
+
+
+def test_a_copy_stays_within_the_limit_of_the_layer(root: tuple[Path, int]) -> None:
+    """A file that is replaced counts once. What a refused copy leaves behind lets the container run."""
+    directory, descriptor = root
+    request = {**JOB, "path": "/data", "source_name": "", "layer": (str(directory), 1 << 20)}
+    for _ in range(2):
+        copy_in(descriptor, request, make_tar(*[("large", bytes(600_000))] * 2))
+    for entries in ([("other", bytes(600_000))], [(f"empty-{number}", b"") for number in range(200)]):
+        with pytest.raises(CopyFailedError, match="no space left in the container's writable layer"):
+            copy_in(descriptor, request, make_tar(*entries))
+        assert not LayerLimit(str(directory), 0, 1 << 20).violation()
+    with pytest.raises(CopyFailedError, match="no space left"):
+        copy_in(descriptor, {**request, "path": "/data/large", "source_name": "f"}, make_tar(("f", bytes(1 << 20))))
