@@ -19,7 +19,7 @@ from orch_manager.store.errors import StoreError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import AssignmentAction, AssignmentChange, Replacement, StatusBatch, TaskStatusUpdate
-from orch_proto.node_pb2 import NodeCallResult, VolumeListResult
+from orch_proto.node_pb2 import NodeCall, NodeCallResult, VolumeListResult
 from orch_proto.objects_pb2 import EngineDescription, NodeDescription, Task
 from orch_proto.types_pb2 import Platform, Resources, TaskState, TaskStatus
 from orch_rpc.errors import OrchError
@@ -152,6 +152,24 @@ class SimulatedAgent:
         finally:
             await asyncio.sleep(0)
 
+    def _answer(self, call: NodeCall) -> NodeCallResult:
+        response = NodeCallResult(call_id=call.call_id)
+        if call.HasField("volume_list"):
+            response.volume_list.CopyFrom(self.volumes)
+        elif call.HasField("volume_create"):
+            response.volume_create.name = call.volume_create.name
+        elif call.HasField("volume_supersede"):
+            note = call.volume_supersede
+            next(v for v in self.volumes.volumes if v.name == note.name).superseded_below = note.below
+        elif call.HasField("ports_try"):
+            for port in call.ports_try.ports:
+                response.ports_try.trials.add(holder=self.port_holders.get(port.published_port, ""))
+        else:
+            response.image_inspect.image.id = "sha256:1"
+            config = {"ExposedPorts": {port: {} for port in self.behaviour.exposed_ports}}
+            response.image_inspect.config_json = json.dumps({"config": config}).encode()
+        return response
+
     async def _session(self, registry: SessionRegistry, session: AgentSession) -> None:
         complete = True
         next_beat_s = registry.clock.monotonic_s()
@@ -165,20 +183,7 @@ class SimulatedAgent:
                 next_beat_s = registry.clock.monotonic_s() + registry.liveness.period_ms / 1000
             for message in session.take_outbox():
                 if message.HasField("call"):
-                    response = NodeCallResult(call_id=message.call.call_id)
-                    if message.call.HasField("volume_list"):
-                        response.volume_list.CopyFrom(self.volumes)
-                    elif message.call.HasField("volume_supersede"):
-                        note = message.call.volume_supersede
-                        next(v for v in self.volumes.volumes if v.name == note.name).superseded_below = note.below
-                    elif message.call.HasField("ports_try"):
-                        for port in message.call.ports_try.ports:
-                            response.ports_try.trials.add(holder=self.port_holders.get(port.published_port, ""))
-                    else:
-                        response.image_inspect.image.id = "sha256:1"
-                        config = {"ExposedPorts": {port: {} for port in self.behaviour.exposed_ports}}
-                        response.image_inspect.config_json = json.dumps({"config": config}).encode()
-                    session.set_result(response)
+                    session.set_result(self._answer(message.call))
             # Local replacements are reported before the new assignments are applied.
             await self._report(registry, session)
             session.wake.clear()

@@ -10,11 +10,14 @@ import pytest
 
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
+from orch_model.volumes.drivers import ANONYMOUS_LABEL
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
-from orch_proto.control_pb2 import ApplyStackRequest, CreateRequest, Spec, UpdateRequest
+from orch_proto.control_pb2 import ApplyStackRequest, CallNodesRequest, CreateRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import ClusterSpec, Quota, ServiceSpec
+from orch_rpc.authorization import calling_as
+from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, PolicyRefusal
 from simulation.cluster import MIB, SimulatedCluster, service, stack
 from simulation.virtual_time import run
@@ -172,3 +175,21 @@ async def test_the_copies_of_a_prefix_are_bounded(cluster: QuotaCluster) -> None
     (waiting,) = (task for task in cluster.store.all(Task) if not task.node_id)
     assert waiting.service_name == "shop-2_db"
     assert "allows no further volumes" in waiting.status.message
+
+
+@simulated
+async def test_a_label_does_not_hide_a_volume(cluster: QuotaCluster) -> None:
+    """A limited user's named volume counts, even if it has Docker's label for anonymous volumes."""
+
+    async def create(name: str) -> None:
+        calling_as(Caller(CallerKind.USER, "lim", user_role=UserRole.DEPLOY, stack_prefix="shop"), "Control/CallNodes")
+        request = CallNodesRequest()
+        request.call.volume_create.name, request.call.volume_create.labels[ANONYMOUS_LABEL] = name, ""
+        await cluster.manager.control.CallNodes(request, None)
+
+    await cluster.set_quota(tasks=10)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(defaults, "QUOTA_VOLUME_COPIES", 1)
+        await create("shop_first")
+        with pytest.raises(PolicyRefusal, match="allows no further volumes"):
+            await create("shop_second")

@@ -122,7 +122,7 @@ def require_unprotected(task: Task, tasks: Iterable[Task], policy: Policy) -> No
         if refused and other.spec.grants:
             data.add(other.service_name, other.spec.container)
     if shared := data.first_shared(task.spec.container):
-        why = f"it shares {shared[0]} with service {shared[1]}, which has privileges that only an admin may use"
+        why = f"it shares {shared[0]} with {shared[1]}, which has privileges that only an admin may use"
         raise PermissionDenied(what, why, "ask an admin", denial=Denial.PRIVILEGES)
 
 

@@ -235,7 +235,9 @@ class NodeCallHandler:
         )
 
     def _list_volumes(self, call: calls.VolumeListCall) -> calls.VolumeListResult:
-        volumes = [self._local_volume(volume) for volume in self._volumes.list() if call.name in ("", volume.name)]
+        volumes = [
+            self._local_volume(volume) for volume in self._volumes.list(call.name) if call.name in ("", volume.name)
+        ]
         for volume in volumes if call.sizes else ():
             volume.size_bytes = tree_bytes(Path(volume.mountpoint))
         return calls.VolumeListResult(volumes=volumes, removed=self._volumes.noted_removals())

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 from collections.abc import Callable, Collection
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -45,18 +46,28 @@ class KeptContainers:
     def __init__(self, root: Path) -> None:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._root = root
-        #: By `container_key`. Threads use it too, so iterate over a copy.
+        #: By `container_key`. Only the event loop changes it. Threads must iterate over a copy.
         self.records = {path.name: _read(path) for path in root.iterdir() if not path.name.startswith(".")}
+        self._on_disk, self._disk_lock = dict(self.records), threading.Lock()
         #: The ID of the task that has each container's files, and the event of their release.
         self._holders: dict[str, tuple[str, asyncio.Event]] = {}
         self.open_layers = OpenLayers()
         self._removals: dict[str, asyncio.Task[None]] = {}
 
-    def save(self, key: str, container: KeptContainer) -> None:
-        """Stores a container's record. Blocks until it is on disk."""
-        if self.records.get(key) != container:
-            write_file(self._root / key, json.dumps(asdict(container)).encode())
-            self.records[key] = container
+    async def save(self, key: str, container: KeptContainer) -> None:
+        """Stores a container's record, and waits until it is on disk."""
+        self.records[key] = container
+        await asyncio.to_thread(self._flush, key)
+
+    def _flush(self, key: str) -> None:
+        """Writes or deletes a record's file. It takes the latest record, so the order of threads does not matter."""
+        with self._disk_lock:
+            if (container := self.records.get(key)) is None:
+                self._on_disk.pop(key, None)
+                (self._root / key).unlink(missing_ok=True)
+            elif container != self._on_disk.get(key):
+                write_file(self._root / key, json.dumps(asdict(container)).encode())
+                self._on_disk[key] = container
 
     def users(self, volume: str) -> dict[str, str]:
         """Returns the containers that have a volume, as their recorded names by key."""
@@ -73,15 +84,21 @@ class KeptContainers:
             self._holders.pop(key)[1].set()
 
     def note_assigned(self, keys: Collection[str], assigned_in: str, group: asyncio.TaskGroup) -> None:
-        """Starts updating the records of containers that a cluster assigns for the first time since its restore."""
+        """Updates the records of containers that a cluster assigns for the first time since its restore."""
+        changed = {
+            key: replace(container, assigned_in=assigned_in)
+            for key, container in self.records.items()
+            if key in keys and key not in self._removals and container.assigned_in != assigned_in
+        }
 
-        def update(key: str) -> None:
-            with FaultBoundary(key):
-                self.save(key, replace(self.records[key], assigned_in=assigned_in))
+        def flush() -> None:
+            for key in changed:
+                with FaultBoundary(key):
+                    self._flush(key)
 
-        for key, container in list(self.records.items()):
-            if key in keys and container.assigned_in != assigned_in:
-                group.create_task(asyncio.to_thread(update, key))
+        if changed:
+            self.records.update(changed)
+            group.create_task(asyncio.to_thread(flush))
 
     def retain(self, keys: Collection[str], group: asyncio.TaskGroup, delete: _Delete) -> None:
         """Starts removing all other containers. `delete` removes the files of one, and runs in a thread."""
@@ -99,8 +116,8 @@ class KeptContainers:
         with FaultBoundary(key):
             kept = self.records[key] = replace(self.records[key], volumes=[])
             await asyncio.to_thread(delete, key, kept)
-            (self._root / key).unlink(missing_ok=True)  # last, so that an interrupted removal is repeated
             del self.records[key]
+            await asyncio.to_thread(self._flush, key)  # last, so that an interrupted removal is repeated
         self.release(key, "")
         del self._removals[key]
 

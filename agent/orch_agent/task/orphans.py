@@ -39,10 +39,10 @@ def check_not_orphaned(key: str, volumes: VolumeStore) -> None:
     Raises:
         TaskFailure: its files are in a volume.
     """
-    for volume in volumes.list():
-        if volume.name.startswith(_PREFIX) and volume.name.endswith(key):
+    for name in volumes.names(_PREFIX):
+        if name.endswith(key):
             raise TaskFailure(
-                f"the container's files were moved to volume {volume.name} while the cluster did not know it; save "
+                f"the container's files were moved to volume {name} while the cluster did not know it; save "
                 "them with orch volume export, then remove the volume to start with an empty writable layer",
                 FAILURE_REASON_MOUNT,
             )

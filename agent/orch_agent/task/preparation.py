@@ -160,7 +160,7 @@ class TaskPreparer:
         try:
             image = await self._images.ensure(task, self._check_policy)
             if is_standalone(task):
-                await asyncio.to_thread(self._keep, task, image)
+                await self._keep(task, image)
             mounted = await self._mount_images(task) | await self._mount_volumes(task, image)
             mounted |= await self._mount_layer(task)
             prepared_files = await asyncio.to_thread(self._prepare_files, task, image, dependencies, mounted)
@@ -288,13 +288,13 @@ class TaskPreparer:
     def _check_policy(self, task: objects.Task) -> dict[int, BindSource]:
         return check_policy(task, self.policy(), self._node, self._daemon_dirs)
 
-    def _keep(self, task: objects.Task, image: ImageInfo) -> None:
+    async def _keep(self, task: objects.Task, image: ImageInfo) -> None:
+        if (key := container_key(task)) not in self._containers.records:
+            await asyncio.to_thread(check_not_orphaned, key, self._volumes)
         volumes = sorted(volumes_by_target(task, image.config.volumes, self._node).values())
-        if (before := self._containers.records.get(container_key(task))) is None:
-            check_not_orphaned(container_key(task), self._volumes)
-        assigned_in = before.assigned_in if before else self._assigned_in()
+        assigned_in = before.assigned_in if (before := self._containers.records.get(key)) else self._assigned_in()
         kept = KeptContainer(task.service_name, image.id, volumes, task.spec.standalone.auto_remove, assigned_in)
-        self._containers.save(container_key(task), kept)
+        await self._containers.save(key, kept)
 
     def _prepare_files(
         self, task: objects.Task, image: ImageInfo, dependencies: TaskDependencies, mounted: dict[str, Path]
@@ -346,10 +346,9 @@ class TaskPreparer:
             self._remove_anonymous_volumes(key, self._volume_users)
 
     def _remove_anonymous_volumes(self, key: str, users: Callable[[str], list[str]]) -> None:
-        for volume in self._volumes.list():
-            if volume.name.startswith(anonymous_prefix(key)):
-                with contextlib.suppress(VolumeNotFound, VolumeInUse):
-                    self._volumes.remove(volume.name, users=users)
+        for name in self._volumes.names(anonymous_prefix(key)):
+            with contextlib.suppress(VolumeNotFound, VolumeInUse):
+                self._volumes.remove(name, users=users)
 
     # ---- configuration -----------------------------------------------------------------------------
 
@@ -359,7 +358,7 @@ class TaskPreparer:
         arguments = process.arguments(spec, image)
         if not arguments:
             raise TaskFailure(
-                f"neither image {spec.image} nor the service specifies a command; add a command",
+                f"no command is specified, and image {spec.image} has none; add a command",
                 types.FAILURE_REASON_START,
             )
         config = container_config(task, image, arguments, prepared_files.mounts, self._node)
@@ -370,7 +369,7 @@ class TaskPreparer:
             if prepared_files.apparmor_profile:
                 config["process"]["apparmorProfile"] = prepared_files.apparmor_profile
             if problem := hostname_problem(config.get("hostname", "")):
-                raise TaskFailure(f"{problem}: give the service a shorter hostname", types.FAILURE_REASON_START)
+                raise TaskFailure(f"{problem}: set a shorter hostname", types.FAILURE_REASON_START)
         return PreparedTask(
             image_id=prepared_files.image.id,
             volumes=volumes_by_target(task, image.volumes, self._node),

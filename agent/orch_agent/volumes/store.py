@@ -162,13 +162,19 @@ class VolumeStore:
         """
         return self._read(name, self._directory(name))
 
-    def list(self) -> tuple[Volume, ...]:
-        """Returns all volumes, sorted by name."""
+    def names(self, prefix: str = "") -> Sequence[str]:
+        """Returns the sorted names that start with a prefix. Unlike `list`, it opens no volume."""
+        with os.scandir(self._root) as entries:
+            return sorted(
+                each.name for each in entries if each.name.startswith(prefix) and VOLUME_NAME.match(each.name)
+            )
+
+    def list(self, prefix: str = "") -> tuple[Volume, ...]:
+        """Returns the volumes whose names start with a prefix, sorted by name."""
         found = []
-        for directory in sorted(self._root.iterdir()):
-            if VOLUME_NAME.match(directory.name):
-                with contextlib.suppress(VolumeNotFound):  # Removed since the listing.
-                    found.append(self._read(directory.name, directory))
+        for name in self.names(prefix):
+            with contextlib.suppress(VolumeNotFound):  # Removed since the listing.
+                found.append(self._read(name, self._root / name))
         return tuple(found)
 
     def remove(self, name: str, *, users: Callable[[str], Sequence[str]] | None = None) -> None:

@@ -9,6 +9,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.network.addressing import data_path_ports
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, IPVLAN, MACVLAN, PREDEFINED
 from orch_model.network.ingress import INGRESS_NAME
+from orch_model.services.modes import mention
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import NetworkSpec
 from orch_proto.types_pb2 import PortProtocol
@@ -70,6 +71,5 @@ def check_data_path_port(reader: StoreReader, port: int, what: str) -> None:
     for service in reader.all(Service):
         for item in (*service.endpoint.ports, *service.spec.endpoint.ports):
             if item.protocol == PortProtocol.PORT_PROTOCOL_UDP and item.published_port in taken:
-                name = service.spec.annotations.name
-                reason = f"service {name} is published at {item.published_port}/udp"
-                raise FailedPrecondition(what, reason, "choose another port, or change the service's published port")
+                reason = f"{mention(service.spec)} is published at {item.published_port}/udp"
+                raise FailedPrecondition(what, reason, "choose another port, or change the published one")

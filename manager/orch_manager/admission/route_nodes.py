@@ -13,6 +13,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.ingress.syntax import route_name
 from orch_model.services.constraints import first_violated
+from orch_model.services.modes import mention
 from orch_model.services.task_counts import down_nodes
 from orch_proto.objects_pb2 import Node, Service
 from orch_proto.specs_pb2 import ServiceSpec
@@ -44,15 +45,15 @@ def check_route_nodes(
         name = spec.annotations.name
         for port in (port.published_port for port in spec.endpoint.ports if _blocks_proxy(spec, port, nodes)):
             if name in specs and not adds_route:
-                reason = f"service {name}: port {port}/tcp serves the cluster's routes"
-                raise FailedPrecondition(what, reason, "give the service a route instead, or publish another port")
+                reason = f"{mention(spec)}: port {port}/tcp serves the cluster's routes"
+                raise FailedPrecondition(what, reason, "publish another port, or use a service with a route")
             is_named = name in specs or prefix_covers(
                 current_call().caller.stack_prefix, owner_of(reader, stored[name]).name
             )
-            reason = (
-                f"routes need port {port}/tcp, which {f'service {name}' if is_named else 'another stack'} publishes"
+            reason = f"routes need port {port}/tcp, which {mention(spec) if is_named else 'another stack'} publishes"
+            raise FailedPrecondition(
+                what, reason, "remove that port or its owner, in this deploy (--prune) or before it"
             )
-            raise FailedPrecondition(what, reason, "remove that port or service, in this deploy (--prune) or before it")
     return _node_warnings(nodes, what) if adds_route else []
 
 

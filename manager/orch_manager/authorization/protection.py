@@ -176,7 +176,8 @@ class Protection:
                 continue
             elif old is not None and (owner := self._owner(old)):
                 verb = "remove" if new is None or getattr(new, "pending_delete", False) else "change"
-                raise self._denial(f"cannot {verb} {label_of(type(old))} {name_of(old)}", owner, _hint(old, new))
+                subject = mention(old.spec) if isinstance(old, Service) else f"{label_of(type(old))} {name_of(old)}"
+                raise self._denial(f"cannot {verb} {subject}", owner, _hint(old, new))
             elif isinstance(new, Service) and not new.pending_delete:
                 self._check_mounts(new.spec.task.container, f"cannot deploy {mention(new.spec)}")
             for volume in (item for item in (old, new) if isinstance(item, Volume)):
@@ -249,7 +250,8 @@ class Protection:
     def _denial(self, what: str, owner: str, hint: str = "") -> PermissionDenied:
         versions = [(stack_label(spec), more) for each, spec, more in self._protected if name_of(each) == owner]
         stack, grants = versions[0][0], {grant for _, more in versions for grant in more}
-        subject = "it" if what.endswith(f"service {owner}") else f"it belongs to service {owner}, which"
+        named = next(mention(each.spec) for each, _, _ in self._protected if name_of(each) == owner)
+        subject = "it" if what.endswith(named) else f"it belongs to {named}, which"
         why = f"{subject} has privileges that only an admin may use: {', '.join(sorted(grants))}"
         in_stack = (item for _, spec, more in self._protected if stack and stack_label(spec) == stack for item in more)
         advice = hint + how_to_grant({*grants, *in_stack}, stack)

@@ -11,7 +11,7 @@ from orch_manager.state import task_states
 from orch_manager.state.queries import kind_of, name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.task_access import ROLE_LABEL, socket_access
-from orch_model.services.modes import is_standalone
+from orch_model.services.modes import is_standalone, mention
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
@@ -37,7 +37,7 @@ def check_socket_access(reader: StoreReader, caller: Caller, request: Any) -> No
         # A deploy can only leave a protected service as it is.
         if isinstance(request, control.ApplyStackRequest) and policies.missing_grants(caller, name):
             continue
-        require_socket_access(caller, container, what := f"cannot deploy service {name}")
+        require_socket_access(caller, container, what := f"cannot deploy {mention(spec)}")
         if unused:
             why = f"it asks for the role {min(unused)}, but has no Docker socket with that role"
             advice = f"remove x-orch.docker_api or the container label {ROLE_LABEL}"

@@ -22,7 +22,7 @@ from orch_model.services.container_settings import tmpfs_option
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import NodeFacts, container_key, expand, volumes_by_target
 from orch_model.volumes.anonymous import OWNER_LABEL, anonymous_name, anonymous_prefix, creator_key
-from orch_model.volumes.drivers import ANONYMOUS_LABEL, FileSystem, file_system_of
+from orch_model.volumes.drivers import ANONYMOUS_LABEL, ANONYMOUS_PREFIX, FileSystem, file_system_of
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -169,11 +169,12 @@ def _require_data(volumes: VolumeStore, name: str, generation: int, node: NodeFa
 
 def _require_room(volumes: VolumeStore, name: str, quota_prefixes: Sequence[str]) -> None:
     """Counts a new anonymous volume towards quotas. Only its node knows of it once its container is gone."""
-    if not quota_prefixes or not volumes.is_empty(name):
+    names = volumes.names(ANONYMOUS_PREFIX) if quota_prefixes else ()
+    if len(names) < defaults.QUOTA_VOLUME_COPIES or name in names:
         return
-    labels, prefix = {each.name: each.labels for each in volumes.list()}, min(quota_prefixes)  # it covers the others
-    count = sum(is_anonymous_within(prefix, *each) for each in labels.items())
-    if name not in labels and count >= defaults.QUOTA_VOLUME_COPIES:
+    prefix = min(quota_prefixes)  # it covers the others
+    count = sum(is_anonymous_within(prefix, each.name, each.labels) for each in volumes.list(ANONYMOUS_PREFIX))
+    if count >= defaults.QUOTA_VOLUME_COPIES:
         why = f"the quota for {prefix}* allows no further anonymous volumes on this node"
         raise TaskFailure(f"{why}; remove the unused ones with orch volume prune", types.FAILURE_REASON_MOUNT)
 

@@ -20,12 +20,17 @@ from orch_rpc.identity import FORMER_MANAGER_ADVICE
 from orch_support.state_files import replacing
 
 _UNLOCK_VARIABLE: Final = "ORCH_UNLOCK_KEY"
+_FORGOTTEN: Final = (
+    "Nodes stop standalone containers that the cluster no longer knows, and keep their files in volumes named "
+    "orphan-*: orch volume ls"
+)
 _AFTER_RESTORE: Final = f"""\
 Nodes that know this address reconnect automatically, unless the root CA was rotated after the backup.
 On each node that does not, and on new hosts, run the command from: orch cluster token worker
 Do not leave first: tasks keep running if a node rejoins within {defaults.RESTORED_NODE_GRACE_MS // 60_000} minutes.
 Remove the nodes that are gone, to replace their tasks now and free their names: orch node rm --force ID
 Former managers are workers until promoted.
+{_FORGOTTEN}
 Users who were removed after the backup are valid again. Remove them again: orch cluster user ls, orch cluster user rm
 Certificates that users got after the backup are not valid. Issue new ones: orch cluster user add
 If the root CA was rotated after the backup, rotate it again when all nodes are back: orch cluster ca --rotate"""
@@ -69,6 +74,7 @@ async def _run_recover(arguments: argparse.Namespace) -> int:
         response = await daemon.recover()
     print(f"Cluster {response.cluster_id} recovered with this node ({response.node_id}) as its only manager.")
     print("To reinstate a lost manager that returns, run orch node demote NODE, then orch node promote NODE.")
+    print(_FORGOTTEN)
     warn(FORMER_MANAGER_ADVICE)
     return EXIT_OK
 
