@@ -115,6 +115,8 @@ def _violation(place: _Place | None, reason: str) -> Violation:
     owner = path = ""
     for message, field, index in reversed(steps):
         if kind := _OBJECTS.get(message.DESCRIPTOR.name):
+            if kind == "service" and message.task.HasField("standalone"):
+                kind = "container"
             name = message.annotations.name[: defaults.SECRET_NAME_LENGTH]
             owner, path = f"{kind} {name if name.isprintable() else repr(name)}".strip(), ""
         path = with_key(path, message.DESCRIPTOR.name, field.name)
