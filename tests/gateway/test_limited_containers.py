@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+import orch
 from cluster.playground_driver import Playground
 from gateway.clients import DockerCli
 from gateway.test_tls import user_env
+from orch._node_calls import ask_nodes
+from orch_proto.node_pb2 import NodeCall
 
 pytestmark = pytest.mark.long
 
@@ -59,3 +63,39 @@ def test_owners_remove_the_anonymous_volumes_that_rm_leaves(
     playground.orch("volume", "rm", own[1], env=env)
     assert set(docker("volume", "prune", "-f", env=env).stdout.split()) & {*own, foreign} == set(own[2:])
     assert {foreign, "lab_data"} <= set(docker("volume", "ls", "-q").stdout.split())
+
+
+def test_no_prefix_owns_the_files_of_forgotten_containers(
+    playground: Playground, docker: DockerCli, tmp_path: Path
+) -> None:
+    """Their volumes hold the data of any stack, although the prefix `orphan` covers the name."""
+    env = user_env(playground, tmp_path, "olly", "--role=deploy", "--stack-prefix=orphan")
+    env |= {"XDG_CONFIG_HOME": str(tmp_path), "ORCH_CONTEXT": "olly", "ORCH_HOST": ""}
+    volume = docker("volume", "create", f"orphan-bank-{'a' * 25}").stdout.strip()
+    try:
+        assert not docker("volume", "ls", "-q", env=env).stdout
+        for command in (
+            ("volume", "export", volume, "-o", str(tmp_path / "stolen")),
+            ("volume", "create", f"orphan-bank-{'b' * 25}"),
+            ("run", "--rm", "-v", f"{volume}:/old", "test:1", "true"),
+            ("run", "--rm", "-v", "orphan-{{.Service.Name}}:/old", "test:1", "true"),
+        ):
+            assert "not part of your stacks" in playground.orch(*command, env=env, ok=False).stderr
+    finally:
+        docker("volume", "rm", volume)
+        playground.orch("network", "rm", "orphan_standalone", ok=False)
+
+
+def test_patterns_of_a_prune_come_only_from_the_manager(docker: DockerCli, env: dict[str, str]) -> None:
+    """Nodes compile and cache them, so a user could otherwise take their processor and memory."""
+    docker("run", "--name=lab-job", "-v/data", "test:1", "true", env=env)
+    docker("rm", "lab-job", env=env)
+
+    async def prune(**patterns: list[str]) -> int:
+        async with orch.connect(orch.ContextStore(Path(env["XDG_CONFIG_HOME"], "orch")).load("lara")) as cluster:
+            [response] = await ask_nodes(cluster.volumes._connection, NodeCall(volume_prune=patterns), "prune", "")
+            return len(response.result.volume_prune.deleted)
+
+    with pytest.raises(orch.PermissionDenied):
+        asyncio.run(prune(only=["none"]))
+    assert asyncio.run(prune(keep=["*"])) == 1

@@ -244,6 +244,8 @@ class ContainerUnpacker:
             CopyFailedError: an entry cannot be extracted. Earlier entries remain in place.
         """
         for info in tar:
+            if info.size < 0:
+                raise tarfile.HeaderError(f"{info.name[:200]!r} has a negative size")
             self._extract(info, tar)
         for path, info in reversed(self._directories):
             descriptor = open_in_root(self._root, path, os.O_RDONLY | os.O_DIRECTORY)
@@ -267,6 +269,16 @@ class ContainerUnpacker:
                 "RESOURCE_EXHAUSTED",
                 f"{path}: no space left in the container's writable layer; copy to a volume, or raise storage_opt.size",
             )
+
+    def _reserve_growth(self, path: str, size_bytes: int) -> None:
+        """Refuses a file that cannot fit while the one that it would replace is still intact."""
+        with suppress(KernelError):  # There is none.
+            old = open_in_root(self._root, path, os.O_PATH | (0 if self._destination.in_place else os.O_NOFOLLOW))
+            try:
+                if (growth_bytes := size_bytes - os.fstat(old).st_size) > 0:
+                    self._reserve(old, path, growth_bytes)  # counted twice only until the next measurement
+            finally:
+                os.close(old)
 
     def _parent(self, path: str) -> tuple[int, str]:
         directory, _, name = path.rstrip("/").rpartition("/")
@@ -300,6 +312,7 @@ class ContainerUnpacker:
         if info.islnk() and self._destination.target(info.linkname) == path:
             return  # GNU tar writes this for a file that is listed twice
         self._make_parents(path)
+        self._reserve_growth(path, info.size)
         if self._destination.in_place and info.isreg():
             self._reserve(descriptor := _open_for_overwrite(self._root, path), path, info.size)
             _write_file(descriptor, tar.extractfile(info), self._shift)

@@ -16,7 +16,7 @@ from orch_model.access.shared_data import SharedData
 from orch_model.access.stack_prefix import covered_stacks, is_anonymous_within, is_surely_owned
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import READ_ONLY_CALLS
-from orch_model.volumes.drivers import ANONYMOUS_PREFIX
+from orch_model.volumes.drivers import RESERVED_PREFIXES
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Task
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
@@ -160,4 +160,4 @@ def hide_other_stacks(result: NodeCallResult, tasks: Iterable[Task]) -> None:
 def _owns_volume(name: str, labels: Mapping[str, str]) -> bool:
     # Check the label too, because another stack could have defined a volume with this name.
     prefix, stack = current_call().caller.stack_prefix, labels.get(NAMESPACE_LABEL, "")
-    return bool(stack) and not name.startswith(ANONYMOUS_PREFIX) and is_surely_owned(prefix, name, stack)
+    return bool(stack) and not name.startswith(RESERVED_PREFIXES) and is_surely_owned(prefix, name, stack)

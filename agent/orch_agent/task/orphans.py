@@ -7,22 +7,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
 
 from orch_agent.errors import TaskFailure
 from orch_agent.volumes.store import VolumeStore
+from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto.types_pb2 import FAILURE_REASON_MOUNT
 from orch_support import loggers
 from orch_support.state_files import sync_directory
 
 log = loggers.get("task")
-_PREFIX: Final = "orphan-"
 
 
 def move_to_volume(key: str, name: str, parts: Mapping[str, Path], volumes: VolumeStore) -> None:
     """Moves a container's directories into a new volume, under the given names. An interrupted call can be repeated."""
     if present := {part: path for part, path in parts.items() if path.exists()}:
-        volume = volumes.ensure(f"{_PREFIX}{name[:64]}-{key}")
+        volume = volumes.ensure(f"{ORPHAN_PREFIX}{name[:64]}-{key}")
         for part, path in present.items():
             path.rename(Path(volume.path, part))
             sync_directory(path.parent)
@@ -39,7 +38,7 @@ def check_not_orphaned(key: str, volumes: VolumeStore) -> None:
     Raises:
         TaskFailure: its files are in a volume.
     """
-    for name in volumes.names(_PREFIX):
+    for name in volumes.names(ORPHAN_PREFIX):
         if name.endswith(key):
             raise TaskFailure(
                 f"the container's files were moved to volume {name} while the cluster did not know it; save "

@@ -405,7 +405,7 @@ class Worker:
                 with suppress(LinkRefused):  # It has exited.
                     await self._context.runtime.link.call_now(runtime_protocol.OP_RESUME, {"id": task_id})
                 controller.tracker.record_pause(paused=False)
-                marker.unlink()
+                marker.unlink(missing_ok=True)
         self._adopted.set()
         if self._assignments.result:
             self._reconcile()

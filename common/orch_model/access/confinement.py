@@ -346,9 +346,9 @@ _CALLS: Final[_Table] = {
         **_allowed("name labels holds_data is_expected"),
         "options": lambda call: _volume_options("", call.options),
     },
-    # The manager sets `stack_prefix`, and allows only anonymous volumes.
+    # The manager sets `stack_prefix` and `keep`, and allows only anonymous volumes.
     "VolumeRemoveCall": _allowed("name is_local stack_prefix"),
-    "VolumePruneCall": _allowed("all filter keep only stack_prefix"),
+    "VolumePruneCall": {**_allowed("all filter keep stack_prefix"), **_forbidden("only", "name patterns")},
     "PruneFilter": _allowed("labels excluded_labels until_unix_ms"),
     "TaskStatsCall": _allowed("task_ids"),
     "UsageCall": _allowed("since_unix_ms step_ms steps detail service_id stack_id slots only_cpu wait_ms"),

@@ -24,6 +24,10 @@ DISK_TYPES: Final = frozenset(
 REDACTED: Final = "(hidden)"
 #: Anonymous volume names start with this prefix, followed by the task ID.
 ANONYMOUS_PREFIX: Final = "anon-"
+#: Starts the name of a volume with the files of a container that the cluster has forgotten.
+ORPHAN_PREFIX: Final = "orphan-"
+#: Nodes choose these names for the data of any stack, so a stack prefix that covers one does not own the volume.
+RESERVED_PREFIXES: Final = (ANONYMOUS_PREFIX, ORPHAN_PREFIX)
 #: The label of a volume that a user created without a name, as in Docker.
 ANONYMOUS_LABEL: Final = "com.docker.volume.anonymous"
 _SECRET_NAME: Final = re.compile(r"pass|secret|token|key", re.IGNORECASE)

@@ -15,7 +15,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import covered_stacks, is_anonymous_within, prefix_covers
 from orch_model.images.registries import is_cluster_login
 from orch_model.network.ingress import INGRESS_NAME
-from orch_model.volumes.drivers import ANONYMOUS_PREFIX
+from orch_model.volumes.drivers import RESERVED_PREFIXES
 from orch_proto.control_pb2 import Filter
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import (
@@ -65,7 +65,7 @@ def covers_name(reader: StoreReader, prefix: str, kind: Kind, name: str) -> bool
         return False
     if kind is Network and name == INGRESS_NAME:
         return False
-    if kind is Volume and name.startswith(ANONYMOUS_PREFIX):
+    if kind is Volume and name.startswith(RESERVED_PREFIXES):
         return False
     # The prefix "team_a" does not cover the stack "team", whose volume "a_data" is named "team_a_data".
     enclosing = (prefix[:index] for index, character in enumerate(prefix) if character == "_")

@@ -41,7 +41,7 @@ from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import PortIndex, host_port_of
 from orch_model.services.modes import is_standalone, mention
 from orch_model.volumes.anonymous import creator_key
-from orch_model.volumes.drivers import ANONYMOUS_PREFIX
+from orch_model.volumes.drivers import RESERVED_PREFIXES
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
@@ -331,7 +331,7 @@ class StackScope:
         start, placeholder, _ = source.partition("{{")
         names = [source]
         if placeholder:
-            known = (ANONYMOUS_PREFIX, *map(name_of, self._reader.all(Volume)))
+            known = (*RESERVED_PREFIXES, *map(name_of, self._reader.all(Volume)))
             names += [name for name in known if name.startswith(start)]
         self._require_names(prefix, Volume, names)
 

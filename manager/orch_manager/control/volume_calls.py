@@ -72,7 +72,7 @@ class VolumeCalls:
         if call.HasField("volume_prune"):
             call.volume_prune.stack_prefix = current_call().caller.stack_prefix
             held = {copy.volume for copy in held_copies(self._store)}
-            call.volume_prune.keep.extend(self._mounted_patterns(with_rollbacks=True) | held)
+            call.volume_prune.keep[:] = self._mounted_patterns(with_rollbacks=True) | held
         if call.HasField("volume_remove"):
             call.volume_remove.is_local, call.volume_remove.stack_prefix = False, current_call().caller.stack_prefix
             self._check_not_held(call.volume_remove.name, nodes)

@@ -236,3 +236,25 @@ def test_a_copy_stays_within_the_limit_of_the_layer(root: tuple[Path, int]) -> N
         assert not LayerLimit(str(directory), 0, 1 << 20).violation()
     with pytest.raises(CopyFailedError, match="no space left"):
         copy_in(descriptor, {**request, "path": "/data/large", "source_name": "f"}, make_tar(("f", bytes(1 << 20))))
+
+
+def test_a_negative_size_makes_no_room_in_the_layer(root: tuple[Path, int]) -> None:
+    """The size of an entry without content is whatever the archive says."""
+    directory, descriptor = root
+    pipe = tarfile.TarInfo("pipe")
+    pipe.type, pipe.size = tarfile.FIFOTYPE, -(1 << 40)
+    archive = io.BytesIO(pipe.tobuf(tarfile.GNU_FORMAT) + make_tar(("large", bytes(2 << 20))).getvalue())
+    with pytest.raises(CopyFailedError):
+        copy_in(descriptor, {**JOB, "path": "/data", "layer": (str(directory), 1 << 20)}, archive)
+    assert not (directory / "data/large").exists()
+
+
+@pytest.mark.parametrize("path", ["/data", "/data/file"])
+def test_a_file_that_does_not_fit_leaves_the_old_one(root: tuple[Path, int], path: str) -> None:
+    """The refusal comes before anything changes."""
+    directory, descriptor = root
+    (directory / "data/file").write_text("precious")
+    request = {**JOB, "path": path, "source_name": "file", "layer": (str(directory), 1 << 20)}
+    with pytest.raises(CopyFailedError, match="no space left"):
+        copy_in(descriptor, request, make_tar(("file", bytes(2 << 20))))
+    assert (directory / "data/file").read_text() == "precious"
