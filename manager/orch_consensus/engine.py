@@ -8,7 +8,6 @@ The store works with any engine that gives these guarantees:
 - `ProposalOutcomeUnknown` is the only error after which a proposal may still take effect.
 """
 
-import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from enum import Enum
@@ -30,13 +29,13 @@ def history_of(term: int) -> int:
     return term // TERMS_AHEAD
 
 
-def term_of_new_history(term: int) -> int:
+def term_of_new_history(term: int, now_unix_s: float) -> int:
     """Returns the term in which a cluster continues from an older state, whose last term is given.
 
     Agents reject a leader with an older term than they have seen, and the state knows nothing of later elections or
     restores. The clock puts the term ahead of those too.
     """
-    return max(term + TERMS_AHEAD, int(time.time()) * TERMS_AHEAD)
+    return max(term + TERMS_AHEAD, int(now_unix_s) * TERMS_AHEAD)
 
 
 class Role(Enum):

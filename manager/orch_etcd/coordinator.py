@@ -7,6 +7,7 @@ exactly one of the two, however late etcd answers. Watches only wake the task; i
 import asyncio
 import contextlib
 import math
+import time
 from collections import deque
 from collections.abc import Coroutine
 from typing import Any
@@ -190,7 +191,7 @@ class Coordinator:
     async def elect(self, view: View, raft_id: int, lease_id: int, *conditions: etcd.Compare) -> None:
         """Makes a manager the leader, unless there has been an election since `view`."""
         seen = self._connection.member.term
-        term = view.term + 1 if view.term >= seen else term_of_new_history(seen)
+        term = view.term + 1 if view.term >= seen else term_of_new_history(seen, time.time())
         self._observer.election_started()
         await self._connection.state.elect(view, Leader(raft_id, term, lease_id), *conditions)
         self.refresh()

@@ -8,6 +8,7 @@ managers become workers until they are promoted again.
 from __future__ import annotations
 
 import io
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -90,5 +91,5 @@ async def write(restored: Restored, state_dir: Path, address: str, spec: Datasto
         unlock_key=current_key([restored.cluster]) or None,
         write_state=snapshot_writer(state, restored.index),
         index=restored.index,
-        term=term_of_new_history(restored.term),
+        term=term_of_new_history(restored.term, time.time()),
     )

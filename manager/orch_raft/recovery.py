@@ -5,6 +5,7 @@ outcome is unknown. It then removes the other members in a new term, so their ID
 are rejected.
 """
 
+import time
 from pathlib import Path
 
 from orch_consensus.engine import Member, MembershipAction, MembershipChange, Observer, Suffrage, term_of_new_history
@@ -82,7 +83,8 @@ def _recovery_records(
 ) -> tuple[list[Entry], HardState]:
     last = recovered.log.entries[-1] if recovered.log.entries else None
     last_index = max(recovered.snapshot.index, last.index if last else 0)
-    term = term_of_new_history(max(recovered.log.hard_state.term, recovered.snapshot.term, last.term if last else 0))
+    last_term = max(recovered.log.hard_state.term, recovered.snapshot.term, last.term if last else 0)
+    term = term_of_new_history(last_term, time.time())
     entries = [
         Entry(last_index + position, term, EntryKind.MEMBERSHIP, encode_change(change))
         for position, change in enumerate(changes, start=1)
