@@ -20,16 +20,11 @@ from orch_consensus.quorum import Quorum, majority
 SnapshotWriter = Callable[[BinaryIO], None]
 #: Replaces the live state with the state read from a snapshot. Called once, on the event loop.
 SnapshotInstaller = Callable[[], None]
-#: More terms than elections ever use up. A jump of this size starts a new history.
+#: More terms than elections ever use up.
 TERMS_AHEAD = 1 << 20
 
 
-def history_of(term: int) -> int:
-    """Returns the number of a term's history. No committed write is lost within one history."""
-    return term // TERMS_AHEAD
-
-
-def term_of_new_history(term: int, now_unix_s: float) -> int:
+def term_after_restore(term: int, now_unix_s: float) -> int:
     """Returns the term in which a cluster continues from an older state, whose last term is given.
 
     Agents reject a leader with an older term than they have seen, and the state knows nothing of later elections or

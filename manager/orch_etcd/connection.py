@@ -43,7 +43,7 @@ class EtcdConnection:
             raise NotInitialised(directory)
         self._directory = directory
         self._unlock_key = unlock_key
-        self.member = self._saved_member = files.read_member(directory)
+        self.member = files.read_member(directory)
         self.access = DatastoreAccess()
         with contextlib.suppress(DatastoreError):  # `open` reports it
             self.access = files.read_access(directory, unlock_key)
@@ -98,8 +98,6 @@ class EtcdConnection:
         """Measures etcd, makes room when it is full, and picks up new endpoints and certificates, until cancelled."""
         await self._is_open.wait()
         while True:
-            if self.member != self._saved_member:  # the index changes too often to be saved each time
-                self._term_changed.set()
             was_full = self.monitor.status.is_full
             await self.monitor.measure(self.state.keys)
             if self.monitor.status.is_full and not was_full:
@@ -124,21 +122,17 @@ class EtcdConnection:
         if not self.access.spec.skip_compaction:
             await self.client.compact((await self.state.view()).revision)
 
-    def saw(self, term: int, index: int) -> None:
-        """Records the term and the end of the log in etcd, unless this manager has seen a higher term."""
-        if term == self.member.term and index < self.member.index:
-            term += 1  # etcd was restored to an earlier point of this term, which must then count as outdated
+    def saw_term(self, term: int) -> None:
+        """Records a term, if it is the highest so far."""
         if term > self.member.term:
+            self.member = replace(self.member, term=term)
             self._term_changed.set()
-        if term >= self.member.term:
-            self.member = replace(self.member, term=term, index=index)
 
     async def save_terms(self) -> None:
         """Writes the highest term to disk whenever it changes, until cancelled. No election waits for this."""
         while True:
             await self._term_changed.wait()
             self._term_changed.clear()
-            self._saved_member = self.member
             try:
                 await asyncio.to_thread(files.write_member, self._directory, self.member)
             except OSError as error:

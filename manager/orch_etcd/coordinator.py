@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Coroutine
 from typing import Any
 
-from orch_consensus.engine import LeadershipChange, Member, Observer, Suffrage, term_of_new_history
+from orch_consensus.engine import LeadershipChange, Member, Observer, Suffrage, term_after_restore
 from orch_consensus.errors import DatastoreError, DatastoreFull, FatalError, NotLeader, Removed
 from orch_consensus.exit_watch import wait_for_exit
 from orch_consensus.leadership import LeadershipFeed
@@ -191,7 +191,7 @@ class Coordinator:
     async def elect(self, view: View, raft_id: int, lease_id: int, *conditions: etcd.Compare) -> None:
         """Makes a manager the leader, unless there has been an election since `view`."""
         seen = self._connection.member.term
-        term = view.term + 1 if view.term >= seen else term_of_new_history(seen, time.time())
+        term = view.term + 1 if view.term >= seen else term_after_restore(seen, time.time())
         self._observer.election_started()
         await self._connection.state.elect(view, Leader(raft_id, term, lease_id), *conditions)
         self.refresh()
@@ -351,7 +351,7 @@ class Coordinator:
         if self.writer is None:
             self._snapshot_index = view.snapshot.meta.index
         self.view = view
-        self._connection.saw(view.term, view.last_index)
+        self._connection.saw_term(view.term)
         return view
 
     def _release_readers(self, count: int) -> None:

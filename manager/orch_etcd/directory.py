@@ -3,7 +3,7 @@
 lock            held by the process that uses the directory
 datastore.json  the endpoints, prefix and TLS files; an operator may edit it
 data.key        the sealing key; mode 0600; sealed if autolock is on
-member.json     the Raft ID, the ID of the state, and the highest term and index that the manager has seen
+member.json     the Raft ID, the ID of the state, and the highest term that the manager has seen
 """
 
 import json
@@ -32,9 +32,8 @@ class EtcdMemberFile:
 
     raft_id: int
     state_id: str
-    #: A lower term or index in etcd shows that etcd was restored from a backup.
+    #: A lower term in etcd shows that etcd was restored from a backup.
     term: int = 0
-    index: int = 0
 
 
 def is_initialised(directory: Path) -> bool:
@@ -80,9 +79,7 @@ def read_member(directory: Path) -> EtcdMemberFile:
     """
     try:
         fields = json.loads((directory / _MEMBER).read_bytes())
-        return EtcdMemberFile(
-            int(fields["raft_id"]), str(fields["state_id"]), int(fields["term"]), int(fields.get("index", 0))
-        )
+        return EtcdMemberFile(int(fields["raft_id"]), str(fields["state_id"]), int(fields["term"]))
     except (OSError, ValueError, KeyError, TypeError):
         raise MemberFileCorrupt(directory / _MEMBER) from None
 

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from orch_consensus.engine import Member, term_of_new_history
+from orch_consensus.engine import Member, term_after_restore
 from orch_manager import engines
 from orch_manager.ca.roots import issue_to_node, trusted_roots
 from orch_manager.control.autolock import current_key
@@ -91,5 +91,5 @@ async def write(restored: Restored, state_dir: Path, address: str, spec: Datasto
         unlock_key=current_key([restored.cluster]) or None,
         write_state=snapshot_writer(state, restored.index),
         index=restored.index,
-        term=term_of_new_history(restored.term, time.time()),
+        term=term_after_restore(restored.term, time.time()),
     )

@@ -8,7 +8,7 @@ are rejected.
 import time
 from pathlib import Path
 
-from orch_consensus.engine import Member, MembershipAction, MembershipChange, Observer, Suffrage, term_of_new_history
+from orch_consensus.engine import Member, MembershipAction, MembershipChange, Observer, Suffrage, term_after_restore
 from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.errors import MembershipError
 from orch_consensus.files import Files
@@ -84,7 +84,7 @@ def _recovery_records(
     last = recovered.log.entries[-1] if recovered.log.entries else None
     last_index = max(recovered.snapshot.index, last.index if last else 0)
     last_term = max(recovered.log.hard_state.term, recovered.snapshot.term, last.term if last else 0)
-    term = term_of_new_history(last_term, time.time())
+    term = term_after_restore(last_term, time.time())
     entries = [
         Entry(last_index + position, term, EntryKind.MEMBERSHIP, encode_change(change))
         for position, change in enumerate(changes, start=1)

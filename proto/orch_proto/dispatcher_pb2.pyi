@@ -937,7 +937,7 @@ class AssignmentSet(_message.Message):
     ENDPOINT_BATCHES_FIELD_NUMBER: _builtins.int
     DROPPED_TOPICS_FIELD_NUMBER: _builtins.int
     ACKNOWLEDGED_BATCH_FIELD_NUMBER: _builtins.int
-    HISTORY_FIELD_NUMBER: _builtins.int
+    LEADERSHIP_ID_FIELD_NUMBER: _builtins.int
     type: Global___AssignmentSetType.ValueType
     applies_to: _builtins.str
     results_in: _builtins.str
@@ -947,8 +947,10 @@ class AssignmentSet(_message.Message):
     """Asks the agent to send `applied` once its network reflects this set."""
     acknowledged_batch: _builtins.int
     """If it is not 0, it stands for a StatusAck with this number."""
-    history: _builtins.int
-    """In the last part of a COMPLETE set. It changes whenever the cluster may have lost writes, as in a restore."""
+    leadership_id: _builtins.str
+    """In the last part of a COMPLETE set. Each elected leader draws a new one. No write is lost while it stays the same.
+    A term would not do: a manager whose disk is reverted to a snapshot uses a term again.
+    """
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___AssignmentChange]: ...
     @_builtins.property
@@ -981,11 +983,11 @@ class AssignmentSet(_message.Message):
         endpoint_batches: _abc.Iterable[_builtins.bytes] | None = ...,
         dropped_topics: _abc.Iterable[_builtins.int] | None = ...,
         acknowledged_batch: _builtins.int = ...,
-        history: _builtins.int = ...,
+        leadership_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_subnets", b"cluster_subnets", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_batch", b"acknowledged_batch", "applies_to", b"applies_to", "changes", b"changes", "cluster_subnets", b"cluster_subnets", "confirm", b"confirm", "dropped_topics", b"dropped_topics", "endpoint_batches", b"endpoint_batches", "history", b"history", "more", b"more", "policy", b"policy", "results_in", b"results_in", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_batch", b"acknowledged_batch", "applies_to", b"applies_to", "changes", b"changes", "cluster_subnets", b"cluster_subnets", "confirm", b"confirm", "dropped_topics", b"dropped_topics", "endpoint_batches", b"endpoint_batches", "leadership_id", b"leadership_id", "more", b"more", "policy", b"policy", "results_in", b"results_in", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -258,3 +258,20 @@ def test_files_outlive_a_cluster_that_forgets_their_container(tmp_path: Path, bu
         playground.run_on(1, "orch", "cluster", "init", "--advertise-addr", str(playground.node.address))
         assert_has_one_run(playground, *wait_for_orphans(playground, "first", 1))
         wait_for(lambda: not files_on(playground, 1), "the records to go")
+
+
+@pytest.mark.embedded
+def test_files_outlive_a_manager_that_is_reverted(pair: Playground, tmp_path: Path) -> None:
+    """A manager that returns to a snapshot of its disk cannot tell, and even leads in a term that it has used."""
+    state = pair.node.state_dir / "manager"
+    pair.power_off(1)
+    shutil.copytree(state, tmp_path / "snapshot")
+    pair.recover()
+    pair.orch("run", "-d", "--stop-timeout=0", "--name=later", "--node=node-2", "-v/data", *COUNT_RUNS)
+    wait_for_runs(pair, "later", 1)
+    pair.power_off(1)
+    shutil.rmtree(state)
+    shutil.copytree(tmp_path / "snapshot", state)
+    pair.recover()
+    assert_has_one_run(pair, *wait_for_orphans(pair, "later", 1))
+    pair.orch("volume", "prune", "--all", "--force")

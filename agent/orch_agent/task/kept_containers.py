@@ -33,7 +33,7 @@ class KeptContainer:
     volumes: list[str] = field(default_factory=list)
     #: Its anonymous volumes go with it (``--rm``).
     auto_remove: bool = False
-    #: The node ID and the history of the cluster that last assigned it. Only that cluster can have removed it.
+    #: The IDs of the node and of the leadership that last assigned it. Any other leader may just have forgotten it.
     assigned_in: str = ""
 
 
@@ -84,7 +84,7 @@ class KeptContainers:
             self._holders.pop(key)[1].set()
 
     def note_assigned(self, keys: Collection[str], assigned_in: str, group: asyncio.TaskGroup) -> None:
-        """Updates the records of containers that a cluster assigns for the first time since its restore."""
+        """Updates the records of containers that a leader assigns for the first time."""
         changed = {
             key: replace(container, assigned_in=assigned_in)
             for key, container in self.records.items()

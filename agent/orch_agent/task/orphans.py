@@ -1,4 +1,4 @@
-"""Turns the files of a standalone container that the cluster has forgotten, but not removed, into a volume.
+"""Turns the files of a standalone container that the cluster may have forgotten, rather than removed, into a volume.
 
 See docs/decisions/0079-containers-own-their-files.md.
 """
@@ -26,7 +26,7 @@ def move_to_volume(key: str, name: str, parts: Mapping[str, Path], volumes: Volu
             path.rename(Path(volume.path, part))
             sync_directory(path.parent)
         sync_directory(Path(volume.path))
-        why = "the cluster was restored or replaced, and does not know the container; its files are now in the volume"
+        why = "a new leader does not know the container, and may have been restored; the files are now in the volume"
         log.warning("container.orphaned", container=name, volume=volume.name, why=why)
 
 

@@ -202,7 +202,7 @@ class TaskPreparer:
             self._containers.retain(keys.union(map(container_key, local)), group, delete)
 
     def _assigned_in(self) -> str:
-        return f"{self._node.id}/{self._assigned_objects().history}"
+        return f"{self._node.id}/{self._assigned_objects().leadership_id}"
 
     async def sweep_mounts(self, live: Collection[str]) -> None:
         """Removes the mounts that a previous agent left behind for deleted tasks. `live` may grow while this runs."""

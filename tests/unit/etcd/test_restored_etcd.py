@@ -2,10 +2,7 @@
 
 import pytest
 
-from orch_consensus.engine import history_of
-from orch_etcd.directory import read_member
 from orch_etcd.errors import LogRewound
-from polling import until
 from unit.consensus.clusters import TIMEOUT_S, numbered, propose, running, write
 from unit.etcd.etcd_cluster import EtcdCluster
 
@@ -57,19 +54,3 @@ async def test_a_manager_that_missed_the_restore_notices(on_own: EtcdCluster, co
         await cluster.engines[2].wait_stopped()
     await cluster.start(2)
     assert await cluster.agree() == [b"kept", *numbered(count)]
-
-
-@running
-@pytest.mark.long
-async def test_a_restore_within_one_term_starts_a_new_history(on_own: EtcdCluster) -> None:
-    """Agents must learn that writes were lost, even if no manager was running. A plain restart loses none."""
-    cluster = on_own
-    term = (await propose(await cluster.grow(1), b"kept")).term
-    await cluster.stop()
-    assert history_of((await propose(await cluster.restart(), b"kept too")).term) == history_of(term)
-    cluster.etcd.ctl("snapshot", "save", str(cluster.directory / "backup"))
-    lost = await propose(await cluster.leader(), b"lost")
-    await until(lambda: read_member(cluster.path(1)).index >= lost.index)
-    await cluster.stop()
-    cluster.etcd.restore(cluster.directory / "backup")
-    assert history_of((await propose(await cluster.restart(), b"next")).term) != history_of(term)
