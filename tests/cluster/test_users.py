@@ -13,6 +13,7 @@ from cluster.playground_driver import ORCH, Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from gateway.clients import DockerCli
 from gateway.test_tls import user_env
+from orch_model.templates.placeholders import container_id
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -47,7 +48,8 @@ def test_idle_streams_end_on_every_manager(tmp_path: Path, busybox: str) -> None
                 env = docker.env | variables | {"DOCKER_HOST": f"tcp://{node.address}:2376"}
                 streams = [("events",), ("service", "logs", "-f", "idle_web")]
                 # This shell ignores the end of its input, and Docker's shells outlive their clients.
-                streams += [("exec", "-i", task.id, "sh", "-c", "sleep 300; :")] if node.hostname == host else []
+                shell = ("exec", "-i", container_id(task), "sh", "-c", "sleep 300; :")
+                streams += [shell] if node.hostname == host else []
                 of_docker += [start([docker.program, *each], env) for each in streams]
             wait_for(lambda: shells() == before + 3, "the user's shells", 60)
             return of_orch, of_docker

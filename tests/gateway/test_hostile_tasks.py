@@ -153,12 +153,15 @@ def test_standalone_container_stays_in_its_prefix(pair: Playground) -> None:
         ("/volumes/create", {"Name": "blog_data"}),
         ("/volumes/create", {"Name": "shop_/../blog_data"}),
         ("/volumes/create", {"Name": "shop_x", "DriverOpts": host_root}),
-        ("/volumes/prune", {}),
         ("/images/test:1/tag?repo=blog_web", {}),
         ("/services/create", {"Name": "shop_x", "Labels": foreign, "TaskTemplate": {"ContainerSpec": {"Image": "a"}}}),
     ]
     login = {"X-Registry-Auth": base64.b64encode(json.dumps({"username": "a", "password": "b"}).encode()).decode()}
     assert not [each for each in attempts if api.request("POST", *each, login).status < 400]
+    pair.orch("volume", "create", "blog_unused")
+    pruned = api.request("POST", '/volumes/prune?filters={"all":["true"]}')
+    assert "blog_unused" in pair.orch("volume", "ls", "-q").stdout, pruned
+    pair.orch("volume", "rm", "blog_unused")
     assert "blog" not in pair.orch("registry", "ls").stdout
     assert api.request("POST", "/containers/create", {"Image": "test:1"}).status == 201
 
