@@ -161,6 +161,7 @@ def test_a_deploy_survives_a_leader_kill(trio: Playground) -> None:
         trio.kill("manager", leader)
         stdout, stderr = deploy.communicate(timeout=80)
         assert deploy.returncode == 0, (stdout, stderr)
+        wait_for(lambda: not trio.orch("node", "ls", node=leader, ok=False).status, "the killed manager", 40)  # noqa: B023
         tasks = trio.wait_running("shop_a", 6, limit_s=40)
         assert {task.slot for task in tasks} == set(range(1, 7))
         assert all(f": {generation};" in task.spec.container.args[-1] for task in tasks)
