@@ -282,7 +282,7 @@ def test_shared_host_namespaces(node: RuntimeNode, client: RuntimeClient) -> Non
     pid = client.run(plan).pid
     for kind in ("pid", "ipc", "uts", "cgroup"):
         assert Path(f"/proc/{pid}/ns/{kind}").readlink() == Path(f"/proc/self/ns/{kind}").readlink()
-    assert client.exec(plan["id"], ["touch", "/tmp/go"]).exit_code == 0
+    client.exec(plan["id"], ["touch", "/tmp/go"])  # the container may exit, and kill it, before it has returned
     node.wait_exit(client, plan["id"])
     assert node.output(plan["id"]).split() == [str(pid), os.uname().nodename]
     wait_for(lambda: not _runs(b"sleep\x004321\x00"), "leftover processes to exit")
