@@ -71,8 +71,9 @@ async def test_a_new_leader_has_everything_acknowledged(cluster: Cluster) -> Non
     assert cluster.machines[new.status().member_id].commands == numbered(50)
     assert (await propose(new, b"after")).term > last.term
     await until(lambda: old.status().role is not Role.LEADER)
-    with pytest.raises((ReadUnconfirmed, DatastoreError)):
+    with pytest.raises((ReadUnconfirmed, DatastoreError)) as caught:
         await old.read_barrier(timeout_s=0.1)
+    assert caught.type is DatastoreError or "cannot guarantee an up-to-date read" in str(caught.value)
     with pytest.raises(ProposalError) as refused:
         await propose(old, b"refused")
     assert not isinstance(refused.value, ProposalOutcomeUnknown)
