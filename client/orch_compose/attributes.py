@@ -243,12 +243,23 @@ CANARY: Final[Table] = {
     "replicas": supported(note="how many tasks get the new version first; default: 1"),
     "traffic": supported(note="their share of the requests to routes, such as 10%; default: the same for every task"),
 }
+HTTP_CHECK: Final[Table] = {
+    "port": supported(note="default: the only one in `expose`, `ports`, the routes or the image"),
+    "path": supported(note="may have a query; default: /"),
+}
+PORT_CHECK: Final[Table] = {
+    "http": supported(SCALAR | Shape.TABLE, "`8080/healthz` or `/healthz`; 200 to 399 pass", HTTP_CHECK, Merge.REPLACE),
+    "tcp": supported(note="a port that must accept connections"),
+}
 X_ORCH: Final[Table] = {
     "routes": supported(
         STRING_OR_LIST | Shape.ENTRIES, "serves `host` or `host/path` over HTTPS", ROUTE, Merge.REPLACE
     ),
     "idle_after": supported(note="scales to zero after this long without a request to a route"),
     "canary": supported(Shape.TABLE, "an update stops after its first tasks, until it is promoted", CANARY),
+    "healthcheck": supported(
+        Shape.TABLE, "a check by the node, which replaces `healthcheck.test`", PORT_CHECK, Merge.REPLACE
+    ),
     "volume": supported(note="pinned (default): tasks stay with their local volumes; any: they move, as in Swarm"),
     "max_concurrent": supported(note="how many tasks of a replicated job run at a time; default: all"),
     "userns": supported(note="same as `userns`, for files shared with other Compose tools"),

@@ -26,6 +26,7 @@ from orch_docker.standalone import ATTACH_FIELDS, FOREVER_MS, port_key
 from orch_model.access.task_access import PREFIX_LABEL, ROLE_LABEL
 from orch_model.enums import enum_word
 from orch_model.services.modes import is_standalone
+from orch_model.services.port_checks import has_port_check
 from orch_model.services.runs import created_at_ms, last_run
 from orch_model.templates.placeholders import (
     NodeFacts,
@@ -95,6 +96,7 @@ class DescribedContainer:
         """``none``, ``starting``, ``healthy`` or ``unhealthy``."""
         status = self.task.status
         is_checked = self._healthcheck().get("Test", ["NONE"]) != ["NONE"]
+        is_checked = is_checked or has_port_check(self.task.spec.container.healthcheck)
         if is_checked and not status.health.state and is_running(self.task):
             return "starting" if status.state == TASK_STATE_STARTING else "healthy"
         return enum_word(HealthState, status.health.state)
@@ -221,7 +223,8 @@ class DescribedContainer:
             "StartInterval": check.start_interval_ms * 10**6,
             "Retries": check.retries,
         }
-        return omit_empty(self.image.child("Healthcheck").raw) | omit_empty(overrides)
+        inherited = {} if has_port_check(check) else self.image.child("Healthcheck").raw
+        return omit_empty(inherited) | omit_empty(overrides)
 
     def _config(self) -> Json:
         spec = self.task.spec.container

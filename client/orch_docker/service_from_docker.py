@@ -17,6 +17,7 @@ from orch_model.ingress.parsing import tcp_targets
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL
 from orch_model.services.container_settings import LOG_DRIVERS
+from orch_model.services.port_checks import has_port_check, set_port_check
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
@@ -53,6 +54,8 @@ def read_service_spec(
     sent.annotations.name = sent.annotations.name or stored.annotations.name
     spec = copy.deepcopy(stored)
     apply_changes(spec, seen, sent)
+    if spec.task.container.healthcheck.test:  # a new command replaces an HTTP or TCP check, and NONE disables it
+        set_port_check(spec.task.container.healthcheck, "")
     if sent.mode.WhichOneof("mode") != seen.mode.WhichOneof("mode"):
         spec.mode.CopyFrom(sent.mode)
     _update_pin(spec.task, seen.task, sent.task)
@@ -62,12 +65,13 @@ def read_service_spec(
 
 def _apply_labels(body: Document, spec: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
     """Replaces each ``x-orch`` setting whose label has been added, changed or removed. Yields warnings."""
+    is_checked = has_port_check(spec.task.container.healthcheck)
     for setting in SETTINGS:
         old, new = (item.annotations.labels.get(setting_label(setting)) for item in (stored, spec))
         # A route without a port follows the published one.
         follows = new and setting == "routes" and tcp_targets(spec.endpoint.ports) - tcp_targets(stored.endpoint.ports)
         try:
-            if old != new or follows:
+            if old != new or follows or (new and setting == "healthcheck" and not is_checked):
                 set_from_text(spec, setting, new or "")
         except ValueError as error:
             raise body.error("Labels", f"{setting_label(setting)}={new}: {error}") from error

@@ -126,7 +126,7 @@ _NODE_CALLS: Final = {
 _INPUT: Final = "input"
 #: Calls about a task go through Exec only, where the manager resolves the task and fills in its ID.
 _TASK_RELAYS: Final = dict.fromkeys(
-    ("exec", "attach", *sorted(FILE_CALLS), "kill", "pause", "processes", _INPUT),
+    ("exec", "attach", *sorted(FILE_CALLS), "kill", "pause", "port_forward", "processes", _INPUT),
     Callers.DEPLOYERS,
 )
 _NODE_RELAYS: Final = {

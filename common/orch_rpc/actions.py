@@ -126,6 +126,8 @@ def task_action(start: control.ExecStart, task: Task | None = None, hostname: st
         verb = "unpause"
     elif kind == "kill" and call.kill.stop:
         verb = "stop"
+    elif kind == "port_forward":
+        verb = f"connect to port {port} of" if (port := call.port_forward.port) else "start forwarding ports to"
     elif kind == "image_commit":
         verb = f"commit {call.image_commit.reference or 'an image'} from"
     if task is None:

@@ -1888,14 +1888,22 @@ class HealthConfig(_message.Message):
     RETRIES_FIELD_NUMBER: _builtins.int
     START_PERIOD_MS_FIELD_NUMBER: _builtins.int
     START_INTERVAL_MS_FIELD_NUMBER: _builtins.int
+    HTTP_FIELD_NUMBER: _builtins.int
+    TCP_PORT_FIELD_NUMBER: _builtins.int
     interval_ms: _builtins.int
     timeout_ms: _builtins.int
     retries: _builtins.int
     start_period_ms: _builtins.int
     start_interval_ms: _builtins.int
+    tcp_port: _builtins.int
+    """Passes if this port accepts a connection."""
     @_builtins.property
     def test(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in Docker: ["NONE"], ["CMD", args…] or ["CMD-SHELL", command]. If empty, the image's health check is used."""
+
+    @_builtins.property
+    def http(self) -> Global___HttpCheck:
+        """Checks that the node makes itself, in the task's network. At most one of these and `test` is set."""
 
     def __init__(
         self,
@@ -1906,10 +1914,12 @@ class HealthConfig(_message.Message):
         retries: _builtins.int | None = ...,
         start_period_ms: _builtins.int | None = ...,
         start_interval_ms: _builtins.int | None = ...,
+        http: Global___HttpCheck | None = ...,
+        tcp_port: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_interval_ms", b"_interval_ms", "_retries", b"_retries", "_start_interval_ms", b"_start_interval_ms", "_start_period_ms", b"_start_period_ms", "_timeout_ms", b"_timeout_ms", "interval_ms", b"interval_ms", "retries", b"retries", "start_interval_ms", b"start_interval_ms", "start_period_ms", b"start_period_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_interval_ms", b"_interval_ms", "_retries", b"_retries", "_start_interval_ms", b"_start_interval_ms", "_start_period_ms", b"_start_period_ms", "_timeout_ms", b"_timeout_ms", "http", b"http", "interval_ms", b"interval_ms", "retries", b"retries", "start_interval_ms", b"start_interval_ms", "start_period_ms", b"start_period_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_interval_ms", b"_interval_ms", "_retries", b"_retries", "_start_interval_ms", b"_start_interval_ms", "_start_period_ms", b"_start_period_ms", "_timeout_ms", b"_timeout_ms", "interval_ms", b"interval_ms", "retries", b"retries", "start_interval_ms", b"start_interval_ms", "start_period_ms", b"start_period_ms", "test", b"test", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_interval_ms", b"_interval_ms", "_retries", b"_retries", "_start_interval_ms", b"_start_interval_ms", "_start_period_ms", b"_start_period_ms", "_timeout_ms", b"_timeout_ms", "http", b"http", "interval_ms", b"interval_ms", "retries", b"retries", "start_interval_ms", b"start_interval_ms", "start_period_ms", b"start_period_ms", "tcp_port", b"tcp_port", "test", b"test", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__interval_ms: _TypeAlias = _typing.Literal["interval_ms"]  # noqa: Y015
     _WhichOneofArgType__interval_ms: _TypeAlias = _typing.Literal["_interval_ms", b"_interval_ms"]  # noqa: Y015
@@ -1933,6 +1943,32 @@ class HealthConfig(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__timeout_ms) -> _WhichOneofReturnType__timeout_ms | None: ...
 
 Global___HealthConfig: _TypeAlias = HealthConfig  # noqa: Y015
+
+@_typing.final
+class HttpCheck(_message.Message):
+    """A GET request, which passes with a status from 200 to 399."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PORT_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    port: _builtins.int
+    """0: the service's only port, which the manager fills in."""
+    path: _builtins.str
+    """Starts with a slash, and may have a query."""
+    def __init__(
+        self,
+        *,
+        port: _builtins.int = ...,
+        path: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "port", b"port"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HttpCheck: _TypeAlias = HttpCheck  # noqa: Y015
 
 @_typing.final
 class LogDriver(_message.Message):

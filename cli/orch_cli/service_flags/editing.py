@@ -110,6 +110,8 @@ def _clear_overridden(document: JsonObject, given: dict[str, Any], *, no_healthc
         if requested := {*map(capability, given.get(name, []))}:
             container[opposite] = [word for word in container.get(opposite, []) if capability(word) not in requested]
             given[name] = sorted(requested - {*map(capability, container.get(own, []))})
+    if sum(given.get(f"--health-{kind}", "off") != "off" for kind in ("cmd", "http", "tcp")) > 1:
+        raise UsageError("--health-cmd, --health-http and --health-tcp conflict", "a task has one check", "use one")
     if any(name.startswith("--health-") for name in given):
         if no_healthcheck:
             raise UsageError("--no-healthcheck conflicts with the --health-* flags", "", "use one or the other")

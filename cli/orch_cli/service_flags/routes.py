@@ -19,6 +19,8 @@ ROUTE_FLAGS: Final = (
     ServiceFlag(
         "--canary", "canary", FlagType("REPLICAS[,traffic=10%]"), "stop updates after this many tasks (0: never)"
     ),
+    ServiceFlag("--health-http", "healthcheck", FlagType("[PORT]/PATH", "http={}".format), "HTTP health check, or off"),
+    ServiceFlag("--health-tcp", "healthcheck", FlagType("PORT", "tcp={}".format), "TCP health check, or off"),
 )
 
 
@@ -32,7 +34,7 @@ def apply_route_flag(spec: ServiceSpec, flag: ServiceFlag, given: Mapping[str, A
             if flag.type.collection:
                 yield from _edit_routes(spec, text, is_removal=flag.names.endswith("-rm"))
             else:
-                set_from_text(spec, flag.path, text)
+                set_from_text(spec, flag.path, flag.type.parse(text))
         except ValueError as error:
             advice = f"use {flag.names} {flag.type.metavar}"
             raise UsageError(f"invalid {flag.names} {text!r}", str(error), advice, status=EXIT_UNKNOWN_FLAG) from error

@@ -1,9 +1,12 @@
-"""Parses ``healthcheck``."""
+"""Parses ``healthcheck`` and ``x-orch.healthcheck``."""
 
 from __future__ import annotations
 
-from orch_compose.syntax.nodes import ListNode, ScalarNode
+from orch_compose.syntax.nodes import ListNode, MapNode, ScalarNode
 from orch_compose.syntax.view import MappingView
+from orch_model.ingress.parsing import tcp_ports, tcp_targets
+from orch_model.services.port_checks import set_port_check, unknown_check_port
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import HealthConfig
 
 
@@ -23,6 +26,29 @@ def read_healthcheck(view: MappingView) -> HealthConfig | None:
     if retries := view.integer("retries", 0, 2**31 - 1):
         config.retries = retries
     return config
+
+
+def read_port_check(service: MappingView, spec: ServiceSpec) -> None:
+    """Applies ``x-orch.healthcheck``. If the file declares no port, the managers find one."""
+    extension, health = service.view("x-orch"), spec.task.container.healthcheck
+    view = extension.view("healthcheck")
+    if extension.has("healthcheck") and view.has("http") == view.has("tcp"):
+        extension.error("healthcheck", "expected either http or tcp", "", "write {http: 8080/healthz} or {tcp: 5432}")
+    for kind in filter(view.has, ("http", "tcp")):
+        if kind == "http" and isinstance(view.get(kind), MapNode):
+            table = view.view(kind)
+            text = f"{table.integer('port', 1, 65535) or ''}/{(table.text('path') or '').removeprefix('/')}"
+        else:
+            text = view.text(kind) or ""
+        try:
+            set_port_check(health, f"{kind}={text}")
+        except ValueError as error:
+            view.error(kind, f"{text!r} is not valid", str(error))
+    if health.HasField("http") and not health.http.port:
+        declared = tcp_ports(service.strings("expose")) or tcp_targets(spec.endpoint.ports)
+        if len(declared) > 1:
+            view.error("http", unknown_check_port(health.http, declared))
+        health.http.port = min(declared, default=0)
 
 
 def _health_test(view: MappingView) -> list[str]:

@@ -9,6 +9,7 @@ from orch_compose.project import Project
 from orch_compose.service.build import read_build
 from orch_compose.service.container import read_container, read_log_options
 from orch_compose.service.deploy import read_mode, read_placement, read_restart, read_update
+from orch_compose.service.healthcheck import read_port_check
 from orch_compose.service.networks import read_attachments
 from orch_compose.service.ports import read_endpoint
 from orch_compose.service.relations import Relations
@@ -84,6 +85,7 @@ def read_service(
     )
     spec.endpoint.routes.extend(read_routes(view, spec.endpoint.ports, project))
     read_labels(view, spec)
+    read_port_check(view, spec)
     if len(view.report.problems) == earlier_problems:
         for setting, problem in mismatches(spec):
             extension.error(setting, problem)
@@ -179,4 +181,6 @@ def _default_restart_policy(key: str, relations: Relations) -> RestartPolicy | N
 
 
 def _has_healthcheck(node: object) -> bool:
-    return isinstance(node, MapNode) and isinstance(node.entries.get("healthcheck"), MapNode)
+    if not isinstance(node, MapNode):
+        return False
+    return isinstance(node.entries.get("healthcheck"), MapNode) or _has_healthcheck(node.entries.get("x-orch"))

@@ -154,9 +154,10 @@ _CONTAINERS: Final[_Table] = {
         "privileged": Forbidden("a privileged hook"),
     },
     "HealthConfig": {
-        **_allowed("test timeout_ms retries start_period_ms"),
+        **_allowed("test timeout_ms retries start_period_ms http tcp_port"),
         **{name: _probe_period(name) for name in ("interval_ms", "start_interval_ms")},
     },
+    "HttpCheck": _allowed("port path"),
     "Mount": _allowed("type source target read_only bind volume tmpfs image"),
     "BindOptions": {
         **_allowed("non_recursive create_host_path create_on_only_node"),
@@ -327,6 +328,7 @@ _CALLS: Final[_Table] = {
     "RelayCall": {
         **_allowed("client stack_prefix reserved_images"),  # the server overwrites these
         **_allowed("exec attach copy_in copy_out path_stat changes export image_commit kill pause processes"),
+        **_allowed("port_forward"),
         **_allowed("image_build image_fetch image_import image_load image_pull registry_check"),
         **_forbidden("logs image_push image_save image_prune volume_read volume_write"),
     },
@@ -357,6 +359,7 @@ _CALLS: Final[_Table] = {
     "AttachCall": _allowed("task_id rows columns no_stdin"),
     "CopyOutCall": _allowed("task_id path follow_link contents_only"),
     "CopyInCall": _allowed("task_id path source_name contents_only source_is_directory keep_owners"),
+    "PortForwardCall": _allowed("task_id port"),
     "PathStatCall": _allowed("task_id path"),
     "KillCall": _allowed("task_id signal stop grace_ms"),
     "PauseCall": _allowed("task_id paused"),

@@ -74,6 +74,7 @@ _KEYS: Final = {
         "docker_api": "x-orch.docker_api",
         "docker_api_prefix": "x-orch.docker_api_prefix",
     },
+    "HealthConfig": {"http": "/x-orch.healthcheck.http", "tcp_port": "/x-orch.healthcheck.tcp"},
     "DnsConfig": {"nameservers": "/dns", "search": "/dns_search", "options": "/dns_opt"},
     "Privileges": {
         "privileged": "/privileged",

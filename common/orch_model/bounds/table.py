@@ -135,6 +135,7 @@ _CALLS: Final[Table] = {
     "AttachCall": {"task_id": WORD, **fields(CELLS, "rows columns")},
     "CopyOutCall": {"task_id": WORD, "path": PATH},
     "CopyInCall": {"task_id": WORD, **fields(PATH, "path source_name")},
+    "PortForwardCall": {"task_id": WORD, "port": PORT},
     "PathStatCall": {"task_id": WORD, "path": PATH},
     "KillCall": {**fields(WORD, "task_id signal"), "grace_ms": DURATION},
     "ProcessesCall": {"task_id": WORD},

@@ -7,13 +7,14 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from orch_model.ingress.parsing import parse_address, parse_host, parse_path, parse_share
+from orch_model.services.port_checks import set_port_check
 from orch_proto.specs_pb2 import CanaryConfig, ServiceSpec
 from orch_proto.types_pb2 import Route
 from orch_support.text import did_you_mean
 from orch_support.units import parse_duration_ms
 
 #: The keys below ``x-orch``. Docker's clients do not send them, so the service label ``orch.KEY`` stands in for each.
-SETTINGS: Final = ("routes", "idle_after", "canary")
+SETTINGS: Final = ("routes", "idle_after", "canary", "healthcheck")
 _OFF: Final = ("", "0", "off")
 
 
@@ -41,6 +42,8 @@ def set_from_text(spec: ServiceSpec, setting: str, text: str) -> None:
             spec.endpoint.routes.extend(routes)
         elif spec.endpoint.routes:
             del spec.endpoint.routes[:]
+    elif setting == "healthcheck":
+        set_port_check(spec.task.container.healthcheck, text)
     elif setting == "idle_after":
         spec.idle_after_ms = 0 if text in _OFF else min(parse_duration_ms(text), 2**63 - 1)
     elif text in _OFF:

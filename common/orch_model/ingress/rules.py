@@ -8,6 +8,7 @@ from orch_model.access.stack_prefix import prefix_covers
 from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard, route_name
 from orch_model.network.features import HOST, NONE
 from orch_model.services.canary import exclusive_volume
+from orch_model.services.port_checks import port_check_problem
 from orch_proto import defaults
 from orch_proto.specs_pb2 import DomainGrant, ServiceSpec
 from orch_proto.types_pb2 import Route
@@ -60,6 +61,8 @@ def mismatches(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
         yield "routes", f"{kind} cannot have routes: remove them, or make it a replicated service"
     elif is_routed and (network_mode := spec.task.container.namespaces.network) in (HOST, NONE):
         yield "routes", f"routes cannot reach tasks with network_mode {network_mode}: remove one of them"
+    if problem := port_check_problem(spec.task.container):
+        yield "healthcheck", problem
     if spec.idle_after_ms and not is_replicated:
         yield "idle_after", f"{kind} cannot scale to zero: remove idle_after, or make it a replicated service"
     elif spec.idle_after_ms and not is_routed:

@@ -1,4 +1,4 @@
-"""Finds the port of the routes that name none: the only published one, or else the only one that the image exposes."""
+"""Finds the port of routes and HTTP checks that name none: the only published one, or else the image's only one."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from orch_manager.state.image_sources import sources_first
 from orch_model.ingress.parsing import tcp_ports, tcp_targets
 from orch_model.ingress.rules import unknown_port
 from orch_model.ingress.syntax import route_name
+from orch_model.services.port_checks import unknown_check_port
 from orch_proto.node_pb2 import ImageInspectCall, NodeCall, RegistryLogin
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
@@ -24,6 +25,11 @@ def _without_port(spec: ServiceSpec) -> list[Route]:
     return [route for route in spec.endpoint.routes if not route.port and not route.redirect]
 
 
+def _check_needs_port(spec: ServiceSpec) -> bool:
+    health = spec.task.container.healthcheck
+    return health.HasField("http") and not health.http.port
+
+
 async def read_exposed_ports(
     calls: NodeCallClient,
     specs: Iterable[ServiceSpec],
@@ -32,7 +38,8 @@ async def read_exposed_ports(
     credentials_for: Callable[[str], RegistryLogin | None] | None,
 ) -> None:
     """Adds their ports to the pins that routes depend on. Without `credentials_for`, no registry is asked."""
-    needy = (spec for spec in specs if _without_port(spec) and not tcp_targets(spec.endpoint.ports))
+    unpublished = (spec for spec in specs if not tcp_targets(spec.endpoint.ports))
+    needy = (spec for spec in unpublished if _without_port(spec) or _check_needs_port(spec))
     for image in sorted({spec.task.container.image for spec in needy}):
         if "sha256:" not in (digest := (pin := facts.pins[image]).digest):
             continue  # a plan's placeholder
@@ -59,7 +66,7 @@ def _exposed(config_json: bytes) -> list[str]:
 
 
 def set_route_ports(spec: ServiceSpec, current: Service | None, pins: Mapping[str, Pin], what: str) -> None:
-    """Gives each route its port. While the image is unknown, as in a plan before a build, it keeps the present one.
+    """Gives routes and the HTTP check a port. While the image is unknown, as before a build, they keep theirs.
 
     Raises:
         InvalidArgument: there is not exactly one candidate.
@@ -75,3 +82,11 @@ def set_route_ports(spec: ServiceSpec, current: Service | None, pins: Mapping[st
         else:
             problem = unknown_port(route, candidates, "`ports`" if published else f"the image {image}")
             raise InvalidArgument(what, f"service {spec.annotations.name}: {problem}")
+    if _check_needs_port(spec):
+        check = spec.task.container.healthcheck.http
+        if (candidates := {route.port for route in spec.endpoint.routes} - {0} or candidates) is None:
+            check.port = (current or Service()).spec.task.container.healthcheck.http.port
+        elif len(candidates) == 1:
+            (check.port,) = candidates
+        else:
+            raise InvalidArgument(what, f"service {spec.annotations.name}: {unknown_check_port(check, candidates)}")

@@ -1,0 +1,75 @@
+"""HTTP and TCP health checks, which the node makes itself: how users write them, and what they must satisfy."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from typing import Final
+
+from orch_model.network.features import HOST
+from orch_proto.specs_pb2 import ContainerSpec
+from orch_proto.types_pb2 import HealthConfig, HttpCheck
+
+#: Printable ASCII without spaces, so that a path cannot end the request line. A fragment is never sent.
+_PATH: Final = re.compile(r'/[!"$-~]*')
+_PATH_RULE: Final = "a path starts with / and has only printable ASCII: write a space as %20, and # as %23"
+
+
+def has_port_check(health: HealthConfig) -> bool:
+    """Returns whether there is an HTTP or TCP check."""
+    return health.HasField("http") or bool(health.tcp_port)
+
+
+def parse_port(text: str) -> int:
+    """Returns a TCP port. Raises ValueError if the text is not one."""
+    if not re.fullmatch(r"[0-9]{1,5}", text) or not 0 < int(text) < 2**16:
+        raise ValueError("a port is a number from 1 to 65535")
+    return int(text)
+
+
+def parse_http_check(text: str) -> HttpCheck:
+    """Parses ``8080/healthz``, ``/healthz``, ``8080`` or a URL of localhost. Raises ValueError otherwise."""
+    match = re.fullmatch(r"(?s)((?:http://)?(?:localhost|127\.0\.0\.1))?:?([0-9]*)(/.*)?", text)
+    if match is None:
+        raise ValueError("a check reaches only its own task, over plain HTTP: write PORT/PATH, such as 8080/healthz")
+    if not _PATH.fullmatch(path := match[3] or "/"):
+        raise ValueError(_PATH_RULE)
+    return HttpCheck(port=parse_port(match[2]) if match[2] else 80 if match[1] else 0, path=path)
+
+
+def set_port_check(health: HealthConfig, text: str) -> None:
+    """Replaces a check with ``http=8080/healthz`` or ``tcp=5432``, unless checks are disabled.
+
+    An empty text or the value ``off`` removes it. Raises ValueError if the text is not valid.
+    """
+    kind, _, value = text.partition("=")
+    if text and (kind not in ("http", "tcp") or not value):
+        raise ValueError("expected http=PORT/PATH or tcp=PORT")
+    if value in ("", "off"):
+        for field in {"http": ["http"], "tcp": ["tcp_port"], "": ["http", "tcp_port"]}[kind]:
+            health.ClearField(field)  # type: ignore[arg-type]  # the names above are fields
+    elif health.test != ["NONE"]:
+        set_port_check(health, "")
+        del health.test[:]
+        health.MergeFrom(
+            HealthConfig(http=parse_http_check(value)) if kind == "http" else HealthConfig(tcp_port=parse_port(value))
+        )
+
+
+def unknown_check_port(check: HttpCheck, candidates: Collection[int]) -> str:
+    """Explains that an HTTP check needs a port, because the service does not have exactly one."""
+    found = f"has {len(candidates)} ports" if candidates else "and its image declare none"
+    example = f"{min(candidates, default='PORT')}{check.path}"
+    return f"the HTTP health check needs a port, because the service {found}: write {example}"
+
+
+def port_check_problem(container: ContainerSpec) -> str:
+    """Returns what is wrong with a container's HTTP or TCP check and what to do about it, or an empty string."""
+    health = container.healthcheck
+    if bool(health.test) + health.HasField("http") + bool(health.tcp_port) > 1:
+        return "a task has one health check: keep only one of test, http and tcp"
+    if health.HasField("http") and not _PATH.fullmatch(health.http.path):
+        return f"the path of the HTTP health check is not valid: {_PATH_RULE}"
+    if has_port_check(health) and container.namespaces.network == HOST:
+        return "with network_mode host, an HTTP or TCP check could reach any program on the node: use healthcheck.test"
+    return ""
