@@ -239,6 +239,12 @@ ROUTE: Final[Table] = {
     "redirect": supported(note="the host that requests are redirected to, with their path and query"),
     "certificate": supported(note="a secret with your own certificate chain and key"),
 }
+SCHEDULE: Final[Table] = {
+    "cron": supported(note="minute, hour, day, month and weekday; or a shorthand such as `@daily`"),
+    "time_zone": supported(note="such as Europe/Berlin; default: UTC"),
+    "overlap": supported(note="skip (default), queue, replace: for a run that is due before the last has ended"),
+    "timeout": supported(note="a run is stopped after this long; default: no limit"),
+}
 CANARY: Final[Table] = {
     "replicas": supported(note="how many tasks get the new version first; default: 1"),
     "traffic": supported(note="their share of the requests to routes, such as 10%; default: the same for every task"),
@@ -261,6 +267,7 @@ X_ORCH: Final[Table] = {
         Shape.TABLE, "a check by the node, which replaces `healthcheck.test`", PORT_CHECK, Merge.REPLACE
     ),
     "volume": supported(note="pinned (default): tasks stay with their local volumes; any: they move, as in Swarm"),
+    "schedule": supported(Shape.SCALAR | Shape.TABLE, "runs a job at the times of a cron expression", SCHEDULE),
     "max_concurrent": supported(note="how many tasks of a replicated job run at a time; default: all"),
     "userns": supported(note="same as `userns`, for files shared with other Compose tools"),
     "docker_api": supported(note="read (default), deploy, admin: the role of a mounted `/var/run/docker.sock`"),

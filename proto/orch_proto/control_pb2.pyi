@@ -1246,6 +1246,7 @@ class UpdateRequest(_message.Message):
     PAUSE_FIELD_NUMBER: _builtins.int
     RESUME_FIELD_NUMBER: _builtins.int
     PROMOTE_FIELD_NUMBER: _builtins.int
+    RUN_FIELD_NUMBER: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
     id: _builtins.str
     version_index: _builtins.int
@@ -1261,6 +1262,8 @@ class UpdateRequest(_message.Message):
     resume: _builtins.bool
     promote: _builtins.bool
     """Services only: let an update go on past its canaries. Leave `spec` unset."""
+    run: _builtins.bool
+    """Jobs only: start a run, which is not a new version of the job or its stack. Leave `spec` unset."""
     @_builtins.property
     def spec(self) -> Global___Spec: ...
     @_builtins.property
@@ -1281,10 +1284,11 @@ class UpdateRequest(_message.Message):
         pause: _builtins.bool = ...,
         resume: _builtins.bool = ...,
         promote: _builtins.bool = ...,
+        run: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "force", b"force", "id", b"id", "kind", b"kind", "pause", b"pause", "promote", b"promote", "restart", b"restart", "resume", b"resume", "rollback", b"rollback", "spec", b"spec", "version_index", b"version_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "force", b"force", "id", b"id", "kind", b"kind", "pause", b"pause", "promote", b"promote", "restart", b"restart", "resume", b"resume", "rollback", b"rollback", "run", b"run", "spec", b"spec", "version_index", b"version_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

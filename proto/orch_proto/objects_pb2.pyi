@@ -99,6 +99,32 @@ ISSUANCE_STATE_FAILED: IssuanceState.ValueType  # 3
 ISSUANCE_STATE_ROTATE: IssuanceState.ValueType  # 4
 Global___IssuanceState: _TypeAlias = IssuanceState  # noqa: Y015
 
+class _RunOutcome:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _RunOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RunOutcome.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    RUN_OUTCOME_RUNNING: _RunOutcome.ValueType  # 0
+    RUN_OUTCOME_SUCCEEDED: _RunOutcome.ValueType  # 1
+    RUN_OUTCOME_FAILED: _RunOutcome.ValueType  # 2
+    RUN_OUTCOME_TIMED_OUT: _RunOutcome.ValueType  # 3
+    RUN_OUTCOME_REPLACED: _RunOutcome.ValueType  # 4
+    RUN_OUTCOME_SKIPPED: _RunOutcome.ValueType  # 5
+    RUN_OUTCOME_MISSED: _RunOutcome.ValueType  # 6
+
+class RunOutcome(_RunOutcome, metaclass=_RunOutcomeEnumTypeWrapper):
+    """---- services and tasks ----------------------------------------------------------------------------"""
+
+RUN_OUTCOME_RUNNING: RunOutcome.ValueType  # 0
+RUN_OUTCOME_SUCCEEDED: RunOutcome.ValueType  # 1
+RUN_OUTCOME_FAILED: RunOutcome.ValueType  # 2
+RUN_OUTCOME_TIMED_OUT: RunOutcome.ValueType  # 3
+RUN_OUTCOME_REPLACED: RunOutcome.ValueType  # 4
+RUN_OUTCOME_SKIPPED: RunOutcome.ValueType  # 5
+RUN_OUTCOME_MISSED: RunOutcome.ValueType  # 6
+Global___RunOutcome: _TypeAlias = RunOutcome  # noqa: Y015
+
 class _ReleaseOutcome:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -888,24 +914,104 @@ class Node(_message.Message):
 Global___Node: _TypeAlias = Node  # noqa: Y015
 
 @_typing.final
-class JobStatus(_message.Message):
-    """---- services and tasks ----------------------------------------------------------------------------"""
+class JobRun(_message.Message):
+    """A run of a job, or due times that were skipped or missed."""
 
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    DUE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    LAST_DUE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    STARTED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    DURATION_MS_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    EXIT_CODE_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """The job_iteration of its tasks, or 0 if it was skipped or missed."""
+    outcome: Global___RunOutcome.ValueType
+    reason: _builtins.str
+    """Why it started, and later why it has this outcome."""
+    due_unix_ms: _builtins.int
+    """0 if a user started it."""
+    last_due_unix_ms: _builtins.int
+    """The last of the due times that were skipped or missed."""
+    started_at_unix_ms: _builtins.int
+    duration_ms: _builtins.int
+    task_id: _builtins.str
+    """The task that decided the outcome, and the exit code of its program."""
+    exit_code: _builtins.int
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        outcome: Global___RunOutcome.ValueType = ...,
+        reason: _builtins.str = ...,
+        due_unix_ms: _builtins.int = ...,
+        last_due_unix_ms: _builtins.int = ...,
+        started_at_unix_ms: _builtins.int = ...,
+        duration_ms: _builtins.int = ...,
+        task_id: _builtins.str = ...,
+        exit_code: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_code", b"_exit_code", "exit_code", b"exit_code"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_code", b"_exit_code", "due_unix_ms", b"due_unix_ms", "duration_ms", b"duration_ms", "exit_code", b"exit_code", "last_due_unix_ms", b"last_due_unix_ms", "number", b"number", "outcome", b"outcome", "reason", b"reason", "started_at_unix_ms", b"started_at_unix_ms", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__exit_code: _TypeAlias = _typing.Literal["exit_code"]  # noqa: Y015
+    _WhichOneofArgType__exit_code: _TypeAlias = _typing.Literal["_exit_code", b"_exit_code"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__exit_code) -> _WhichOneofReturnType__exit_code | None: ...
+
+Global___JobRun: _TypeAlias = JobRun  # noqa: Y015
+
+@_typing.final
+class JobStatus(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ITERATION_FIELD_NUMBER: _builtins.int
     LAST_EXECUTION_UNIX_MS_FIELD_NUMBER: _builtins.int
+    RUNS_FIELD_NUMBER: _builtins.int
+    NEXT_DUE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    HANDLED_UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
+    QUEUED_DUE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    LAST_SUCCESS_UNIX_MS_FIELD_NUMBER: _builtins.int
+    TROUBLE_FIELD_NUMBER: _builtins.int
+    TROUBLE_ITERATION_FIELD_NUMBER: _builtins.int
     iteration: _builtins.int
     last_execution_unix_ms: _builtins.int
+    next_due_unix_ms: _builtins.int
+    """The first due time that has not been handled, or 0 if it has yet to be computed or the job has no replicas."""
+    handled_until_unix_ms: _builtins.int
+    """All due times up to this have been handled. A step of the clock does not move it."""
+    queued_due_unix_ms: _builtins.int
+    """The due time that waits for the end of the current run, or 0."""
+    last_success_unix_ms: _builtins.int
+    trouble_iteration: _builtins.int
+    @_builtins.property
+    def runs(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobRun]:
+        """The other fields are for scheduled jobs. The latest runs, oldest first."""
+
+    @_builtins.property
+    def trouble(self) -> Global___JobRun:
+        """The last run that did not succeed or was missed, until a run after `trouble_iteration` succeeds."""
+
     def __init__(
         self,
         *,
         iteration: _builtins.int = ...,
         last_execution_unix_ms: _builtins.int = ...,
+        runs: _abc.Iterable[Global___JobRun] | None = ...,
+        next_due_unix_ms: _builtins.int = ...,
+        handled_until_unix_ms: _builtins.int = ...,
+        queued_due_unix_ms: _builtins.int = ...,
+        last_success_unix_ms: _builtins.int = ...,
+        trouble: Global___JobRun | None = ...,
+        trouble_iteration: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["trouble", b"trouble"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["iteration", b"iteration", "last_execution_unix_ms", b"last_execution_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handled_until_unix_ms", b"handled_until_unix_ms", "iteration", b"iteration", "last_execution_unix_ms", b"last_execution_unix_ms", "last_success_unix_ms", b"last_success_unix_ms", "next_due_unix_ms", b"next_due_unix_ms", "queued_due_unix_ms", b"queued_due_unix_ms", "runs", b"runs", "trouble", b"trouble", "trouble_iteration", b"trouble_iteration"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

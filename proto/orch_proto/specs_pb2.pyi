@@ -1024,26 +1024,32 @@ Global___AutoscaleConfig: _TypeAlias = AutoscaleConfig  # noqa: Y015
 
 @_typing.final
 class ScheduleConfig(_message.Message):
+    """Makes a job run at certain times, instead of after each change."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CRON_FIELD_NUMBER: _builtins.int
     TIME_ZONE_FIELD_NUMBER: _builtins.int
     OVERLAP_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     cron: _builtins.str
-    """A five-field cron expression."""
+    """A five-field cron expression, or a shorthand such as "@daily"."""
     time_zone: _builtins.str
-    overlap: _builtins.str
-    """skip, queue, replace."""
+    """An IANA name. Empty: UTC."""
+    overlap: _types_pb2.Overlap.ValueType
+    timeout_ms: _builtins.int
+    """A run is stopped after this long. 0: never."""
     def __init__(
         self,
         *,
         cron: _builtins.str = ...,
         time_zone: _builtins.str = ...,
-        overlap: _builtins.str = ...,
+        overlap: _types_pb2.Overlap.ValueType = ...,
+        timeout_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cron", b"cron", "overlap", b"overlap", "time_zone", b"time_zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cron", b"cron", "overlap", b"overlap", "time_zone", b"time_zone", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

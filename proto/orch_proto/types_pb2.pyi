@@ -306,6 +306,24 @@ UPDATE_ORDER_STOP_FIRST: UpdateOrder.ValueType  # 1
 UPDATE_ORDER_START_FIRST: UpdateOrder.ValueType  # 2
 Global___UpdateOrder: _TypeAlias = UpdateOrder  # noqa: Y015
 
+class _Overlap:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _OverlapEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Overlap.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    OVERLAP_SKIP: _Overlap.ValueType  # 0
+    OVERLAP_QUEUE: _Overlap.ValueType  # 1
+    OVERLAP_REPLACE: _Overlap.ValueType  # 2
+
+class Overlap(_Overlap, metaclass=_OverlapEnumTypeWrapper):
+    """What happens to a run of a scheduled job that is due while the previous one is in progress."""
+
+OVERLAP_SKIP: Overlap.ValueType  # 0
+OVERLAP_QUEUE: Overlap.ValueType  # 1
+OVERLAP_REPLACE: Overlap.ValueType  # 2
+Global___Overlap: _TypeAlias = Overlap  # noqa: Y015
+
 class _UpdateState:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015

@@ -15,6 +15,7 @@ from orch_compose.service.ports import read_endpoint
 from orch_compose.service.relations import Relations
 from orch_compose.service.resources import read_resources
 from orch_compose.service.routes import read_canary, read_labels, read_routes
+from orch_compose.service.schedule import read_schedule
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
 from orch_model.bounds.check import Violation, violations
@@ -86,6 +87,7 @@ def read_service(
     spec.endpoint.routes.extend(read_routes(view, spec.endpoint.ports, project))
     read_labels(view, spec)
     read_port_check(view, spec)
+    read_schedule(view, spec)
     if len(view.report.problems) == earlier_problems:
         for setting, problem in mismatches(spec):
             extension.error(setting, problem)

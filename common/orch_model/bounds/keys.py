@@ -20,6 +20,7 @@ _KEYS: Final = {
         "update": "deploy.update_config",
         "rollback": "deploy.rollback_config",
         "endpoint": "",
+        "schedule": "x-orch.schedule",
         "canary": "x-orch.canary",
         "idle_after_ms": "x-orch.idle_after",
     },

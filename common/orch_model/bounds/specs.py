@@ -53,7 +53,7 @@ _SERVICES: Final[Table] = {
         "metric_query": PATH,
         "metric_target": COUNT,
     },
-    "ScheduleConfig": fields(NAME, "cron time_zone overlap"),
+    "ScheduleConfig": {**fields(NAME, "cron time_zone"), "timeout_ms": DURATION},
     "UpdateConfig": {
         "parallelism": COUNT,
         **fields(DURATION, "delay_ms monitor_ms"),

@@ -24,7 +24,7 @@ services:
 LONG = "x" * 300
 #: Fields that no stack file sets, and keys below which the loader's table does not list the names.
 NOT_IN_FILES = re.compile(
-    r"name|standalone|autoscale|schedule|ordered|rebalance|singleton_strict|pre_start|security_opt|blkio_config"
+    r"name|standalone|autoscale|ordered|rebalance|singleton_strict|pre_start|security_opt|blkio_config"
     r"|ulimits|extra_hosts|devices|platform\b|generic_resources|strategy|max_delay|progress_deadline"
     r"|volume\.driver|tmpfs\.options|(image|per_replica)$|networks\.target|depends_on\.service|storage_opt|driver_opts|ingress"
 )
@@ -58,6 +58,11 @@ def lines(old: ServiceSpec, new: ServiceSpec, names: dict[str, str] | None = Non
             "x-orch.canary.traffic: 5% -> 12.5%",
         ),
         ("x-orch: {routes: a.test}", "x-orch: {routes: a.test, idle_after: 15m}", "x-orch.idle_after:  -> 15m"),
+        (
+            "deploy: {mode: global-job}, x-orch: {schedule: '@daily'}",
+            "deploy: {mode: global-job}, x-orch: {schedule: {cron: '@daily', overlap: queue}}",
+            "x-orch.schedule.overlap:  -> queue",
+        ),
         ("", "read_only: true", "read_only: false -> true"),
         ("", "command: []", "command:  -> []"),
         ("command: [sh, -c, a b]", "command: [sh, -c, a c]", 'command: [sh, -c, "a b"] -> [sh, -c, "a c"]'),

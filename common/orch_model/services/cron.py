@@ -1,0 +1,64 @@
+"""Checks schedules and computes their due times. Daylight saving follows the rules of Debian's cron."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from datetime import UTC, datetime, tzinfo
+from typing import Final
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from cronsim import CronSim, CronSimError
+
+from orch_model.services.modes import JOB_MODES
+from orch_proto.specs_pb2 import ScheduleConfig, ServiceSpec
+
+_SHORTHANDS: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+}
+#: The capital excludes files such as ``localtime``, which differ between managers.
+_ZONE: Final = re.compile(r"[A-Z][A-Za-z0-9_+/-]*")
+
+
+def due_times(schedule: ScheduleConfig, after_ms: int) -> Iterator[int]:
+    """Yields the due times of a valid schedule that are later than `after_ms`, as Unix time in milliseconds."""
+    start = datetime.fromtimestamp(after_ms // 1000, _zone(schedule.time_zone))
+    for due in CronSim(_SHORTHANDS.get(schedule.cron, schedule.cron), start):
+        # cronsim names a time twice if several fall into a skipped hour, and looks back within a repeated one.
+        if (due_ms := int(due.timestamp()) * 1000) > after_ms:
+            yield (after_ms := due_ms)
+
+
+def schedule_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+    """Yields the field, or an empty string for the whole schedule, and the problem of each wrong setting."""
+    if not spec.HasField("schedule"):
+        return
+    if spec.mode.WhichOneof("mode") not in JOB_MODES:
+        yield "", "only a job can have a schedule: set deploy.mode to replicated-job or global-job"
+    cron, zone = spec.schedule.cron, spec.schedule.time_zone
+    if reason := _invalid_cron_reason(_SHORTHANDS.get(cron, cron)):
+        advice = 'write minute, hour, day, month and weekday, such as "0 3 * * *"'
+        yield "cron", f"{cron!r} is not a valid cron expression ({reason}): {advice}"
+    try:
+        _zone(zone)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        yield "time_zone", f"{zone!r} is not a known time zone: write a name such as Europe/Berlin or UTC"
+
+
+def _invalid_cron_reason(cron: str) -> str:
+    if len(cron.split()) != 5:
+        return "it needs five fields"
+    try:
+        return "" if next(CronSim(cron, datetime.fromtimestamp(0, UTC)), None) else "it is never due"
+    except (CronSimError, AssertionError) as error:  # cronsim asserts on a step after "#"
+        return str(error).lower() or "bad day-of-week"
+
+
+def _zone(name: str) -> tzinfo:
+    if name and not _ZONE.fullmatch(name):
+        raise ZoneInfoNotFoundError(name)
+    return ZoneInfo(name) if name else UTC
