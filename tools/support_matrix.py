@@ -19,7 +19,6 @@ _MARKS: Final = {
     Support.SUPPORTED: "yes",
     Support.ACCEPTED: "accepted, no effect",
     Support.WARNED: "warning, no effect",
-    Support.NOT_YET: "**not yet**: error",
     Support.REFUSED: "**no**: error",
 }
 

@@ -17,14 +17,9 @@ from orch_compose.schema import (
     Shape,
     Table,
     accept,
-    not_yet,
     reject,
     supported,
     warn,
-)
-
-_GPUS: Final = (
-    "docker stack deploy rejects it too; use reservations.generic_resources, and list the devices in `devices`"
 )
 
 # ---- nested tables of a service ----------------------------------------------------------------------
@@ -177,6 +172,14 @@ LIMITS: Final[Table] = {
     "pids": supported(note="default 4096; 0 or -1: unlimited"),
 }
 
+DEVICE_REQUEST: Final[Table] = {
+    "driver": supported(note="nvidia, amd, cdi, or a CDI kind such as vendor.com/class; default: the node's GPUs"),
+    "count": supported(note="a number or `all`, the default"),
+    "device_ids": supported(Shape.LIST, "names such as 0; with the driver cdi, vendor.com/class=name"),
+    "capabilities": supported(Shape.LIST, "gpu; a task gets all that the CDI specification lists, whatever the others"),
+    "options": warn("the node's CDI specification decides what a task gets"),
+}
+
 RESERVATIONS: Final[Table] = {
     "cpus": supported(),
     "memory": supported(),
@@ -185,7 +188,7 @@ RESERVATIONS: Final[Table] = {
         "nodes offer them with `orchd --generic-resource`",
         {"discrete_resource_spec": supported(Shape.TABLE, children={"kind": supported(), "value": supported()})},
     ),
-    "devices": not_yet(_GPUS),
+    "devices": supported(Shape.ENTRIES, "[GPUs and other devices](guides/gpus.md), one task each", DEVICE_REQUEST),
 }
 
 DEPLOY: Final[Table] = {
@@ -335,7 +338,8 @@ SERVICE: Final[Table] = {
     "device_cgroup_rules": supported(Shape.LIST, "needs the privilege `device-rules`"),
     "devices": supported(
         Shape.LIST | Shape.ENTRIES,
-        "host[:container[:rwm]], or a directory of devices; needs the privilege `device:PATH`",
+        "host[:container[:rwm]] or a directory of devices, with the privilege `device:PATH`; or a CDI device, "
+        "vendor.com/class=name",
         {"source": supported(), "target": supported(), "permissions": supported(note="any combination of r, w and m")},
     ),
     "dns": supported(STRING_OR_LIST, "replaces the node's name servers for names outside the cluster"),
@@ -353,7 +357,9 @@ SERVICE: Final[Table] = {
     ),
     "external_links": warn("use a shared network"),
     "extra_hosts": supported(LABELS | Shape.MULTI, "host-gateway is the node's address"),
-    "gpus": not_yet(_GPUS),
+    "gpus": supported(
+        Shape.SCALAR | Shape.ENTRIES, "`all`, a number or a list; needs the privilege `gpus`", DEVICE_REQUEST
+    ),
     "group_add": supported(Shape.LIST, "IDs, or names from the image's /etc/group"),
     "healthcheck": supported(Shape.TABLE, children=HEALTHCHECK),
     "hostname": supported(),
@@ -388,8 +394,8 @@ SERVICE: Final[Table] = {
     ),
     "ports": supported(Shape.LIST | Shape.ENTRIES, children=PORT, merge=Merge.BY_PORT),
     "post_start": supported(Shape.ENTRIES, "run before the task counts as running; a failed hook fails the task", HOOK),
-    "pre_start": not_yet(
-        "docker stack deploy rejects it too; run the command as a service, and wait for it with depends_on "
+    "pre_start": reject(
+        "run the command as a job (deploy.mode: replicated-job), and wait for it with depends_on "
         "and condition: service_completed_successfully"
     ),
     "pre_stop": supported(Shape.ENTRIES, "run before the stop signal, within stop_grace_period", HOOK),

@@ -56,10 +56,9 @@ def check_table(node: MapNode, table: Table, path: str, report: Report) -> None:
 
 def _check_support(attribute: Attribute, value: Node, path: str, mark: Mark, report: Report) -> bool:
     """Reports an unsupported or ignored attribute. Returns whether its value should be checked."""
-    if attribute.support in (Support.NOT_YET, Support.REFUSED):
+    if attribute.support is Support.REFUSED:
         if to_plain(value):  # An empty value is harmless.
-            what = "not supported yet" if attribute.support is Support.NOT_YET else "not supported"
-            report.error(mark, path, what, "", attribute.note or "remove it")
+            report.error(mark, path, "not supported", "", attribute.note or "remove it")
         return False
     if attribute.support is Support.WARNED:
         report.warn(mark, path, "has no effect", attribute.note)

@@ -30,6 +30,7 @@ _SPELLINGS: Final[Mapping[str, Callable[[Any], object]]] = {
     "hosts": lambda items: [f"{item.hostname}={item.address}" for item in items],
     "ulimits": lambda items: {item.name: {"soft": item.soft, "hard": item.hard} for item in items},
     "generic": lambda items: [{"discrete_resource_spec": {"kind": i.kind, "value": i.discrete}} for i in items],
+    "device_requests": lambda items: [{**_table(item), "capabilities": ["gpu"]} for item in items],
     "ignore_volume_location": lambda _: "any",
     "non_recursive": lambda _: "disabled",
     "disable_ipv4": lambda _: False,

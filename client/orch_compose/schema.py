@@ -13,7 +13,6 @@ class Support(enum.Enum):
     SUPPORTED = "supported"
     ACCEPTED = "accepted, no effect"
     WARNED = "ignored with a warning"
-    NOT_YET = "not supported yet"
     REFUSED = "refused"
 
 
@@ -73,11 +72,6 @@ def accept(note: str, shape: Shape = ANY) -> Attribute:
 def warn(note: str, shape: Shape = ANY) -> Attribute:
     """Declares an attribute that is ignored with a warning."""
     return Attribute(Support.WARNED, shape, note)
-
-
-def not_yet(note: str = "") -> Attribute:
-    """Declares an attribute that is rejected because it is not implemented yet."""
-    return Attribute(Support.NOT_YET, ANY, note)
 
 
 def reject(note: str) -> Attribute:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from orch_docker.container_state import is_running
+from orch_docker.devices import device_request_document
 from orch_docker.documents import Json, omit_empty
 from orch_docker.fields import write_fields
 from orch_docker.networks import LOCAL_NETWORKS
@@ -36,7 +37,7 @@ from orch_proto.types_pb2 import (
 _ANY_ADDRESS: Final = "0.0.0.0"  # noqa: S104 -- only displayed
 #: Settings that orch does not have or does not report, with Docker's zero values.
 _UNSET: Final[Json] = {
-    **dict.fromkeys(("Links", "DeviceRequests", "MemorySwappiness", "BlkioWeightDevice")),
+    **dict.fromkeys(("Links", "MemorySwappiness", "BlkioWeightDevice")),
     **dict.fromkeys(("BlkioDeviceReadBps", "BlkioDeviceWriteBps", "BlkioDeviceReadIOps", "BlkioDeviceWriteIOps")),
     **dict.fromkeys(("MaskedPaths", "ReadonlyPaths"), ()),
     **dict.fromkeys(("ContainerIDFile", "VolumeDriver", "Cgroup", "CgroupParent", "CpusetMems"), ""),
@@ -166,6 +167,7 @@ def _resources(task: Task) -> Json:
         "PidsLimit": limits.pids or None,
         "BlkioWeight": limits.blkio_weight,
         "Devices": devices or None,
+        "DeviceRequests": list(map(device_request_document, spec.device_requests)) or None,
         "DeviceCgroupRules": list(spec.device_cgroup_rules) or None,
         "Ulimits": [{"Name": each.name, "Soft": each.soft, "Hard": each.hard} for each in spec.ulimits],
     }

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from orch_docker import fields
+from orch_docker.devices import read_device_requests
 from orch_docker.documents import Document, Json
 from orch_docker.networks import is_default_reference
 from orch_docker.service_from_docker import read_service_spec
@@ -35,7 +36,6 @@ _HOST_PORTS: Final = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?")
 _NAMESPACES: Final = {"Pid": "pid", "Ipc": "ipc", "UTS": "uts", "Cgroupns": "cgroup", "Userns": "user"}
 _REFUSED: Final = {
     "Links": "put both containers on one network, where they find each other by name",
-    "DeviceRequests": "pass the devices with --device",
     "VolumeDriver": "create the volume first",
     "Runtime": "orch has one runtime",
     **dict.fromkeys(("CpuRealtimePeriod", "CpuRealtimeRuntime"), "use --cpu-shares for a higher priority"),
@@ -119,6 +119,7 @@ def read_standalone_spec(
     container.storage_size_bytes = _storage_size_bytes(host)
     read_changeable(host, task)
     fields.read_fields(_HOST_FIELDS, host, container)
+    read_device_requests(host, container)
     container.image, container.domainname = body.text("Image"), body.text("Domainname")
     container.env[:] = {entry.partition("=")[0]: entry for entry in body.texts("Env")}.values()  # in the client's order
     container.entrypoint_set |= body.raw.get("Entrypoint") == [] and container.args_set

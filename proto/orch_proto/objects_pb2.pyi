@@ -690,6 +690,8 @@ class NodeDescription(_message.Message):
     ROUTES_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     ROUTE_PROBLEM_FIELD_NUMBER: _builtins.int
+    DEVICES_FIELD_NUMBER: _builtins.int
+    DEVICE_PROBLEMS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Address that other nodes send overlay traffic to."""
@@ -725,6 +727,14 @@ class NodeDescription(_message.Message):
         receives no new tasks.
         """
 
+    @_builtins.property
+    def devices(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Device]:
+        """The devices in the node's CDI specifications."""
+
+    @_builtins.property
+    def device_problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Why the node ignores some specifications or devices."""
+
     def __init__(
         self,
         *,
@@ -741,10 +751,12 @@ class NodeDescription(_message.Message):
         routes: _abc.Iterable[_builtins.str] | None = ...,
         problems: _abc.Iterable[_builtins.str] | None = ...,
         route_problem: _builtins.str = ...,
+        devices: _abc.Iterable[_types_pb2.Device] | None = ...,
+        device_problems: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "engine", b"engine", "features", b"features", "hostname", b"hostname", "page_port", b"page_port", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "stop_reason", b"stop_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "hostname", b"hostname", "page_port", b"page_port", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "stop_reason", b"stop_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1232,6 +1244,7 @@ class Task(_message.Message):
     NETWORKS_FIELD_NUMBER: _builtins.int
     ENDPOINT_FIELD_NUMBER: _builtins.int
     ASSIGNED_RESOURCES_FIELD_NUMBER: _builtins.int
+    ASSIGNED_DEVICES_FIELD_NUMBER: _builtins.int
     JOB_ITERATION_FIELD_NUMBER: _builtins.int
     STACK_ID_FIELD_NUMBER: _builtins.int
     RESTART_COUNT_FIELD_NUMBER: _builtins.int
@@ -1302,6 +1315,10 @@ class Task(_message.Message):
     @_builtins.property
     def assigned_resources(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.GenericResource]: ...
     @_builtins.property
+    def assigned_devices(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Device]:
+        """What the task has got for its device requests. A standalone container gets them when it is started."""
+
+    @_builtins.property
     def expected_volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The volumes whose data was on the node when the task was assigned, each with the generation of that copy.
         The node rejects the task if one of them is missing or superseded.
@@ -1333,6 +1350,7 @@ class Task(_message.Message):
         networks: _abc.Iterable[_types_pb2.NetworkAttachment] | None = ...,
         endpoint: _types_pb2.Endpoint | None = ...,
         assigned_resources: _abc.Iterable[_types_pb2.GenericResource] | None = ...,
+        assigned_devices: _abc.Iterable[_types_pb2.Device] | None = ...,
         job_iteration: _builtins.int | None = ...,
         stack_id: _builtins.str = ...,
         restart_count: _builtins.int = ...,
@@ -1353,7 +1371,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "runs", b"runs", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "refusals", b"refusals", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "refusals", b"refusals", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__job_iteration: _TypeAlias = _typing.Literal["job_iteration"]  # noqa: Y015
     _WhichOneofArgType__job_iteration: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration"]  # noqa: Y015

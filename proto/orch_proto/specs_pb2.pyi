@@ -552,6 +552,7 @@ class ContainerSpec(_message.Message):
     MAC_ADDRESS_FIELD_NUMBER: _builtins.int
     PULL_POLICY_FIELD_NUMBER: _builtins.int
     DEVICE_CGROUP_RULES_FIELD_NUMBER: _builtins.int
+    DEVICE_REQUESTS_FIELD_NUMBER: _builtins.int
     STORAGE_SIZE_BYTES_FIELD_NUMBER: _builtins.int
     DOCKER_API_FIELD_NUMBER: _builtins.int
     DOCKER_API_PREFIX_FIELD_NUMBER: _builtins.int
@@ -637,6 +638,10 @@ class ContainerSpec(_message.Message):
     def device_cgroup_rules(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Device cgroup rules in addition to `devices`, such as "c 189:* rwm"."""
 
+    @_builtins.property
+    def device_requests(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.DeviceRequest]:
+        """GPUs and other CDI devices that each task has to itself."""
+
     def __init__(
         self,
         *,
@@ -681,13 +686,14 @@ class ContainerSpec(_message.Message):
         mac_address: _builtins.str = ...,
         pull_policy: _builtins.str = ...,
         device_cgroup_rules: _abc.Iterable[_builtins.str] | None = ...,
+        device_requests: _abc.Iterable[_types_pb2.DeviceRequest] | None = ...,
         storage_size_bytes: _builtins.int = ...,
         docker_api: _builtins.str = ...,
         docker_api_prefix: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj", "_shm_size_bytes", b"_shm_size_bytes", "_stop_delay_ms", b"_stop_delay_ms", "_stop_grace_ms", b"_stop_grace_ms", "dns", b"dns", "healthcheck", b"healthcheck", "namespaces", b"namespaces", "oom_score_adj", b"oom_score_adj", "privileges", b"privileges", "shm_size_bytes", b"shm_size_bytes", "stop_delay_ms", b"stop_delay_ms", "stop_grace_ms", b"stop_grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj", "_shm_size_bytes", b"_shm_size_bytes", "_stop_delay_ms", b"_stop_delay_ms", "_stop_grace_ms", b"_stop_grace_ms", "args", b"args", "args_set", b"args_set", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "configs", b"configs", "device_cgroup_rules", b"device_cgroup_rules", "devices", b"devices", "dns", b"dns", "docker_api", b"docker_api", "docker_api_prefix", b"docker_api_prefix", "domainname", b"domainname", "entrypoint", b"entrypoint", "entrypoint_set", b"entrypoint_set", "env", b"env", "groups", b"groups", "healthcheck", b"healthcheck", "hostname", b"hostname", "hosts", b"hosts", "image", b"image", "image_digest", b"image_digest", "init", b"init", "labels", b"labels", "mac_address", b"mac_address", "mounts", b"mounts", "namespaces", b"namespaces", "oci_annotations", b"oci_annotations", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "post_start", b"post_start", "pre_stop", b"pre_stop", "privileges", b"privileges", "pull_policy", b"pull_policy", "read_only_root", b"read_only_root", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "stop_delay_ms", b"stop_delay_ms", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal", "storage_size_bytes", b"storage_size_bytes", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "user", b"user", "working_dir", b"working_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj", "_shm_size_bytes", b"_shm_size_bytes", "_stop_delay_ms", b"_stop_delay_ms", "_stop_grace_ms", b"_stop_grace_ms", "args", b"args", "args_set", b"args_set", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "configs", b"configs", "device_cgroup_rules", b"device_cgroup_rules", "device_requests", b"device_requests", "devices", b"devices", "dns", b"dns", "docker_api", b"docker_api", "docker_api_prefix", b"docker_api_prefix", "domainname", b"domainname", "entrypoint", b"entrypoint", "entrypoint_set", b"entrypoint_set", "env", b"env", "groups", b"groups", "healthcheck", b"healthcheck", "hostname", b"hostname", "hosts", b"hosts", "image", b"image", "image_digest", b"image_digest", "init", b"init", "labels", b"labels", "mac_address", b"mac_address", "mounts", b"mounts", "namespaces", b"namespaces", "oci_annotations", b"oci_annotations", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "post_start", b"post_start", "pre_stop", b"pre_stop", "privileges", b"privileges", "pull_policy", b"pull_policy", "read_only_root", b"read_only_root", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "stop_delay_ms", b"stop_delay_ms", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal", "storage_size_bytes", b"storage_size_bytes", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "user", b"user", "working_dir", b"working_dir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__oom_score_adj: _TypeAlias = _typing.Literal["oom_score_adj"]  # noqa: Y015
     _WhichOneofArgType__oom_score_adj: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj"]  # noqa: Y015
@@ -1093,7 +1099,6 @@ class ServiceSpec(_message.Message):
     ROLLBACK_FIELD_NUMBER: _builtins.int
     ENDPOINT_FIELD_NUMBER: _builtins.int
     DEPENDS_ON_FIELD_NUMBER: _builtins.int
-    PRE_START_FIELD_NUMBER: _builtins.int
     AUTOSCALE_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
     ORDERED_FIELD_NUMBER: _builtins.int
@@ -1126,8 +1131,6 @@ class ServiceSpec(_message.Message):
     @_builtins.property
     def depends_on(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Dependency]: ...
     @_builtins.property
-    def pre_start(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Hook]: ...
-    @_builtins.property
     def autoscale(self) -> Global___AutoscaleConfig: ...
     @_builtins.property
     def schedule(self) -> Global___ScheduleConfig: ...
@@ -1143,7 +1146,6 @@ class ServiceSpec(_message.Message):
         rollback: _types_pb2.UpdateConfig | None = ...,
         endpoint: _types_pb2.EndpointSpec | None = ...,
         depends_on: _abc.Iterable[_types_pb2.Dependency] | None = ...,
-        pre_start: _abc.Iterable[_types_pb2.Hook] | None = ...,
         autoscale: Global___AutoscaleConfig | None = ...,
         schedule: Global___ScheduleConfig | None = ...,
         ordered: _builtins.bool = ...,
@@ -1155,7 +1157,7 @@ class ServiceSpec(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "endpoint", b"endpoint", "mode", b"mode", "rollback", b"rollback", "schedule", b"schedule", "task", b"task", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "idle_after_ms", b"idle_after_ms", "mode", b"mode", "ordered", b"ordered", "pre_start", b"pre_start", "rebalance", b"rebalance", "rollback", b"rollback", "schedule", b"schedule", "singleton_strict", b"singleton_strict", "standalone_state", b"standalone_state", "task", b"task", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "idle_after_ms", b"idle_after_ms", "mode", b"mode", "ordered", b"ordered", "rebalance", b"rebalance", "rollback", b"rollback", "schedule", b"schedule", "singleton_strict", b"singleton_strict", "standalone_state", b"standalone_state", "task", b"task", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

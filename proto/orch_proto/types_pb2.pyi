@@ -2136,6 +2136,69 @@ class DeviceMapping(_message.Message):
 Global___DeviceMapping: _TypeAlias = DeviceMapping  # noqa: Y015
 
 @_typing.final
+class DeviceRequest(_message.Message):
+    """Asks for devices of the Container Device Interface (CDI), by count or by name."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """Such as "nvidia.com/gpu". Empty: the node's GPUs, of whatever vendor."""
+    count: _builtins.int
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Such as "0". The name "all" stands for all devices of the kind."""
+
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        count: _builtins.int = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "kind", b"kind", "names", b"names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeviceRequest: _TypeAlias = DeviceRequest  # noqa: Y015
+
+@_typing.final
+class Device(_message.Message):
+    """A device in one of a node's CDI specifications."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    HARDWARE_FIELD_NUMBER: _builtins.int
+    IS_GROUP_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Such as "nvidia.com/gpu=0"."""
+    is_group: _builtins.bool
+    """The name stands for other devices together, so it is not counted."""
+    @_builtins.property
+    def hardware(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What only one task can have, such as the device node "c 195:0". Other names may stand for the same hardware."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        hardware: _abc.Iterable[_builtins.str] | None = ...,
+        is_group: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hardware", b"hardware", "is_group", b"is_group", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Device: _TypeAlias = Device  # noqa: Y015
+
+@_typing.final
 class Privileges(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2237,7 +2300,7 @@ Global___Dependency: _TypeAlias = Dependency  # noqa: Y015
 
 @_typing.final
 class Hook(_message.Message):
-    """A lifecycle hook (Compose: pre_start, post_start, pre_stop)."""
+    """A lifecycle hook (Compose: post_start, pre_stop)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2246,13 +2309,9 @@ class Hook(_message.Message):
     WORKING_DIR_FIELD_NUMBER: _builtins.int
     ENV_FIELD_NUMBER: _builtins.int
     PRIVILEGED_FIELD_NUMBER: _builtins.int
-    IMAGE_FIELD_NUMBER: _builtins.int
-    PER_REPLICA_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     working_dir: _builtins.str
     privileged: _builtins.bool
-    image: _builtins.str
-    per_replica: _builtins.bool
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -2265,12 +2324,10 @@ class Hook(_message.Message):
         working_dir: _builtins.str = ...,
         env: _abc.Iterable[_builtins.str] | None = ...,
         privileged: _builtins.bool = ...,
-        image: _builtins.str = ...,
-        per_replica: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "env", b"env", "image", b"image", "per_replica", b"per_replica", "privileged", b"privileged", "user", b"user", "working_dir", b"working_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "env", b"env", "privileged", b"privileged", "user", b"user", "working_dir", b"working_dir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -47,7 +47,7 @@ BASE = "services:\n  web:\n    image: test:1\n"
             ("nosuch:9", "check its address"),
             id="an unknown image",
         ),
-        pytest.param(BASE + "    gpus: all\n", ("stack.yml:4", "gpus"), id="a key for later"),
+        pytest.param(BASE + "    pre_start: [{command: x}]\n", ("stack.yml:4", "pre_start", "job"), id="a refused key"),
     ],
 )
 def test_an_invalid_stack_file_changes_nothing(clean: Playground, text: str, parts: tuple[str, ...]) -> None:

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 from orch_cli.errors import UsageError
 from orch_cli.service_flags import values
 from orch_compose.syntax.short_forms import parse_ports
+from orch_docker.devices import device_request_document
 from orch_docker.documents import Document
 from orch_docker.service_from_docker import read_service_spec
 from orch_proto.specs_pb2 import ContainerSpec
@@ -47,6 +48,10 @@ def _port_bindings(entries: list[str]) -> dict[str, list[dict[str, str]]]:
     return bindings
 
 
+def _gpus(text: str) -> list[dict[str, object]]:
+    return list(map(device_request_document, values.gpus(text)))
+
+
 def _restart_policy(text: str) -> dict[str, object]:
     name, _, count = text.partition(":")
     return {"Name": name, "MaximumRetryCount": int(count or 0)}
@@ -69,6 +74,7 @@ _OPTIONS: Final = (
     _RunOption("--dns", ".Dns", "ADDRESS...", "use this DNS server"),
     _RunOption("-m --memory", ".Memory", "SIZE", "memory limit, such as 256m", parse_size_bytes),
     _RunOption("--cpus", ".NanoCpus", "NUMBER", "CPU limit, such as 0.5", parse_nano_cpus),
+    _RunOption("--gpus", ".DeviceRequests", "all|COUNT|device=ID", "GPUs that the container has to itself", _gpus),
     _RunOption("--pids-limit", ".PidsLimit", "NUMBER", "process limit", int),
     _RunOption("--shm-size", ".ShmSize", "SIZE", "size of /dev/shm", parse_size_bytes),
     _RunOption(

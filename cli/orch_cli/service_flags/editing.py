@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import argparse
+import copy
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError
 from orch_cli.service_flags.routes import ROUTE_FLAGS, apply_route_flag
 from orch_cli.service_flags.table import CONTAINER, FLAGS, ServiceFlag
-from orch_cli.service_flags.values import JsonObject, capability, is_id_of, locate
+from orch_cli.service_flags.values import JsonObject, capability, gpus, is_id_of, locate
 from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.networks import LOCAL_NETWORKS
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_spec_document
+from orch_model.devices import is_gpu
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ServiceSpec
 
@@ -82,6 +84,11 @@ def build_spec(
         warnings += apply_route_flag(spec, flag, given)
     if "--domainname" in given:  # Docker's format has no such field
         spec.task.container.domainname = given["--domainname"]
+    if "--gpus" in given:  # nor has it this one
+        requests = spec.task.container.device_requests
+        kept = [copy.deepcopy(each) for each in requests if not is_gpu(each.kind)]
+        del requests[:]
+        requests.extend([*gpus(given["--gpus"]), *kept])
     if "@" not in given.get("--image", "@"):
         spec.task.container.image_digest = ""  # the tag may have moved
     return spec, [*warnings, *ignored, *_set_swap(spec, document["TaskTemplate"].get("Resources", {}))]

@@ -11,7 +11,10 @@ from typing import Any, Final
 from orch_compose.syntax.dotenv import EnvFileError, parse_raw_env_file
 from orch_compose.syntax.encoding import decode
 from orch_compose.syntax.short_forms import parse_extra_host, parse_ports
+from orch_model.devices import ALL, parse_request
 from orch_model.services.container_settings import capability_name
+from orch_proto import defaults
+from orch_proto.types_pb2 import DeviceRequest
 from orch_support.text import parse_boolean
 from orch_support.units import parse_duration_ms, parse_size_bytes
 
@@ -89,6 +92,17 @@ def ulimit(text: str) -> JsonObject:
     name, _, limits = text.partition("=")
     soft, _, hard = limits.partition(":")
     return {"Name": name, "Soft": integer(soft), "Hard": integer(hard or soft)}
+
+
+def gpus(text: str) -> list[DeviceRequest]:
+    """Parses ``all``, a count, or ``device=ID,ID``. The count 0 asks for nothing."""
+    name, _, ids = text.strip('"').partition("=")
+    if name == "device" and ids:
+        return parse_request("", ids=ids.split(","))
+    if text != ALL and not (text.isdecimal() and int(text) <= defaults.NODE_DEVICES):
+        raise ValueError("expected all, a number of GPUs, or device=ID[,ID]")
+    count = -1 if text == ALL else int(text)
+    return parse_request("", count) if count else []
 
 
 def generic_resource(text: str) -> JsonObject:

@@ -56,6 +56,8 @@ def _container(model: ContainerSpec, overrides: ContainerSpec) -> ContainerSpec:
     _drop_replaced(container.mounts, given.mounts, lambda mount: posixpath.normpath(mount.target))
     _drop_replaced(container.hosts, given.hosts, attrgetter("hostname"))
     _drop_replaced(container.secrets, given.secrets, lambda each: posixpath.join(SECRETS_DIRECTORY, each.file.path))
+    if given.device_requests:
+        container.ClearField("device_requests")
     container.MergeFrom(given)
     container.dns.nameservers[:] = given.dns.nameservers or model.dns.nameservers
     container.env.sort(key=lambda entry: entry.partition("=")[0])

@@ -9,7 +9,7 @@ from typing import Final
 
 from orch_compose.project import Project, read_file
 from orch_compose.service.commands import read_command, read_hooks
-from orch_compose.service.devices import read_device_rules, read_devices
+from orch_compose.service.devices import read_device_requests, read_device_rules, read_devices
 from orch_compose.service.env_files import read_env_files
 from orch_compose.service.healthcheck import read_healthcheck
 from orch_compose.service.mounts import read_config_references, read_mounts, read_secret_references
@@ -69,6 +69,7 @@ def read_container(service: MappingView, image: str, project: Project) -> Contai
         pull_policy=_pull_policy(service),
         privileges=read_privileges(service, project),
         devices=read_devices(service),
+        device_requests=read_device_requests(service),
         device_cgroup_rules=read_device_rules(service),
         post_start=read_hooks(service, "post_start", project.variables),
         pre_stop=read_hooks(service, "pre_stop", project.variables),

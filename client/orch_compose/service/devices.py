@@ -1,17 +1,21 @@
-"""Parses ``devices`` and ``device_cgroup_rules``."""
+"""Parses ``devices``, ``gpus``, reserved devices and ``device_cgroup_rules``."""
 
 from __future__ import annotations
 
-from orch_compose.syntax.nodes import MapNode, ScalarNode
+from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
 from orch_compose.syntax.view import MappingView
+from orch_model.devices import ALL, is_qualified, parse_request
 from orch_model.services.container_settings import DEVICE_RULE
-from orch_proto.types_pb2 import DeviceMapping
+from orch_proto import defaults
+from orch_proto.types_pb2 import DeviceMapping, DeviceRequest
 
 
 def read_devices(service: MappingView) -> list[DeviceMapping]:
     """Returns the service's devices, sorted by container path."""
     result = []
     for node, path in service.items("devices"):
+        if _cdi_name(node, path, service):
+            continue
         if isinstance(node, MapNode):
             view = MappingView(node, path, service.report)
             source = view.text("source") or ""
@@ -26,7 +30,7 @@ def read_devices(service: MappingView) -> list[DeviceMapping]:
         container = words[1] if len(words) > 1 else host
         permissions = words[2] if len(words) > 2 else "rwm"
         if len(words) > 3 or not host.startswith("/") or not container.startswith("/"):
-            why = "expected HOST[:CONTAINER[:rwm]] with absolute paths"
+            why = "expected HOST[:CONTAINER[:rwm]] with absolute paths, or vendor.com/class=name"
             service.report.warn(node.mark, path, f"{':'.join(words)!r} is ignored, as in Swarm", why, "write /dev/fuse")
         elif not permissions or set(permissions) - set("rwm"):
             why = "expected a combination of r, w and m"
@@ -46,3 +50,35 @@ def read_device_rules(service: MappingView) -> list[str]:
             why = "expected a type (a, b, c), MAJOR:MINOR (* for any), and a combination of r, w and m"
             service.error("device_cgroup_rules", f"{rule!r} is not a valid device rule", why, "write c 189:* rwm")
     return rules
+
+
+def read_device_requests(service: MappingView) -> list[DeviceRequest]:
+    """Returns what ``gpus``, ``deploy.resources.reservations.devices`` and the CDI names in ``devices`` ask for."""
+    requests = []
+    reservations = service.view("deploy").view("resources").view("reservations")
+    for view, key in ((service, "gpus"), (reservations, "devices")):
+        for node, path in view.items(key):
+            entry = MappingView(node, path, service.report)
+            if isinstance(node, ScalarNode) and not node.text:
+                continue
+            count = _count(entry, "count") if isinstance(node, MapNode) else _count(view, key)
+            ids, capabilities = entry.unique_strings("device_ids"), entry.strings("capabilities")
+            try:
+                parsed = parse_request(entry.text("driver") or "", count or 0, ids, capabilities)
+            except ValueError as error:
+                service.report.error(node.mark, path, str(error))
+            else:
+                requests += parsed if count != 0 else []
+    names = [name for node, path in service.items("devices") if (name := _cdi_name(node, path, service))]
+    return requests + (parse_request("cdi", ids=names) if names else [])
+
+
+def _count(view: MappingView, key: str) -> int | None:
+    """Returns a number of devices, or -1 for all."""
+    node = view.scalar(key)
+    return -1 if node is not None and node.text == ALL else view.integer(key, -1, defaults.NODE_DEVICES)
+
+
+def _cdi_name(node: Node, path: str, service: MappingView) -> str:
+    text = node.text if isinstance(node, ScalarNode) else MappingView(node, path, service.report).text("source") or ""
+    return text if is_qualified(text) else ""

@@ -126,7 +126,7 @@ def _named_volume(
 
 
 def _read_long_syntax(view: MappingView, project: Project) -> Mount | None:
-    kind = view.choice("type", ("volume", "bind", "tmpfs", "image"), " or not supported yet as a mount type")
+    kind = view.choice("type", ("volume", "bind", "tmpfs", "image"), " or not supported as a mount type")
     target = view.text("target")
     source = view.text("source")
     if kind is None or target is None:
@@ -188,7 +188,7 @@ def _long_volume(
 
 def _long_bind(view: MappingView, source: str, target: str, project: Project, *, read_only: bool) -> Mount:
     bind = view.view("bind")
-    recursive = bind.choice("recursive", ("enabled", "disabled"), " or not supported yet")
+    recursive = bind.choice("recursive", ("enabled", "disabled"), " or not supported")
     options = BindOptions(
         propagation=bind.choice("propagation", PROPAGATIONS) or "",
         non_recursive=recursive == "disabled",

@@ -132,7 +132,7 @@ _CONTAINERS: Final[_Table] = {
         **_allowed("secrets configs cap_drop ulimits privileges namespaces"),
         **_allowed("docker_api docker_api_prefix"),  # see `require_socket_access`
         **_forbidden("cap_add", "additional capabilities"),
-        **_forbidden("devices device_cgroup_rules", "devices of the node"),
+        **_forbidden("devices device_cgroup_rules device_requests", "devices of the node"),
         **_forbidden("mac_address", "a mac_address"),
         "mounts": _unless(lambda spec: all(map(_is_confined, spec.mounts)), "a bind mount of the node's files"),
         "sysctls": _only("sysctls", _SYSCTL, "the sysctl"),
@@ -150,7 +150,7 @@ _CONTAINERS: Final[_Table] = {
     "NamespaceModes": {name: _namespace(name) for name in ("network", "pid", "ipc", "uts", "cgroup", "user")},
     "Ulimit": dict.fromkeys(("name", "soft", "hard"), _ulimit),
     "Hook": {
-        **_allowed("command user working_dir env image per_replica"),
+        **_allowed("command user working_dir env"),
         "privileged": Forbidden("a privileged hook"),
     },
     "HealthConfig": {
@@ -179,7 +179,7 @@ _SERVICES: Final[_Table] = {
         **_allowed("annotations mode update rollback endpoint depends_on standalone_state"),
         "task": Allowed.AS_SPEC,
         **_allowed("ordered rebalance singleton_strict canary idle_after_ms"),
-        **_forbidden("pre_start autoscale"),
+        **_forbidden("autoscale"),
         **_allowed("schedule"),
     },
     "ScheduleConfig": _allowed("cron time_zone overlap timeout_ms"),

@@ -21,7 +21,7 @@ def without_granted(task: TaskSpec, granted: Rules) -> TaskSpec:
         return task
     copied = copy.deepcopy(task)
     container, rest = task.container, copied.container
-    for name in ("mounts", "devices", "cap_add", "device_cgroup_rules"):
+    for name in ("mounts", "devices", "device_requests", "cap_add", "device_cgroup_rules"):
         rest.ClearField(name)
         getattr(rest, name).extend(item for item in getattr(container, name) if not is_granted(**{name: [item]}))
     for name in ("privileges", "namespaces"):

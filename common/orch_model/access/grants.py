@@ -16,6 +16,7 @@ from orch_model.access.privileges import (
     BIND,
     BIND_READ_ONLY,
     CAPABILITY,
+    CDI,
     DEVICE,
     DEVICE_RULES,
     PRIVILEGED,
@@ -60,7 +61,7 @@ def amounts_to_root(privilege: str) -> bool:
     if kind == DEVICE:
         return not path.startswith(_PERIPHERALS)
     if not path:
-        return privilege in _ROOT or privilege.startswith(CAPABILITY)
+        return privilege in _ROOT or privilege.startswith((CAPABILITY, CDI))
     is_socket = path.endswith((".sock", ".socket")) and not any(is_below(path, directory) for directory in _DATA_PATHS)
     return is_socket or exposes_system(path, read_only=kind == BIND_READ_ONLY)
 

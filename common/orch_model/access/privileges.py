@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_model.access.task_access import API_ROLES, is_api_socket, socket_access
+from orch_model.devices import KIND, is_gpu
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS
 from orch_model.services.container_settings import capability_name
 from orch_model.volumes.drivers import DISK_TYPES, NETWORK_TYPES, FileSystem, file_system_of
@@ -28,6 +29,9 @@ HOST_USERNS: Final = "host-userns"
 #: Reported with the policies of a node that runs with ``--userns``. Other nodes always allow `HOST_USERNS`.
 USERNS_DEFAULT: Final = "userns-default"
 DEVICE_RULES: Final = "device-rules"
+GPUS: Final = "gpus"
+#: The devices of one CDI kind other than GPUs.
+CDI: Final = "cdi:"
 CAPABILITY: Final = "cap:"
 DEVICE: Final = "device:"
 BIND: Final = "bind:"
@@ -60,6 +64,7 @@ _PLAIN: Final = frozenset(
         SECCOMP,
         APPARMOR,
         DEVICE_RULES,
+        GPUS,
         NETWORK_VOLUMES,
         *(DOCKER_API + role for role in API_ROLES),
         *_NETWORK_PRIVILEGES,
@@ -73,6 +78,7 @@ KNOWN_PRIVILEGES: Final = ", ".join(
         *sorted(_PLAIN - {PRIVILEGED}),
         f"{CAPABILITY}SYS_ADMIN",
         f"{DEVICE}/dev/NAME",
+        f"{CDI}VENDOR/CLASS",
         f"{BIND}/PATH",
         f"{BIND_READ_ONLY}/PATH",
     ]
@@ -109,6 +115,7 @@ def required_by_container(container: ContainerSpec, network_needs: Iterable[str]
     if container.device_cgroup_rules:
         required.append(DEVICE_RULES)
     required += [_device_privilege(device.host_path) for device in container.devices]
+    required += [GPUS if is_gpu(request.kind) else CDI + request.kind for request in container.device_requests]
     required += [
         bind_privilege(mount.source, read_only=mount.read_only)
         for mount in container.mounts
@@ -153,6 +160,8 @@ def privilege_problem(privilege: str) -> str:
         privilege.startswith(CAPABILITY) and privilege.removeprefix(CAPABILITY) in _DANGEROUS_CAPABILITIES
     ):
         return ""
+    if privilege.startswith(CDI) and KIND.fullmatch(kind := privilege.removeprefix(CDI)):
+        return f"{privilege!r} is not a valid privilege; GPUs of all vendors need {GPUS}" if is_gpu(kind) else ""
     if split_path(privilege)[1].startswith("/") and privilege.isprintable():
         return ""
     return f"{privilege!r} is not a valid privilege; known: {KNOWN_PRIVILEGES}"

@@ -42,7 +42,7 @@ from orch_support.units import MAX_INT64
 
 _SERVICES: Final[Table] = {
     "Annotations": {"name": NAME, "labels": LABELS},
-    "ServiceSpec": {"depends_on": Many(1000), "pre_start": Many(64), "idle_after_ms": DURATION},
+    "ServiceSpec": {"depends_on": Many(1000), "idle_after_ms": DURATION},
     "CanaryConfig": {"replicas": REPLICAS, "traffic": RATIO},
     "Dependency": {"service": NAME},
     "ReplicatedMode": {"replicas": REPLICAS},
@@ -138,7 +138,7 @@ _CONTAINERS: Final[Table] = {
         **fields(WORD, "stop_signal mac_address pull_policy docker_api docker_api_prefix"),
         **fields(DURATION, "stop_grace_ms stop_delay_ms"),
         **fields(Many(128, WORD), "cap_add cap_drop device_cgroup_rules"),
-        **fields(Many(64), "ulimits post_start pre_stop"),
+        **fields(Many(64), "ulimits post_start pre_stop device_requests"),
         # Together with the runtime's own mounts, these stay below its limit of 1,024.
         "mounts": Many(500),
         **fields(Many(250), "secrets configs devices"),
@@ -161,7 +161,7 @@ _CONTAINERS: Final[Table] = {
         "tcp_port": PORT,
     },
     "HttpCheck": {"port": PORT, "path": PATH},
-    "Hook": {**fields(VALUES, "command env"), "user": NAME, "working_dir": PATH, "image": REFERENCE},
+    "Hook": {**fields(VALUES, "command env"), "user": NAME, "working_dir": PATH},
     "Mount": fields(PATH, "source target"),
     "BindOptions": {"propagation": WORD},
     "VolumeOptions": {"labels": LABELS, "subpath": PATH},
@@ -175,6 +175,7 @@ _CONTAINERS: Final[Table] = {
     "HostEntry": {"hostname": NAME, "address": WORD},
     "Ulimit": {"name": WORD, **fields(ULIMIT, "soft hard")},
     "DeviceMapping": {**fields(PATH, "host_path container_path"), "permissions": WORD},
+    "DeviceRequest": {"kind": NAME, "count": Number(0, defaults.NODE_DEVICES), "names": Many(64, NAME)},
     "Privileges": {"seccomp": Text(256 * KIB), **fields(NAME, "apparmor selinux_label")},
     "NamespaceModes": fields(NAME, "network pid ipc uts cgroup user"),
 }

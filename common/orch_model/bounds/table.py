@@ -260,8 +260,10 @@ _NODES: Final[Table] = {
         "features": Many(256, WORD),
         "policies": Many(1000, PATH),
         "routes": Many(defaults.NODE_ROUTES, WORD),
-        "problems": Many(1000, STATUS_TEXT),
+        **fields(Many(1000, STATUS_TEXT), "problems device_problems"),
+        "devices": Many(defaults.NODE_DEVICES),
     },
+    "Device": {"name": REFERENCE, "hardware": Many(4096, REFERENCE)},
     "EngineDescription": {
         **fields(NAME, "version kernel cgroup_version storage_driver"),
         "labels": OPTIONS,

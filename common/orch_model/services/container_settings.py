@@ -13,6 +13,7 @@ import signal
 from collections.abc import Iterator
 from typing import Final
 
+from orch_model.devices import request_problem
 from orch_model.images.references import image_reference_problem
 from orch_model.limits import ULIMITS
 from orch_proto import defaults
@@ -207,6 +208,7 @@ def _isolation_problems(task: TaskSpec) -> Iterator[str]:
         yield "a task cannot change the node's hostname: remove the hostname or uts: host"
     if seccomp not in ("", "unconfined") and (reason := seccomp_problem(seccomp)):
         yield f"the seccomp profile is not valid: {reason}"
+    yield from filter(None, map(request_problem, container.device_requests))
     for device in container.devices:
         if not posixpath.normpath(device.host_path).strip("/"):
             yield "/ is not a valid device: name a device, or a directory in /dev"

@@ -204,6 +204,9 @@ def _without_node(task: Task, cause: str) -> Finding:
     if "resource" in filters:
         advice = "Lower deploy.resources.reservations, run fewer replicas, or add a node."
         return Finding("placement", "has no room", cause, advice)
+    if "device" in filters:
+        advice = "Describe the devices in /etc/cdi on a node that has them, or ask for others."
+        return Finding("placement", "lacks its devices", cause, advice)
     advice = "Change what the service asks for, or change or add a node."
     return Finding("placement", "has no suitable node", cause, advice)
 

@@ -156,7 +156,6 @@ def service(spec: ServiceSpec) -> Problems:
     unsupported = {
         "autoscale": spec.HasField("autoscale"),
         "schedule": spec.HasField("schedule"),
-        "pre_start": bool(spec.pre_start),
     }
     yield from (f"{key} is not supported yet" for key, used in unsupported.items() if used)
 

@@ -6,8 +6,10 @@ from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.devices import claim
 from orch_model.services.modes import is_standalone
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import Node, Service, Task
+from orch_rpc.errors import FailedPrecondition
 
 
 def has_claims(reader: StoreReader, task: Task) -> bool:
@@ -25,8 +27,27 @@ def is_stopped_container(reader: StoreReader, service: Service) -> bool:
     return tasks is not None and not any(has_claims(reader, task) for task in tasks)
 
 
+def take_devices(reader: StoreReader, task: Task) -> str:
+    """Gives the task of a container that is being started its devices. Returns why it cannot have them, if so."""
+    requests = task.spec.container.device_requests
+    if not requests or task.assigned_devices or not (task_states.should_run(task) and has_claims(reader, task)):
+        return ""
+    if (node := reader.get(Node, task.node_id)) is None:
+        return ""  # the scheduler does it
+    others = (other for other in reader.find(Task, node_id=node.id) if not task_states.is_terminal(other))
+    found, reason = claim(
+        requests, node.description.devices, (each for other in others for each in other.assigned_devices)
+    )
+    task.assigned_devices.extend(found)
+    return reason and f"{reason} on {node.description.hostname}"
+
+
 def update_tasks(transaction: Transaction, container: Service) -> None:
-    """Gives a container's tasks the settings that change without a new run: its name, resources and restart policy."""
+    """Gives a container's tasks the settings that change without a new run: its name, resources and restart policy.
+
+    Raises:
+        FailedPrecondition: the container is being started, and other tasks have its devices.
+    """
     spec = container.spec.task
     for old in transaction.find(Task, service_id=container.id):
         task = copy_of(old)
@@ -41,5 +62,9 @@ def update_tasks(transaction: Transaction, container: Service) -> None:
             task.spec.networks.extend(spec.networks)
         task.spec.standalone.always = spec.standalone.always
         task.spec.standalone.stays_stopped = spec.standalone.stays_stopped
+        if reason := take_devices(transaction, task):
+            raise FailedPrecondition(
+                f"cannot start container {task.service_name}", reason, "stop a task that has such a device"
+            )
         if task != old:
             transaction.update(task)

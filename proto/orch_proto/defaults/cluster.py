@@ -95,6 +95,10 @@ STATUS_BATCH_ITEMS: Final = _group.add("task statuses in one batch", 10_000, "co
 ASSIGNMENT_BATCH_CHANGES: Final = _group.add("changes in one assignment message", 100, "count", "limit", "as in Swarm")
 DESCRIPTION_REFRESH_MS: Final = _group.add("node description refresh", 20_000, "ms", "default", "as in Swarm")
 NODE_CHECK_INTERVAL_MS: Final = _group.add("node health check interval", 2_000, "ms", "default", "cheap when idle")
+NODE_DEVICES: Final = _group.add("CDI device names on a node", 512, "count", "limit", "8 GPUs in 7 slices have 113")
+DEVICE_HOOK_TIMEOUT_MS: Final = _group.add(
+    "time for a hook of a CDI device", 10_000, "ms", "default", "NVIDIA's take under a second"
+)
 NODE_PROCESS_SILENT_CHECKS: Final = _group.add(
     "unanswered checks that make a node unhealthy", 5, "count", "limit", "longer than a helper process's restart"
 )

@@ -110,12 +110,12 @@ def test_global_service_rejects_a_replica_count() -> None:
 def test_all_problems_are_reported_together() -> None:
     """One run reports every problem, each with its line and attribute."""
     found = problems(
-        "services:\n  web:\n    image: x\n    deploi: {}\n    gpus: all\n    environment: {A: [1]}\n"
+        "services:\n  web:\n    image: x\n    deploi: {}\n    models: [a]\n    environment: {A: [1]}\n"
         "  db:\n    imag: y\n"
     )
     assert [item.split(";")[0] for item in found] == [
         "a.yml:4: services.web.deploi: the key is unknown",
-        "a.yml:5: services.web.gpus: not supported yet",
+        "a.yml:5: services.web.models: not supported",
         "a.yml:6: services.web.environment.A: expected a single value",
         "a.yml:8: services.db.imag: the key is unknown",
     ]
@@ -127,9 +127,7 @@ def test_all_problems_are_reported_together() -> None:
     "text",
     [
         "pre_start: [{command: x}]",
-        "gpus: all",
         "volumes_from: [x]",
-        "deploy: {resources: {reservations: {devices: [{capabilities: [gpu]}]}}}",
     ],
 )
 def test_unsupported_attributes_are_rejected(text: str) -> None:

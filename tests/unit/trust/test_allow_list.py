@@ -122,7 +122,7 @@ def tmpfs_volume(options: str) -> dict[str, Any]:
         ({"service": {"task": {"restart": {"max_delay_ms": 0}}}}, "a maximum restart delay below"),
         ({"service": {"task": {"log_driver": {"options": {"path": "/"}}}}}, "the log option path"),
         ({"service": {"task": {"networks": [{"target": "shop_a", "driver_options": {"a": "b"}}]}}}, "driver_opts"),
-        ({"service": {"pre_start": [{}]}}, "pre_start"),
+        ({"service": {"task": {"container": {"device_requests": [{"count": 1}]}}}}, "devices of the node"),
         ({"network": {"ingress": True}}, "an ingress network"),
         ({"network": {"ipam": {"options": {"a": "b"}}}}, "IPAM options"),
         (tmpfs_volume("huge=always"), "the tmpfs option huge=always"),

@@ -48,6 +48,7 @@ _ENTRIES: Final[Mapping[str, tuple[Callable[[Any], str], tuple[str, ...]]]] = {
     "Dependency": (lambda item: f".{item.service}", ("service",)),
     "Ulimit": (lambda item: f".{item.name}", ("name",)),
     "HostEntry": (lambda item: f".{item.hostname}", ("hostname",)),
+    "DeviceRequest": (lambda item: f"[{item.kind or 'gpu'}]", ("kind",)),
     "DeviceMapping": (lambda item: f"[{item.container_path}]", ("container_path",)),
 }
 #: The fields whose values a stack file spells in its own way.

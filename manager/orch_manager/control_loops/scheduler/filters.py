@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, host_ports
 from orch_manager.state import task_states
 from orch_model.access import privileges
 from orch_model.compatibility import is_older_than, required_protocol
+from orch_model.devices import claim
 from orch_model.generic_resources import demands
 from orch_model.images.platforms import can_run, normal_architecture
 from orch_model.labels import NAMESPACE_LABEL
@@ -21,6 +22,7 @@ from orch_model.services.runs import awaits_start, is_pinned
 from orch_model.volumes.drivers import missing_plugin
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Refusal, Task
+from orch_proto.types_pb2 import DeviceRequest
 from orch_support.text import counted
 
 
@@ -40,6 +42,9 @@ class Requirements:
     image_architecture: str = ""
     #: Kind, count and required names of each generic resource.
     generic: tuple[tuple[str, int, frozenset[str]], ...] = ()
+    devices: tuple[DeviceRequest, ...] = field(default=(), hash=False)
+    #: The task is a container for one node that takes its devices later, when it is started.
+    defers_devices: bool = False
     privileges: tuple[str, ...] = ()
     grants: tuple[str, ...] = ()
     stack: str = ""
@@ -60,6 +65,8 @@ class Requirements:
             nano_cpus=reserved.nano_cpus,
             memory_bytes=reserved.memory_bytes,
             generic=demands(reserved.generic),
+            devices=tuple(task.spec.container.device_requests),
+            defers_devices=is_pinned(task) and awaits_start(task),
             constraints=tuple(placement.constraints),
             preferences=tuple(preference.spread_descriptor for preference in placement.preferences),
             platforms=tuple(
@@ -92,7 +99,13 @@ def _resources(requirements: Requirements, info: NodeInfo) -> str:
             return f"{kind} not offered with `orchd --generic-resource`"
         if info.free_generic(kind, count, names) is None:
             return f"insufficient {kind}"
-    return ""
+    return (
+        info.free_devices(requirements.devices)[1] if requirements.devices and not requirements.defers_devices else ""
+    )
+
+
+def _devices(requirements: Requirements, info: NodeInfo) -> str:
+    return claim(requirements.devices, info.node.description.devices)[1] if requirements.devices else ""
 
 
 def _plugin(requirements: Requirements, _info: NodeInfo) -> str:
@@ -158,6 +171,7 @@ Filter = Callable[[Requirements, NodeInfo], str]
 #: The metric label and function of each filter, in evaluation order.
 FILTERS: Final[tuple[tuple[str, Filter], ...]] = (
     ("ready", _ready),
+    ("device", _devices),
     ("resource", _resources),
     ("plugin", _plugin),
     ("constraint", _constraints),

@@ -13,6 +13,7 @@ from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, PlacementResult, place
 from orch_manager.control_loops.scheduler.quotas import QuotaLedger
 from orch_manager.state import task_states
+from orch_manager.state.containers import take_devices
 from orch_manager.state.faults import attempt, replay
 from orch_manager.state.objects import cluster_rules
 from orch_manager.state.volume_copies import expected_volumes
@@ -182,6 +183,8 @@ class Scheduler:
             if volumes := expected_volumes(transaction, edited):
                 edited.expected_volumes.update(volumes)
             edited.assigned_resources.extend(placement.resources)
+            edited.assigned_devices.extend(placement.devices)
+            take_devices(transaction, edited)
             task_states.set_status(
                 edited,
                 task_states.ASSIGNED,

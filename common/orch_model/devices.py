@@ -1,0 +1,118 @@
+"""GPUs and other devices of the Container Device Interface (CDI): what a task asks for, and what it gets.
+
+A device has a qualified name, ``vendor.com/class=name``. Several names may stand for the same hardware, so a task
+holds hardware, not names. See docs/decisions/0090-devices.md.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from orch_proto.types_pb2 import Device, DeviceRequest
+
+#: The name of all devices of a kind together.
+ALL: Final = "all"
+# CDI specification, "Kind" and "CDI Devices".
+KIND: Final = re.compile(r"[A-Za-z0-9][\w.-]{0,127}/[A-Za-z0-9][\w.-]{0,62}", re.ASCII)
+NAME: Final = re.compile(r"[A-Za-z0-9][\w.:-]{0,127}", re.ASCII)
+#: The kinds that Docker's drivers stand for. A request without a kind prefers them in this order.
+GPU_DRIVERS: Final = {"nvidia": "nvidia.com/gpu", "amd": "amd.com/gpu"}
+_GPU_CAPABILITIES: Final = ("gpu", "nvidia", "compute", "compat32", "graphics", "utility", "video", "display")
+
+
+def is_gpu(kind: str) -> bool:
+    """Returns whether a kind, or the lack of one in a request, means GPUs."""
+    return not kind or kind.endswith("/gpu")
+
+
+def is_qualified(text: str) -> bool:
+    """Returns whether a text has the form ``vendor.com/class=name``."""
+    kind, _, name = text.partition("=")
+    return bool(KIND.fullmatch(kind) and NAME.fullmatch(name))
+
+
+def parse_request(
+    driver: str, count: int = 0, ids: Sequence[str] = (), capabilities: Iterable[str] = ()
+) -> list[DeviceRequest]:
+    """Converts a device request of Docker or Compose. A `count` below 1, without `ids`, means all devices.
+
+    Raises:
+        ValueError: the request is not valid.
+    """
+    if count and ids:
+        raise ValueError("a count cannot be combined with device IDs: remove one of them")
+    if driver == "cdi" or (ids and not driver and all(map(is_qualified, ids))):
+        if not ids or not all(map(is_qualified, ids)):
+            raise ValueError("the driver cdi needs device IDs of the form vendor.com/class=name")
+        return [DeviceRequest(kind=kind, names=[name]) for kind, _, name in (each.partition("=") for each in ids)]
+    kind = GPU_DRIVERS.get(driver, driver)
+    if kind and not KIND.fullmatch(kind):
+        raise ValueError(f"the driver {driver!r} is unknown: use nvidia, amd, cdi, or a kind such as vendor.com/class")
+    if not kind and (other := [each for each in capabilities if each not in _GPU_CAPABILITIES]):
+        raise ValueError(f"the capability {other[0]!r} is unknown: use gpu, or set the driver to the kind of device")
+    request = DeviceRequest(kind=kind, count=count) if count > 0 else DeviceRequest(kind=kind, names=ids or [ALL])
+    if problem := request_problem(request):
+        raise ValueError(problem)
+    return [request]
+
+
+def request_problem(request: DeviceRequest) -> str:
+    """Returns why a request is not valid, or an empty string."""
+    if request.kind and not KIND.fullmatch(request.kind):
+        return f"{request.kind!r} is not a valid kind of device: write vendor.com/class"
+    if bool(request.count) == bool(request.names):
+        return "a request for devices needs either a count or names"
+    invalid = (name for name in request.names if not NAME.fullmatch(name))
+    return next((f"{name!r} is not a valid device ID: use one that `orch node inspect` lists" for name in invalid), "")
+
+
+def claim(
+    requests: Iterable[DeviceRequest], offered: Sequence[Device], taken: Iterable[Device] = ()
+) -> tuple[list[Device], str]:
+    """Picks a task's devices on a node that has `offered` them, and whose other tasks have `taken` some.
+
+    Returns:
+        The devices and an empty string, or no devices and the reason.
+    """
+    busy = hardware_of(taken)
+    picked: dict[str, Device] = {}
+    for request in sorted(requests, key=lambda each: not each.names):  # a count must not take a named device
+        kind = request.kind or _gpu_kind(offered)
+        devices = {each.name: each for each in offered if each.name.startswith(f"{kind}=")}
+        if not devices:
+            return [], f"no CDI specification for {kind or 'GPUs'}"
+        for name in (f"{kind}={each}" for each in request.names):
+            if name not in devices and name != f"{kind}={ALL}":
+                return [], f"no device {name}"
+            for device in [devices[name]] if name in devices else devices.values():
+                if not busy.isdisjoint(device.hardware):
+                    return [], f"{name} in use"
+                if not hardware_of(picked.values()).issuperset(device.hardware):
+                    picked[device.name] = device
+        free = _distinct(devices.values(), busy | hardware_of(picked.values()))
+        if len(free) < request.count:
+            return [], f"insufficient {kind} ({len(free)} of {len(_distinct(devices.values(), set()))} free)"
+        picked.update((device.name, device) for device in free[: request.count])
+    return list(picked.values()), ""
+
+
+def hardware_of(devices: Iterable[Device]) -> set[str]:
+    """Returns the hardware that devices stand for."""
+    return {each for device in devices for each in device.hardware}
+
+
+def _gpu_kind(offered: Iterable[Device]) -> str:
+    kinds = sorted(filter(is_gpu, {device.name.partition("=")[0] for device in offered}))
+    return next((kind for kind in (*GPU_DRIVERS.values(), *kinds) if kind in kinds), "")
+
+
+def _distinct(devices: Iterable[Device], busy: set[str]) -> list[Device]:
+    """Returns one name for each single device that is not `busy`, and adds its hardware there."""
+    found = []
+    for device in devices:
+        if not device.is_group and busy.isdisjoint(device.hardware):
+            found.append(device)
+            busy.update(device.hardware)
+    return found
