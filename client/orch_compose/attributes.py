@@ -380,8 +380,8 @@ SERVICE: Final[Table] = {
     "network_mode": supported(
         note=(
             "bridge and default select the stack's default network; host needs the privilege `host-network`; "
-            "none is loopback only; a network defined in the file is joined; service:, container: and other "
-            "names are ignored with a warning, as in Swarm"
+            "none is loopback only; a network defined in the file is joined; service:NAME makes a "
+            "[pod](guides/pods.md); container:NAME is refused; other names are ignored with a warning"
         )
     ),
     "networks": supported(Shape.LIST | Shape.NAMED, children=SERVICE_NETWORK),

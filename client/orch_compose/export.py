@@ -13,6 +13,7 @@ from orch_model.bounds.keys import INTERNAL_FIELDS, with_key
 from orch_model.enums import enum_word
 from orch_model.ingress.parsing import format_share
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
+from orch_model.services.pods import SERVICE_PREFIX, partner_of
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
 from orch_support.units import format_duration_ms, format_size_bytes
@@ -115,6 +116,7 @@ class _Writer:
             if "certificate" in route:
                 route["certificate"] = self._declare("secrets", route["certificate"])
         rest = {
+            "network_mode": partner_of(task) and SERVICE_PREFIX + self._key(partner_of(task)),
             "ports": [_port(port) for port in table.pop("ports", ())],
             "privileged": container.privileges.privileged,
             "security_opt": list(_security_options(spec)),

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from orch_compose import project as projects
 from orch_compose.project import ReadFile
+from orch_compose.service.pods import join_pods
 from orch_compose.service.relations import read_relations
 from orch_compose.service.spec import read_service
 from orch_compose.sources import SourceFile, SourceReader
@@ -144,6 +145,7 @@ def build_stack(
         spec.services.append(service)
         if build is not None:
             builds.append(build)
+    join_pods(root, model.name, spec.services)
     report.raise_if_problems()
     for key in sorted(project.used_networks):
         item = project.networks[key]

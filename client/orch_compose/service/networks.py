@@ -7,6 +7,7 @@ import ipaddress
 from orch_compose.project import DEFAULT_NETWORK, Project
 from orch_compose.syntax.view import MappingView
 from orch_model.network.features import HOST, NONE
+from orch_model.services.pods import SERVICE_PREFIX
 from orch_proto.types_pb2 import (
     NetworkAttachmentConfig,
 )
@@ -14,11 +15,13 @@ from orch_support.text import did_you_mean
 
 
 def predefined_network(service: MappingView, project: Project) -> str:
-    """Returns ``host`` or ``none`` if the service uses that network, otherwise an empty string.
+    """Returns ``host``, ``none`` or ``service:FULL_NAME`` if the service has no network of its own, otherwise "".
 
-    Both can be selected by ``network_mode`` or, as in Swarm, by an external network of that name.
+    The first two can be selected by ``network_mode`` or, as in Swarm, by an external network of that name.
     """
     mode = service.text("network_mode")
+    if mode and mode.startswith(SERVICE_PREFIX):
+        return f"{SERVICE_PREFIX}{project.stack}_{mode.removeprefix(SERVICE_PREFIX)}"
     if mode is not None and not any(service.named("networks")):
         return mode if mode in (HOST, NONE) else ""
     items = (project.networks.get(name) for name, _ in service.named("networks"))
@@ -40,12 +43,11 @@ def _fallback_network(service: MappingView, project: Project) -> str:
     if mode is None:
         return DEFAULT_NETWORK
     ignored = f"{mode!r} is ignored, as in Swarm"
-    if any(service.named("networks")):
+    if mode.startswith("container:"):
+        why = "a container is on one node, and tasks may run on any"
+        service.error("network_mode", f"{mode!r} is not supported", why, "name a service of this file: service:NAME")
+    elif any(service.named("networks")):
         service.warn("network_mode", ignored, "networks is set too", "remove one of them")
-    elif mode.startswith(("service:", "container:")):
-        other = mode.partition(":")[2]
-        why = f"the service joins the default network, and its traffic does NOT go through {other}"
-        service.warn("network_mode", ignored, why, f"connect to {other} by name instead of localhost")
     elif mode not in (HOST, NONE, "bridge", "default"):
         for key, item in project.networks.items():
             if mode in (key, item.name):
@@ -59,8 +61,10 @@ def read_attachments(
     service: MappingView, key: str, project: Project, aliases: list[str]
 ) -> list[NetworkAttachmentConfig]:
     """Returns the service's network attachments, each with ``aliases``. Falls back to the default network."""
-    fallback = _fallback_network(service, project)
     predefined = predefined_network(service, project)
+    if predefined.startswith(SERVICE_PREFIX):  # `join_pods` refuses any
+        return [NetworkAttachmentConfig(target=name) for name, _ in service.named("networks")]
+    fallback = _fallback_network(service, project)
     if predefined:
         _check_exclusive_network(service, predefined)
         return []

@@ -12,6 +12,7 @@ from orch_compose.service.networks import predefined_network
 from orch_compose.syntax.nodes import MapNode, ScalarNode
 from orch_compose.syntax.short_forms import PROTOCOLS, Port, pair_ports, parse_ip_address, parse_port_range, parse_ports
 from orch_compose.syntax.view import MappingView, variable_hint
+from orch_model.network.features import HOST, NONE
 from orch_model.network.published_ports import is_interface_name
 from orch_proto.types_pb2 import (
     ENDPOINT_MODE_DNSRR,
@@ -39,7 +40,7 @@ def read_endpoint(service: MappingView, deploy: MappingView, project: Project) -
         mode=ENDPOINT_MODE_DNSRR if (mode or "").lower() == "dnsrr" else ENDPOINT_MODE_VIP,
         proxy_protocol=_PROXY_VERSION.get(proxy_protocol or "", 0),
     )
-    if predefined_network(service, project):
+    if predefined_network(service, project) in (HOST, NONE):
         return spec
     seen: dict[tuple[int, int, str], tuple[PortConfig, str]] = {}
     for node, path in service.items("ports"):

@@ -285,7 +285,11 @@ _NODES: Final[Table] = {
         "sent_at_unix_ms": TIME,
     },
     "TaskStatusUpdate": {"task_id": WORD},
-    "Replacement": {**fields(WORD, "task_id replaces"), "not_before_unix_ms": TIME, "restart_count": UINT32},
+    "Replacement": {
+        **fields(WORD, "task_id replaces partner_task_id"),
+        "not_before_unix_ms": TIME,
+        "restart_count": UINT32,
+    },
     "TaskStatus": {
         "timestamp_unix_ms": TIME,
         **fields(STATUS_TEXT, "message error notice output"),

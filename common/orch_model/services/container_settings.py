@@ -16,6 +16,7 @@ from typing import Final
 from orch_model.devices import request_problem
 from orch_model.images.references import image_reference_problem
 from orch_model.limits import ULIMITS
+from orch_model.services.pods import partner_of
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec, TaskSpec
 from orch_proto.types_pb2 import Limits, LogDriver
@@ -198,7 +199,7 @@ def _isolation_problems(task: TaskSpec) -> Iterator[str]:
     container = task.container
     namespaces, seccomp = container.namespaces, container.privileges.seccomp
     for field, mode in namespaces.ListFields():
-        if mode not in ("private", "host") and (field.name, mode) != ("network", "none"):
+        if mode not in ("private", "host") and not (field.name == "network" and (mode == "none" or partner_of(task))):
             yield f"{field.name} namespace {mode!r} is not supported: use host or private"
     if namespaces.network in ("host", "none") and task.networks:
         yield f"the network {namespaces.network} cannot be combined with others"

@@ -31,6 +31,7 @@ from orch_model.nodes import NODE_ATTRIBUTES
 from orch_model.services.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_problems
 from orch_model.services.modes import JOB_MODES, concurrent_tasks
+from orch_model.services.pods import partner_of, sharer_problems
 from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import first_unknown_placeholder, inserted_label_bytes, placeholder_length
 from orch_model.volumes.drivers import REDACTED, VOLUME_NAME
@@ -142,6 +143,7 @@ def service(spec: ServiceSpec) -> Problems:
     yield from filter(None, map(invalid_route_reason, spec.endpoint.routes))
     yield from (f"{name} is routed twice" for name in _duplicates(map(route_name, spec.endpoint.routes)))
     yield from (problem for _, problem in mismatches(spec))
+    yield from (problem for _, problem in sharer_problems(spec))
     yield from _task(spec.task)
     if inserted_label_bytes(spec) > defaults.TEMPLATE_INSERTED_BYTES:
         yield f"templates may insert more than {defaults.TEMPLATE_INSERTED_BYTES} bytes: shorten the longest label"
@@ -375,6 +377,8 @@ def _dependencies(spec: StackSpec) -> Problems:
         yield from (
             f"service {name} depends on {other}, which is not in the stack" for other in needed if other not in names
         )
+    for item in spec.services:
+        edges[item.annotations.name] += filter(None, [partner_of(item.task)])
     try:
         graphlib.TopologicalSorter(edges).prepare()
     except graphlib.CycleError as error:

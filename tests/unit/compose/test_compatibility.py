@@ -16,7 +16,6 @@ WEB = "services:\n  web:\n    image: web\n"
 @pytest.mark.parametrize(
     "text",
     [
-        "network_mode: container:x",
         "volumes: ['/a:/x', '/b:/x/']",
         "deploy: {resources: {limits: {memory: 8M}, reservations: {memory: 9M}}}",
         "healthcheck: {test: [curl, x]}",
@@ -32,7 +31,6 @@ WEB = "services:\n  web:\n    image: web\n"
         "devices: [fuse]",
         "devices: ['/a:/b:r:c']",
         "mac_address: '02:00:00:00:00:07'",
-        "network_mode: service:vpn",
         "network_mode: elsewhere",
         "network_mode: host\nnetworks: [default]",
         "network_mode: host\nports: ['8080:80']",

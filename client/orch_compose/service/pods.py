@@ -1,0 +1,43 @@
+"""Joins the services with ``network_mode: service:NAME`` to their partners."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from orch_compose.syntax.view import MappingView
+from orch_model.services.pods import count_problem, partner_of, partner_problem, partners_of, sharer_problems
+from orch_proto.specs_pb2 import ServiceSpec
+
+
+def join_pods(root: MappingView, stack: str, services: Iterable[ServiceSpec]) -> None:
+    """Checks each sharer, gives it the mode of the pod's owner, and makes its name an alias of the owner."""
+    specs = {spec.annotations.name: spec for spec in services}
+    views = {f"{stack}_{key}": view for key, view in root.named("services")}
+    sharers = [spec for spec in specs.values() if partner_of(spec.task)]
+    for spec in sharers:
+        view, partners = views[spec.annotations.name], partners_of(spec, specs)
+        owner, deploy = specs.get(partners[-1], spec), view.view("deploy")
+        for key, problem in sharer_problems(spec):
+            inner, _, last = key.rpartition(".")
+            _within(view, inner).error(last, problem)
+        count_view, count_key = (deploy, "replicas") if deploy.has("replicas") else (view, "scale")
+        if not count_view.has(count_key):
+            if deploy.text("mode") in (None, owner.mode.WhichOneof("mode")):
+                spec.mode.CopyFrom(owner.mode)
+        elif owner.mode.HasField("replicated") and spec.mode != owner.mode:
+            count_view.error(count_key, count_problem(spec))
+        # Each task waits for its own partner, so an update does not have to wait for all of them.
+        for dependency in [item for item in spec.depends_on if item.service in partners]:
+            spec.depends_on.remove(dependency)
+        for attachment in owner.task.networks:
+            if (alias := spec.annotations.name.removeprefix(f"{stack}_")) not in attachment.aliases:
+                attachment.aliases.append(alias)
+    for spec in sharers:
+        if problem := partner_problem(spec, specs):
+            views[spec.annotations.name].error("network_mode", problem)
+
+
+def _within(view: MappingView, path: str) -> MappingView:
+    for key in filter(None, path.split(".")):
+        view = view.view(key)
+    return view

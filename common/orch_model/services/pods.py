@@ -1,0 +1,91 @@
+"""Pods: services that run in the network namespace of another service. See docs/decisions/0089-pods.md.
+
+A *sharer* has ``network_mode: service:NAME`` and names its *partner*, which is in the same stack and may be a sharer
+itself. The partner that shares nobody's network is the pod's *owner*. It has the networks, ports, routes and replica
+count of the pod, and its tasks decide where the pod runs. A sharer's task names its partner's in `partner_task_id`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from orch_model.network.features import HOST
+from orch_model.services.modes import JOB_MODES
+from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
+
+SERVICE_PREFIX: Final = "service:"
+
+
+def partner_of(task: TaskSpec) -> str:
+    """Returns the full name of the service whose network a task shares, or an empty string."""
+    mode = task.container.namespaces.network
+    return mode.removeprefix(SERVICE_PREFIX) if mode.startswith(SERVICE_PREFIX) else ""
+
+
+def partners_of(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> list[str]:
+    """Returns the names of a service's partner, of that one's partner and so on. The last one is the pod's owner.
+
+    `specs` has the stack's services by name. The list ends with a name that is missing there, or that closes a cycle.
+    """
+    names: list[str] = []
+    while (name := partner_of(spec.task)) and name not in names:
+        names.append(name)
+        spec = specs.get(name, ServiceSpec())
+    return names
+
+
+def sharer_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+    """Yields each setting that a sharer cannot have: its key in a stack file, and the problem with advice."""
+    if not (partner := partner_of(spec.task)):
+        return
+    container = spec.task.container
+    settings = {
+        "networks": spec.task.networks,
+        "ports": spec.endpoint.ports,
+        "hostname": container.hostname,
+        "domainname": container.domainname,
+        "dns": container.dns.nameservers,
+        "dns_search": container.dns.search,
+        "dns_opt": container.dns.options,
+        "extra_hosts": container.hosts,
+        "sysctls": any(name.startswith("net.") for name in container.sysctls),
+        "x-orch.routes": spec.endpoint.routes,
+        "x-orch.canary": spec.HasField("canary"),
+        "x-orch.autoscale": spec.HasField("autoscale"),
+        "x-orch.disconnect_grace": spec.task.disconnect_grace_ms,
+        "deploy.placement.preferences": spec.task.placement.preferences,
+        "deploy.placement.max_replicas_per_node": spec.task.placement.max_replicas_per_node,
+    }
+    for key in filter(settings.get, settings):
+        yield key, f"it shares the network and the nodes of {partner}, so it cannot have {key}: move that to {partner}"
+    if not _is_service(spec):
+        yield "network_mode", f"a job or a container cannot share the network of {partner}: put it on a network instead"
+
+
+def partner_problem(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> str:
+    """Returns why a sharer cannot join its partner, or an empty string. `specs` has the stack's services by name."""
+    name = partner_of(spec.task)
+    if spec.annotations.name in partners_of(spec, specs):
+        return "services cannot share each other's networks in a cycle: remove network_mode from one of them"
+    if (partner := specs.get(name)) is None:
+        return f"{name} is not a service of the same stack: name one that is"
+    if not _is_service(partner):
+        return f"{name} is a job or a container, whose network ends with it: name a service"
+    if partner.task.container.namespaces.network == HOST:
+        return f"{name} uses the node's network: write network_mode: host for both"
+    if spec.mode.HasField("global") != partner.mode.HasField("global"):
+        return f"it has one task for each task of {name}, so it cannot have another mode: give both the same mode"
+    is_narrower = not set(spec.task.placement.constraints) <= set(partner.task.placement.constraints)
+    is_stranded = is_narrower and spec.mode.HasField("global")
+    return f"it runs on every node that {name} runs on: add its constraints to {name}" if is_stranded else ""
+
+
+def count_problem(spec: ServiceSpec) -> str:
+    """Returns the message for a sharer that asks for another replica count than its partner has."""
+    partner = partner_of(spec.task)
+    return f"it has one task for each task of {partner}, so it has no replica count of its own: scale {partner} instead"
+
+
+def _is_service(spec: ServiceSpec) -> bool:
+    return spec.mode.WhichOneof("mode") not in JOB_MODES and not spec.task.HasField("standalone")

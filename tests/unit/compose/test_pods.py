@@ -1,0 +1,59 @@
+"""``network_mode: service:NAME`` in a stack file."""
+
+from __future__ import annotations
+
+import pytest
+
+from orch_compose.export import export_stack
+from orch_manager.admission import validation
+from orch_model.services.pods import partner_of
+from unit.compose.loading import indent, load, problems
+
+
+def pod(app: str = "", vpn: str = "") -> str:
+    return (
+        f"services:\n  app:\n    image: a\n    network_mode: service:vpn\n{indent(app)}"
+        f"  vpn:\n    image: v\n{indent(vpn)}"
+    )
+
+
+@pytest.mark.parametrize("deploy", ["{replicas: 3}", "{mode: global}"])
+def test_a_sharer_takes_the_mode_and_the_network_of_its_partner(deploy: str) -> None:
+    """It has no network of its own, its name leads to the partner, and the exported file means the same."""
+    loaded = load(pod("depends_on: [vpn]", f"deploy: {deploy}"))
+    app, vpn = loaded.spec.services
+    assert (partner_of(app.task), app.mode, loaded.warnings) == ("shop_vpn", vpn.mode, ())
+    assert not app.task.networks
+    assert not app.depends_on
+    assert list(vpn.task.networks[0].aliases) == ["vpn", "app"]
+    assert not list(validation.stack(loaded.spec))
+    assert load(export_stack(loaded.spec)).spec == loaded.spec
+
+
+@pytest.mark.parametrize(
+    ("app", "vpn", "expected"),
+    [
+        ("ports: ['80:80']", "", "a.yml:5: services.app.ports: it shares the network and the nodes of shop_vpn"),
+        ("networks: [default]", "", "cannot have networks: move that to shop_vpn"),
+        ("hostname: x", "", "cannot have hostname"),
+        ("dns: 10.0.0.1", "", "cannot have dns"),
+        ("sysctls: {net.core.somaxconn: 5}", "", "cannot have sysctls"),
+        ("x-orch: {routes: ['a.test:80']}", "", "routes"),
+        ("deploy: {replicas: 2}", "", "a.yml:5: services.app.deploy.replicas: it has one task for each"),
+        ("deploy: {mode: global}", "", "give both the same mode"),
+        ("deploy: {mode: replicated-job}", "", "a job or a container cannot share"),
+        ("deploy: {placement: {constraints: [node.role==worker]}}", "deploy: {mode: global}", "add its constraints"),
+        ("", "network_mode: host", "network_mode: host for both"),
+        ("", "network_mode: service:app", "in a cycle"),
+        ("", "network_mode: service:nope", "shop_nope is not a service of the same stack"),
+        ("", "network_mode: container:x", "service:NAME"),
+    ],
+)
+def test_a_contradiction_is_refused(app: str, vpn: str, expected: str) -> None:
+    """Nothing about a shared network is ignored with only a warning."""
+    assert expected in "\n".join(problems(pod(app, vpn)))
+
+
+def test_a_partner_cannot_wait_for_its_sharer() -> None:
+    """Neither would ever start."""
+    assert "dependency cycle" in "".join(validation.stack(load(pod(vpn="depends_on: [app]")).spec))
