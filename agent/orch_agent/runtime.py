@@ -175,9 +175,9 @@ class Runtime:
         """Subscribes to events on the current connection."""
         await self.link.call_now(protocol.OP_SUBSCRIBE)
 
-    async def stats(self) -> list[protocol.ContainerStats]:
-        """Returns the counters of all running containers."""
-        response = await self.link.call(protocol.OP_STATS, {"ids": None}, timeout_s=STATS_WAIT_S)
+    async def stats(self, ids: list[str] | None = None) -> list[protocol.ContainerStats]:
+        """Returns the counters of all running containers, or of those with these IDs, which must exist."""
+        response = await self.link.call(protocol.OP_STATS, {"ids": ids}, timeout_s=STATS_WAIT_S)
         return [protocol.parse_stats(entry) for entry in response["stats"]]
 
 

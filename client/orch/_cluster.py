@@ -12,7 +12,7 @@ from orch._connection.notices import Notice
 from orch._connection.reconnect import resuming, retrying
 from orch._datastore import Datastore
 from orch._objects import WriteResult, as_filters, repeat_if_out_of_date
-from orch._status import explain_reference, find_status, read_snapshot
+from orch._status import explain_reference, find_status, read_snapshot, with_autoscaling
 from orch_model.status.explanation import Explanation
 from orch_model.status.problem import ClusterProblem
 from orch_model.status.snapshot import Snapshot
@@ -197,7 +197,11 @@ class ClusterHandle:
             NotFound: neither an object nor an event matches.
             InvalidArgument: several objects match.
         """
-        return await explain_reference(self._past_events, await self.snapshot(), reference, kind)
+        return await explain_reference(self._connection, self._past_events, await self.snapshot(), reference, kind)
+
+    async def with_autoscaling(self, snapshot: Snapshot, service_id: str) -> Snapshot:
+        """Returns a snapshot with the usage of a service, if that is autoscaled and the leader answers."""
+        return await with_autoscaling(self._connection, snapshot, service_id)
 
     async def _past_events(self, **options: Any) -> list[control.ClusterEvent]:
         events = ClusterHandle(self._connection.allowing_stale()).events(follow=False, **options)

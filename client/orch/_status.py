@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, get_args
 
@@ -15,15 +16,23 @@ from orch_model.status.problem import ClusterProblem, with_causes
 from orch_model.status.problems import NO_LEADER, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
-from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EVENT_LEVEL_WARNING, ClusterEvent, ClusterInfoResponse
+from orch_proto.control_pb2 import (
+    EVENT_LEVEL_CHANGE,
+    EVENT_LEVEL_WARNING,
+    ClusterEvent,
+    ClusterInfoResponse,
+    ListTrafficRequest,
+)
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
 from orch_proto.types_pb2 import ObjectKind
-from orch_rpc.errors import InvalidArgument, NotFound
+from orch_rpc.errors import InvalidArgument, NotFound, OrchError, rpc_errors
 from orch_support.clock import now_unix_ms
 
 #: Returns past events, given the options of `ClusterHandle.events`.
 _EventReader = Callable[..., Awaitable[list[ClusterEvent]]]
 _EXPLAINED_EVENTS: Final = 200
+#: How long to wait for the leader's figures.
+_USAGE_S: Final = 2.0
 
 
 class _Kind(Objects[T]):
@@ -57,7 +66,18 @@ def find_status(snapshot: Snapshot, stack: str) -> list[ClusterProblem]:
     return with_causes(problems, lambda each: each.stack == stack or each.key == NO_LEADER)
 
 
-async def explain_reference(read_events: _EventReader, snapshot: Snapshot, reference: str, kind: str) -> Explanation:
+async def with_autoscaling(connection: Connection, snapshot: Snapshot, service_id: str) -> Snapshot:
+    """Implements `ClusterHandle.with_autoscaling`."""
+    if snapshot.services.get(service_id, Service()).spec.HasField("autoscale") and not snapshot.info.no_leader_for_ms:
+        with suppress(OrchError), rpc_errors("read the usage"):  # an explanation is needed most when the leader fails
+            response = await connection.control.ListTraffic(ListTrafficRequest(service=service_id), timeout=_USAGE_S)
+            return replace(snapshot, autoscaling=response.autoscaling)
+    return snapshot
+
+
+async def explain_reference(
+    connection: Connection, read_events: _EventReader, snapshot: Snapshot, reference: str, kind: str
+) -> Explanation:
     """Implements `ClusterHandle.explain`."""
     kinds = [each for each in get_args(Kind) if kind in ("", each)]
     found = _resolve(snapshot, reference, kinds) or await _resolve_gone(read_events, reference, kinds)
@@ -65,6 +85,7 @@ async def explain_reference(read_events: _EventReader, snapshot: Snapshot, refer
         why = f"no {kind or 'service, task, node or stack'} has this name or ID, and no stored event either"
         raise NotFound(f"cannot explain {reference}", why, "see `orch ps` and `orch node ls`")
     found_kind, object_id, name = found
+    snapshot = await with_autoscaling(connection, snapshot, object_id)
     notable = {"min_level": EVENT_LEVEL_CHANGE}
     queries: list[dict[str, Any]] = [{"id": object_id, **({} if found_kind == "task" else notable)}]
     if found_kind in ("service", "stack"):

@@ -260,11 +260,20 @@ PORT_CHECK: Final[Table] = {
     "http": supported(SCALAR | Shape.TABLE, "`8080/healthz` or `/healthz`; 200 to 399 pass", HTTP_CHECK, Merge.REPLACE),
     "tcp": supported(note="a port that must accept connections"),
 }
+AUTOSCALE: Final[Table] = {
+    "min": supported(note="the fewest replicas; default: 1"),
+    "max": supported(note="the most replicas; quotas count this number"),
+    "cpu": supported(note="a target such as 70% of each replica's reservation, or else its limit, or else one core"),
+    "requests": supported(note="a target in requests per second and replica, over all routes of the service"),
+    "tolerance": supported(note="how far the usage may be from the target without a change; default: 10%"),
+    "calm_period": supported(note="how long fewer replicas must have been enough before some stop; default: 5m"),
+}
 X_ORCH: Final[Table] = {
     "routes": supported(
         STRING_OR_LIST | Shape.ENTRIES, "serves `host` or `host/path` over HTTPS", ROUTE, Merge.REPLACE
     ),
     "idle_after": supported(note="scales to zero after this long without a request to a route"),
+    "autoscale": supported(Shape.TABLE, "the replica count follows the CPU usage or the requests", AUTOSCALE),
     "canary": supported(Shape.TABLE, "an update stops after its first tasks, until it is promoted", CANARY),
     "healthcheck": supported(
         Shape.TABLE, "a check by the node, which replaces `healthcheck.test`", PORT_CHECK, Merge.REPLACE

@@ -11,12 +11,11 @@ import yaml
 from orch_compose.service.resources import BY_DEVICE
 from orch_model.bounds.keys import INTERNAL_FIELDS, with_key
 from orch_model.enums import enum_word
-from orch_model.ingress.parsing import format_share
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_model.services.pods import SERVICE_PREFIX, partner_of
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
-from orch_support.units import format_duration_ms, format_size_bytes
+from orch_support.units import format_duration_ms, format_share, format_size_bytes
 
 _Table = dict[str, Any]
 #: The fields that `_Writer` handles, and those that a file implies.
@@ -38,7 +37,8 @@ _SPELLINGS: Final[Mapping[str, Callable[[Any], object]]] = {
     "templated": lambda _: "golang",
     "nano_cpus": lambda value: f"{value / 1e9:.9f}".rstrip("0").rstrip("."),
     "proxy_protocol": lambda value: f"v{value}",
-    "traffic": format_share,
+    **dict.fromkeys(("traffic", "cpu_share", "tolerance"), format_share),
+    "requests_per_second": lambda value: int(value) if value.is_integer() else value,
 }
 
 

@@ -1,4 +1,4 @@
-"""Parses durations, times, sizes and CPU counts in the notation of Compose and Docker.
+"""Parses durations, times, sizes, percentages and CPU counts in the notation of Compose and Docker.
 
 The parsers raise ``ValueError`` with a user-facing message.
 """
@@ -115,3 +115,16 @@ def format_size_bytes(size_bytes: int) -> str:
         if size_bytes and not size_bytes % size:
             return f"{size_bytes // size}{unit}"
     return str(size_bytes)
+
+
+def parse_share(text: str) -> float:
+    """Returns a percentage such as ``10%`` as a number from 0 to 1. Raises ValueError if it is not one."""
+    match = re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,3})?) ?%|0", text.strip())
+    if match is None or float(match[1] or 0) > 100:
+        raise ValueError("expected a percentage from 0% to 100%, such as 10%")
+    return float(match[1] or 0) / 100
+
+
+def format_share(share: float) -> str:
+    """The reverse of `parse_share`."""
+    return f"{round(share * 100, 3):g}%"

@@ -552,22 +552,70 @@ class Heartbeat(_message.Message):
 
     SEQUENCE_FIELD_NUMBER: _builtins.int
     TRAFFIC_FIELD_NUMBER: _builtins.int
+    CPU_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     @_builtins.property
     def traffic(self) -> Global___TrafficReport: ...
+    @_builtins.property
+    def cpu(self) -> Global___CpuReport: ...
     def __init__(
         self,
         *,
         sequence: _builtins.int = ...,
         traffic: Global___TrafficReport | None = ...,
+        cpu: Global___CpuReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["traffic", b"traffic"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cpu", b"cpu", "traffic", b"traffic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["sequence", b"sequence", "traffic", b"traffic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu", b"cpu", "sequence", b"sequence", "traffic", b"traffic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
+
+@_typing.final
+class CpuReport(_message.Message):
+    """The usage of `HeartbeatAck.measured_task_ids` since the previous report."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class CoresEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    CORES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def cores(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """By task ID."""
+
+    def __init__(
+        self,
+        *,
+        cores: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cores", b"cores"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CpuReport: _TypeAlias = CpuReport  # noqa: Y015
 
 @_typing.final
 class TaskStatusUpdate(_message.Message):
@@ -814,6 +862,7 @@ class HeartbeatAck(_message.Message):
     MANAGERS_FIELD_NUMBER: _builtins.int
     CANNOT_WRITE_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
+    MEASURED_TASK_IDS_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     period_ms: _builtins.int
     """The time from now until the next heartbeat. An unsolicited message can only bring that heartbeat forward."""
@@ -825,6 +874,10 @@ class HeartbeatAck(_message.Message):
     def managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The addresses of all managers. Empty if they have not changed."""
 
+    @_builtins.property
+    def measured_task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The node's running tasks whose services are autoscaled by CPU usage."""
+
     def __init__(
         self,
         *,
@@ -833,10 +886,11 @@ class HeartbeatAck(_message.Message):
         managers: _abc.Iterable[_builtins.str] | None = ...,
         cannot_write: _builtins.bool = ...,
         nodes: _builtins.int = ...,
+        measured_task_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_write", b"cannot_write", "managers", b"managers", "nodes", b"nodes", "period_ms", b"period_ms", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_write", b"cannot_write", "managers", b"managers", "measured_task_ids", b"measured_task_ids", "nodes", b"nodes", "period_ms", b"period_ms", "sequence", b"sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1056,6 +1056,7 @@ class Service(_message.Message):
     CERTIFICATES_FIELD_NUMBER: _builtins.int
     IDLE_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     UNROUTED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    AUTOSCALE_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
@@ -1110,6 +1111,8 @@ class Service(_message.Message):
     def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___CertificateStatus]:
         """The certificates for the hosts of its routes, sorted by host. A new host is missing until the issuer has seen it."""
 
+    @_builtins.property
+    def autoscale(self) -> Global___AutoscaleStatus: ...
     def __init__(
         self,
         *,
@@ -1136,17 +1139,47 @@ class Service(_message.Message):
         certificates: _abc.Iterable[Global___CertificateStatus] | None = ...,
         idle_since_unix_ms: _builtins.int = ...,
         unrouted_at_unix_ms: _builtins.int = ...,
+        autoscale: Global___AutoscaleStatus | None = ...,
         fault: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "spec", b"spec", "update_status", b"update_status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "spec", b"spec", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__global_nodes) -> _WhichOneofReturnType__global_nodes | None: ...
 
 Global___Service: _TypeAlias = Service  # noqa: Y015
+
+@_typing.final
+class AutoscaleStatus(_message.Message):
+    """The conclusions of the autoscaler. The usage itself is only in the leader's memory."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGES_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    SHORT_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    changes: _builtins.int
+    """How often it has changed the replica count, and why it last did."""
+    reason: _builtins.str
+    short_since_unix_ms: _builtins.int
+    """Since when the maximum has been too low, if that is longer than the calm period. Otherwise 0."""
+    def __init__(
+        self,
+        *,
+        changes: _builtins.int = ...,
+        reason: _builtins.str = ...,
+        short_since_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "reason", b"reason", "short_since_unix_ms", b"short_since_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AutoscaleStatus: _TypeAlias = AutoscaleStatus  # noqa: Y015
 
 @_typing.final
 class Refusal(_message.Message):

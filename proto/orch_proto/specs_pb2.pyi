@@ -995,36 +995,48 @@ Global___ServiceMode: _TypeAlias = ServiceMode  # noqa: Y015
 
 @_typing.final
 class AutoscaleConfig(_message.Message):
+    """Lets the leader set `ReplicatedMode.replicas`, unless that is 0. Exactly one of the two targets is above 0."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     MIN_REPLICAS_FIELD_NUMBER: _builtins.int
     MAX_REPLICAS_FIELD_NUMBER: _builtins.int
-    CPU_TARGET_FIELD_NUMBER: _builtins.int
-    MEMORY_TARGET_FIELD_NUMBER: _builtins.int
-    METRIC_QUERY_FIELD_NUMBER: _builtins.int
-    METRIC_TARGET_FIELD_NUMBER: _builtins.int
+    CPU_SHARE_FIELD_NUMBER: _builtins.int
+    REQUESTS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    TOLERANCE_FIELD_NUMBER: _builtins.int
+    CALM_PERIOD_MS_FIELD_NUMBER: _builtins.int
     min_replicas: _builtins.int
     max_replicas: _builtins.int
-    cpu_target: _builtins.float
-    """The target fraction of the reservation or limit, from 0 to 1. 0 disables the target."""
-    memory_target: _builtins.float
-    metric_query: _builtins.str
-    metric_target: _builtins.float
+    cpu_share: _builtins.float
+    """The target for each replica, from 0 to 1: a share of its CPU reservation, or else its limit, or else one core."""
+    requests_per_second: _builtins.float
+    """The target for each replica, over all routes of the service."""
+    tolerance: _builtins.float
+    """The share by which the usage may differ from the target without a change."""
+    calm_period_ms: _builtins.int
+    """How long fewer replicas must have been enough before some are stopped."""
     def __init__(
         self,
         *,
         min_replicas: _builtins.int = ...,
         max_replicas: _builtins.int = ...,
-        cpu_target: _builtins.float = ...,
-        memory_target: _builtins.float = ...,
-        metric_query: _builtins.str = ...,
-        metric_target: _builtins.float = ...,
+        cpu_share: _builtins.float = ...,
+        requests_per_second: _builtins.float = ...,
+        tolerance: _builtins.float | None = ...,
+        calm_period_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_calm_period_ms", b"_calm_period_ms", "_tolerance", b"_tolerance", "calm_period_ms", b"calm_period_ms", "tolerance", b"tolerance"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_target", b"cpu_target", "max_replicas", b"max_replicas", "memory_target", b"memory_target", "metric_query", b"metric_query", "metric_target", b"metric_target", "min_replicas", b"min_replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_calm_period_ms", b"_calm_period_ms", "_tolerance", b"_tolerance", "calm_period_ms", b"calm_period_ms", "cpu_share", b"cpu_share", "max_replicas", b"max_replicas", "min_replicas", b"min_replicas", "requests_per_second", b"requests_per_second", "tolerance", b"tolerance"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__calm_period_ms: _TypeAlias = _typing.Literal["calm_period_ms"]  # noqa: Y015
+    _WhichOneofArgType__calm_period_ms: _TypeAlias = _typing.Literal["_calm_period_ms", b"_calm_period_ms"]  # noqa: Y015
+    _WhichOneofReturnType__tolerance: _TypeAlias = _typing.Literal["tolerance"]  # noqa: Y015
+    _WhichOneofArgType__tolerance: _TypeAlias = _typing.Literal["_tolerance", b"_tolerance"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__calm_period_ms) -> _WhichOneofReturnType__calm_period_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tolerance) -> _WhichOneofReturnType__tolerance | None: ...
 
 Global___AutoscaleConfig: _TypeAlias = AutoscaleConfig  # noqa: Y015
 

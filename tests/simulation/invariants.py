@@ -9,6 +9,7 @@ from orch_manager.state import task_states
 from orch_manager.store.changes import Event
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.watch import Resync, Watch
+from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.modes import slot_of
 from orch_model.services.task_counts import is_on_node
 from orch_proto.objects_pb2 import Network, Node, Service, Task
@@ -38,6 +39,10 @@ class Invariants:
         old, new = event.old, event.new
         if (fault := getattr(new, "fault", "")) and not self.allows_faults:
             self.broken.append(f"{event.object_id}: {fault}")
+        if isinstance(old, Service) and isinstance(new, Service) and was_autoscaled(old, new):
+            config, count = new.spec.autoscale, new.spec.mode.replicated.replicas
+            if not config.min_replicas <= count <= config.max_replicas or not new.autoscale.reason:
+                self.broken.append(f"service {new.id}: autoscaled to {count}, because {new.autoscale.reason!r}")
         if not isinstance(old, Task) or not isinstance(new, Task):
             return
         if new.status.state < old.status.state:

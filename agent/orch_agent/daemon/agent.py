@@ -42,6 +42,7 @@ from orch_agent.network.data_path import DataPath
 from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.peer_health import PeerMonitor
 from orch_agent.network.sync import NetworkSync
+from orch_agent.observability.cpu_meter import CpuMeter
 from orch_agent.observability.metrics import NodeCollector
 from orch_agent.observability.stats import StatsReader
 from orch_agent.observability.usage import UsageRecorder
@@ -344,6 +345,7 @@ class Agent:
             applied=self._network.applied,
             version=VERSION,
             traffic=self._traffic,
+            cpu=CpuMeter(self._runtime),
         )
 
     @property

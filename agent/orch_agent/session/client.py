@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Protocol
 
@@ -18,6 +18,7 @@ import grpc
 from orch_agent.assignments import AssignmentSequenceError
 from orch_agent.faults import FaultBoundary
 from orch_agent.ingress.traffic import TrafficCounter
+from orch_agent.observability.cpu_meter import CpuMeter
 from orch_agent.observability.metrics import SessionStatus
 from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.managers import ManagerQueue
@@ -71,6 +72,7 @@ class SessionClient:
         applied: waits until the network reflects an assignment set that needs confirmation, and returns its ID.
         version: the orch version.
         traffic: counts the requests to routes.
+        cpu: measures the tasks that are autoscaled by CPU usage.
     """
 
     def __init__(
@@ -88,6 +90,7 @@ class SessionClient:
         applied: Callable[[], Awaitable[str]],
         version: str,
         traffic: TrafficCounter | None = None,
+        cpu: CpuMeter | None = None,
         random_source: random.Random | None = None,
     ) -> None:
         self._node_id = node_id
@@ -103,6 +106,8 @@ class SessionClient:
         self._applied = applied
         self._version = version
         self._traffic = traffic
+        self._cpu = cpu
+        self._measured_task_ids: Sequence[str] = ()
         self._timing = SessionTiming(random_source)
         self._description_changed = asyncio.Event()
         self._heard_at_s = 0.0
@@ -307,6 +312,7 @@ class SessionClient:
                         ack = message.heartbeat
                         self._timing.update(ack.period_ms, ack.nodes, self._heard_at_s, is_answer=ack.sequence > 0)
                         self._heartbeat_news.set()
+                        self._measured_task_ids = ack.measured_task_ids if ack.sequence else self._measured_task_ids
                         self._worker.leader_reports(cannot_write=ack.cannot_write)
                         self._handler.managers_changed(ack.managers)
                     case "call":
@@ -337,7 +343,7 @@ class SessionClient:
         self, outgoing: asyncio.Queue[dispatcher.AgentMessage], silence: asyncio.Timeout
     ) -> None:
         loop = asyncio.get_running_loop()
-        counting: asyncio.Task[dispatcher.TrafficReport | None] | None = None
+        counting: asyncio.Task[dispatcher.Heartbeat] | None = None
         async with asyncio.TaskGroup() as group:
             for sequence in itertools.count(1):
                 with suppress(TimeoutError):
@@ -345,24 +351,26 @@ class SessionClient:
                         self._heartbeat_news.clear()
                         async with asyncio.timeout_at(self._timing.heartbeat_due_s):
                             await self._heartbeat_news.wait()
-                counting, report = counting or group.create_task(self._count_traffic()), None
+                counting, heartbeat = counting or group.create_task(self._measure()), dispatcher.Heartbeat()
                 await asyncio.wait([counting], timeout=TRAFFIC_WAIT_S)
                 if counting.done():
-                    report = counting.result()
+                    heartbeat = counting.result()
                     counting = None
                 else:
                     counting.add_done_callback(lambda _: self._heartbeat_news.set())
                 give_up_s = self._timing.heartbeat_sent(loop.time())
                 if silence.when() is None:
                     silence.reschedule(give_up_s)
-                await outgoing.put(
-                    dispatcher.AgentMessage(heartbeat=dispatcher.Heartbeat(sequence=sequence, traffic=report))
-                )
+                heartbeat.sequence = sequence
+                await outgoing.put(dispatcher.AgentMessage(heartbeat=heartbeat))
 
-    async def _count_traffic(self) -> dispatcher.TrafficReport | None:
+    async def _measure(self) -> dispatcher.Heartbeat:
+        traffic = cpu = None
         with FaultBoundary("route counters"):
-            return await self._traffic.report() if self._traffic else None
-        return None
+            traffic = await self._traffic.report() if self._traffic else None
+        with FaultBoundary("CPU usage"):
+            cpu = await self._cpu.report(self._measured_task_ids) if self._cpu else None
+        return dispatcher.Heartbeat(traffic=traffic, cpu=cpu)
 
     async def _send_statuses(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         while True:

@@ -97,6 +97,9 @@ async def _run_scale(arguments: argparse.Namespace) -> int:
         services = await cluster.services.scale_many(scales)
         for service in services:
             print(f"{service.spec.annotations.name} scaled to {desired_tasks(service)}", flush=True)
+            if service.spec.HasField("autoscale"):
+                effect = "continues from this count" if desired_tasks(service) else "rests until you scale it up again"
+                note(f"It is autoscaled: autoscaling {effect}.")
         return await waiter.wait_for_services(cluster, services)
 
 

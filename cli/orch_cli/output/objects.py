@@ -12,10 +12,9 @@ from google.protobuf.message import Message
 
 from orch_cli.output.units import format_memory, format_time
 from orch_model.enums import enum_word
-from orch_model.ingress.parsing import format_share
 from orch_proto import objects_pb2, specs_pb2, types_pb2
 from orch_support.text import is_decimal
-from orch_support.units import format_duration_ms, format_size_bytes
+from orch_support.units import format_duration_ms, format_share, format_size_bytes
 
 
 def _size(size_bytes: int) -> str:
@@ -61,7 +60,7 @@ def _in_words(key: str, value: object) -> tuple[str, object]:
     """Returns a field with a time, duration, size or enum value as people write it."""
     if key == "nano_cpus" and is_decimal(str(value)):
         return "cpus", f"{int(str(value)) / 1e9:g}"
-    if key == "traffic" and isinstance(value, float):
+    if key in ("traffic", "cpu_share", "tolerance") and isinstance(value, float):
         return key, format_share(value)
     for suffix, convert in _UNITS.items():
         if key.endswith(suffix) and is_decimal(str(value)):

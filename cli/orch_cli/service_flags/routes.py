@@ -1,4 +1,4 @@
-"""The flags for routes, canaries and scaling to zero, which Docker's format has no fields for."""
+"""The flags for routes, canaries and automatic scaling, which Docker's format has no fields for."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ ROUTE_FLAGS: Final = (
     ),
     ServiceFlag("--health-http", "healthcheck", FlagType("[PORT]/PATH", "http={}".format), "HTTP health check, or off"),
     ServiceFlag("--health-tcp", "healthcheck", FlagType("PORT", "tcp={}".format), "TCP health check, or off"),
+    ServiceFlag("--autoscale", "autoscale", FlagType("min=1,max=5,cpu=70%"), "follow a cpu or requests target, or off"),
 )
 
 

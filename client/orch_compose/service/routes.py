@@ -9,12 +9,13 @@ from orch_compose.project import Project
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
 from orch_model.ingress.one_line import SETTINGS, ignored_labels, set_from_text, setting_label
-from orch_model.ingress.parsing import parse_address, parse_host, parse_path, parse_share, tcp_ports, tcp_targets
+from orch_model.ingress.parsing import parse_address, parse_host, parse_path, tcp_ports, tcp_targets
 from orch_model.ingress.rules import invalid_route_reason, unknown_port
 from orch_model.ingress.syntax import route_name
 from orch_proto.specs_pb2 import CanaryConfig, ServiceSpec
 from orch_proto.types_pb2 import PortConfig, Route
 from orch_support.text import did_you_mean
+from orch_support.units import parse_share
 
 T = TypeVar("T")
 
@@ -48,11 +49,11 @@ def _read_route(view: MappingView, project: Project) -> Route | None:
     route = Route(port=view.integer("port", 1, 65535) or 0, strip_path=view.boolean("strip_path") or False)
     if not view.has("host"):
         view.error("host", "the host is missing", "", "write a name such as shop.example.com")
-    route.host, route.path = _parsed(view, "host", parse_address) or ("", "")
+    route.host, route.path = parsed(view, "host", parse_address) or ("", "")
     if route.path and view.has("path"):
         view.error("path", "the path is given twice", "host also has one", "remove one")
-    route.path += _parsed(view, "path", parse_path) or ""
-    route.redirect = _parsed(view, "redirect", parse_host) or ""
+    route.path += parsed(view, "path", parse_path) or ""
+    route.redirect = parsed(view, "redirect", parse_host) or ""
     if (key := view.text("certificate")) in project.secrets:
         route.certificate = project.secrets[key].name
     elif key is not None:
@@ -66,7 +67,7 @@ def read_canary(extension: MappingView) -> CanaryConfig | None:
     if not extension.has("canary"):
         return None
     view = extension.view("canary")
-    return CanaryConfig(replicas=view.integer("replicas", 1) or 1, traffic=_parsed(view, "traffic", parse_share))
+    return CanaryConfig(replicas=view.integer("replicas", 1) or 1, traffic=parsed(view, "traffic", parse_share))
 
 
 def read_labels(service: MappingView, spec: ServiceSpec) -> None:
@@ -85,7 +86,8 @@ def read_labels(service: MappingView, spec: ServiceSpec) -> None:
             route.port = route.port or min(exposed)
 
 
-def _parsed(view: MappingView, key: str, parse: Callable[[str], T]) -> T | None:
+def parsed(view: MappingView, key: str, parse: Callable[[str], T]) -> T | None:
+    """Returns a key's value. None if it is missing, or if `parse` raises ValueError, which is reported."""
     text = view.text(key)
     try:
         return None if text is None else parse(text)

@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 from orch_compose.project import Project
+from orch_compose.service.autoscale import read_autoscale
 from orch_compose.service.build import read_build
 from orch_compose.service.container import read_container, read_log_options
 from orch_compose.service.deploy import read_mode, read_placement, read_restart, read_update
@@ -81,6 +82,7 @@ def read_service(
         rollback=read_update(deploy.view("rollback_config"), rollback=True),
         endpoint=read_endpoint(view, deploy, project),
         depends_on=_dependencies(key, view, root, project, relations),
+        autoscale=read_autoscale(extension),
         canary=read_canary(extension),
         idle_after_ms=extension.duration_ms("idle_after") or 0,
     )

@@ -179,8 +179,7 @@ _SERVICES: Final[_Table] = {
         **_allowed("annotations mode update rollback endpoint depends_on standalone_state"),
         "task": Allowed.AS_SPEC,
         **_allowed("ordered rebalance singleton_strict canary idle_after_ms"),
-        **_forbidden("autoscale"),
-        **_allowed("schedule"),
+        **_allowed("schedule autoscale"),
     },
     "ScheduleConfig": _allowed("cron time_zone overlap timeout_ms"),
     "Dependency": _allowed("service condition required restart"),
@@ -194,6 +193,7 @@ _SERVICES: Final[_Table] = {
     },
     "EndpointSpec": _allowed("mode ports proxy_protocol routes"),
     "Route": _allowed("host path port strip_path redirect certificate certificate_id"),
+    "AutoscaleConfig": _allowed("min_replicas max_replicas cpu_share requests_per_second tolerance calm_period_ms"),
     "CanaryConfig": _allowed("replicas traffic"),
     "PortConfig": {
         **_allowed("name protocol target_port published_port mode host_ip app_protocol"),  # see `port_ranges`

@@ -21,10 +21,17 @@ _KEYS: Final = {
         "rollback": "deploy.rollback_config",
         "endpoint": "",
         "schedule": "x-orch.schedule",
+        "autoscale": "x-orch.autoscale",
         "canary": "x-orch.canary",
         "idle_after_ms": "x-orch.idle_after",
     },
     "Annotations": {"name": "/name"},
+    "AutoscaleConfig": {
+        "min_replicas": "min",
+        "max_replicas": "max",
+        "cpu_share": "cpu",
+        "requests_per_second": "requests",
+    },
     "ServiceMode": {"replicated": "", "replicated_job": ""},
     "ReplicatedJobMode": {"total_completions": "replicas", "max_concurrent": "/x-orch.max_concurrent"},
     "EndpointSpec": {

@@ -38,7 +38,7 @@ from orch_model.bounds.shared import (
 )
 from orch_proto import defaults
 from orch_proto.defaults import KIB
-from orch_support.units import MAX_INT64
+from orch_support.units import MAX_INT64, format_share
 
 _SERVICES: Final[Table] = {
     "Annotations": {"name": NAME, "labels": LABELS},
@@ -49,9 +49,10 @@ _SERVICES: Final[Table] = {
     "ReplicatedJobMode": fields(REPLICAS, "max_concurrent total_completions"),
     "AutoscaleConfig": {
         **fields(REPLICAS, "min_replicas max_replicas"),
-        **fields(RATIO, "cpu_target memory_target"),
-        "metric_query": PATH,
-        "metric_target": COUNT,
+        "cpu_share": Number(0.01, 1, format_share, (0,)),
+        "requests_per_second": Number(0.001, 10**9, special=(0,)),
+        "tolerance": Number(0, 0.5, format_share),
+        "calm_period_ms": DURATION._replace(least=1000),
     },
     "ScheduleConfig": {**fields(NAME, "cron time_zone"), "timeout_ms": DURATION},
     "UpdateConfig": {

@@ -277,6 +277,7 @@ _NODES: Final[Table] = {
         "spec_version": SERIAL,
         **fields(UINT32, "requests errors in_flight"),
     },
+    "CpuReport": {"cores": Many(defaults.TRAFFIC_REPORT_ITEMS, COUNT, WORD)},
     "RequestsHeld": {"service_ids": Many(defaults.TRAFFIC_REPORT_ITEMS, WORD)},
     "Applied": {"assignments": WORD},
     "StatusBatch": {

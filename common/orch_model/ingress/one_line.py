@@ -1,4 +1,4 @@
-"""Routes, canaries and idle times on one line, as flags and service labels have them."""
+"""Routes, canaries, idle times and autoscaling on one line, as flags and service labels have them."""
 
 from __future__ import annotations
 
@@ -6,15 +6,17 @@ import re
 from collections.abc import Collection, Iterator
 from typing import Final
 
-from orch_model.ingress.parsing import parse_address, parse_host, parse_path, parse_share
+from orch_model.ingress.parsing import parse_address, parse_host, parse_path
+from orch_model.services.autoscale import KEYS as AUTOSCALE_KEYS
+from orch_model.services.autoscale import parse_autoscale
 from orch_model.services.port_checks import set_port_check
 from orch_proto.specs_pb2 import CanaryConfig, ServiceSpec
 from orch_proto.types_pb2 import Route
 from orch_support.text import did_you_mean
-from orch_support.units import parse_duration_ms
+from orch_support.units import parse_duration_ms, parse_share
 
 #: The keys below ``x-orch``. Docker's clients do not send them, so the service label ``orch.KEY`` stands in for each.
-SETTINGS: Final = ("routes", "idle_after", "canary", "healthcheck")
+SETTINGS: Final = ("routes", "idle_after", "canary", "healthcheck", "autoscale")
 _OFF: Final = ("", "0", "off")
 
 
@@ -47,7 +49,9 @@ def set_from_text(spec: ServiceSpec, setting: str, text: str) -> None:
     elif setting == "idle_after":
         spec.idle_after_ms = 0 if text in _OFF else min(parse_duration_ms(text), 2**63 - 1)
     elif text in _OFF:
-        spec.ClearField("canary")
+        spec.ClearField("canary" if setting == "canary" else "autoscale")
+    elif setting == "autoscale":
+        spec.autoscale.CopyFrom(parse_autoscale(dict(_pairs(text, "max", AUTOSCALE_KEYS))))
     else:
         values = dict(_pairs(text, "replicas", ("replicas", "traffic")))
         traffic = parse_share(values["traffic"]) if "traffic" in values else None

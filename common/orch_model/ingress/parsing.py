@@ -43,19 +43,6 @@ def parse_path(text: str) -> str:
     return path
 
 
-def parse_share(text: str) -> float:
-    """Returns a percentage such as ``10%`` as a number from 0 to 1. Raises ValueError if it is not one."""
-    match = re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,3})?) ?%|0", text.strip())
-    if match is None or float(match[1] or 0) > 100:
-        raise ValueError("expected a percentage from 0% to 100%, such as 10%")
-    return float(match[1] or 0) / 100
-
-
-def format_share(share: float) -> str:
-    """The reverse of `parse_share`."""
-    return f"{round(share * 100, 3):g}%"
-
-
 def tcp_targets(ports: Iterable[PortConfig]) -> set[int]:
     """Returns the tasks' side of the published TCP ports."""
     return {port.target_port for port in ports if port.protocol in (0, PORT_PROTOCOL_TCP)}

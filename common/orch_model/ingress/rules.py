@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard, route_name
 from orch_model.network.features import HOST, NONE
+from orch_model.services.autoscale import autoscale_problem
 from orch_model.services.canary import exclusive_volume
 from orch_model.services.port_checks import port_check_problem
 from orch_proto import defaults
@@ -69,13 +70,18 @@ def mismatches(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
         yield "idle_after", "only a request to a route wakes an idle service: add a route, or remove idle_after"
     elif 0 < spec.idle_after_ms < defaults.IDLE_AFTER_MIN_MS:
         yield "idle_after", f"idle_after is too short: write {defaults.IDLE_AFTER_MIN_MS // 1000}s or more"
+    if spec.HasField("autoscale") and not is_replicated:
+        yield "autoscale", f"{kind} cannot be autoscaled: remove autoscale, or make it a replicated service"
+    elif spec.HasField("autoscale") and (problem := autoscale_problem(spec, is_routed=is_routed)):
+        yield "autoscale", problem
+    fewest = spec.autoscale.min_replicas or spec.mode.replicated.replicas
     if spec.HasField("canary") and not is_service:
         yield "canary", f"{kind} has no rolling updates: remove canary"
     elif spec.HasField("canary") and not spec.canary.replicas:
         yield "canary", "a canary needs at least 1 replica: raise it, or remove canary"
     elif spec.canary.HasField("traffic") and not is_routed:
         yield "canary", "only requests to routes can be divided: add a route, or remove the canary's traffic"
-    elif spec.HasField("canary") and spec.mode.replicated.replicas == 1 and (volume := exclusive_volume(spec)):
+    elif spec.HasField("canary") and fewest == 1 and (volume := exclusive_volume(spec)):
         advice = "remove canary, or set update_config.order to start-first if that is safe"
         yield "canary", f"a canary would write to volume {volume} at the same time as the only replica: {advice}"
 

@@ -46,6 +46,12 @@ def concurrent_tasks(spec: ServiceSpec) -> int:
     return min(job.max_concurrent or job.total_completions, job.total_completions)
 
 
+def most_tasks(spec: ServiceSpec) -> int:
+    """Like `concurrent_tasks`, at the size to which a service can grow without another request."""
+    is_stopped = spec.mode.HasField("replicated") and not spec.mode.replicated.replicas
+    return concurrent_tasks(spec) if is_stopped else spec.autoscale.max_replicas or concurrent_tasks(spec)
+
+
 def monitor_ms(config: UpdateConfig) -> int:
     """Returns how long a new task is monitored for failure (Compose: ``update_config.monitor``), in milliseconds."""
     return config.monitor_ms if config.HasField("monitor_ms") else defaults.UPDATE_MONITOR_MS

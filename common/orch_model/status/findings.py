@@ -250,3 +250,12 @@ def rolled_back(snapshot: Snapshot, service: Service, failed: Task | None) -> Fi
         task=failed,
         since_unix_ms=service.update_status.started_at_unix_ms,
     )
+
+
+def at_maximum(service: Service) -> Finding | None:
+    """Describes an autoscaled service that has needed more than its `max` for a calm period."""
+    config, since_ms = service.spec.autoscale, service.autoscale.short_since_unix_ms
+    if not since_ms or service.spec.mode.replicated.replicas != config.max_replicas:
+        return None
+    cause = f"its usage is above the target, and x-orch.autoscale.max is {config.max_replicas}"
+    return Finding("maximum", "cannot grow any further", cause, "Raise max or the target.", since_unix_ms=since_ms)

@@ -90,6 +90,7 @@ class _Check:
             *map(self._check_task, self._suspects()),
             self._memory_kills(),
             self._unhealthy(),
+            findings.at_maximum(self.service),
         ):
             if finding:
                 by_topic.setdefault(finding.topic, finding)

@@ -31,6 +31,8 @@ class Snapshot:
     events: Sequence[ClusterEvent] = ()
     #: The `tasks` by their services' IDs, if the caller keeps them so. Replace only the groups that change.
     task_groups: Mapping[str, Mapping[str, Task]] | None = None
+    #: The leader's latest reason for the count of an autoscaled service that is being explained, by its ID.
+    autoscaling: Mapping[str, str] = field(default_factory=dict)
 
     @cached_property
     def groups(self) -> Mapping[str, Mapping[str, Task]]:

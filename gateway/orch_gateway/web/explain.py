@@ -1,4 +1,4 @@
-"""Explanations for the page. They come from the feed alone, so they cost the managers nothing."""
+"""Explanations for the page. They come from the feed, so only an autoscaled service's usage costs a call."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ _PAUSE_S: Final = 2.0
 async def _explain(call: Call) -> AsyncGenerator[Json]:
     while True:
         await call.feed.wait_loaded()
+        snapshot = await call.feed.client.cluster.with_autoscaling(call.feed.snapshot(), call.text("id"))
         async with metered(call.principal):
-            snapshot = call.feed.snapshot()
             if call.text("id") not in (*snapshot.services, *snapshot.nodes):
                 raise NotFound("cannot explain it", "there is no such service or node")
             explanation = explain(snapshot, "node" if call.text("kind") == "node" else "service", call.text("id"))

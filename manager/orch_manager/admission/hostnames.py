@@ -9,7 +9,7 @@ from __future__ import annotations
 from orch_manager.store.tables import StoreReader
 from orch_model.ids import ID_LENGTH
 from orch_model.services.constraints import first_violated
-from orch_model.services.modes import mention
+from orch_model.services.modes import mention, most_tasks
 from orch_model.templates.placeholders import NodeFacts, expand, hostname_problem
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import ServiceSpec
@@ -49,7 +49,7 @@ def sample_task(spec: ServiceSpec) -> Task:
         service_labels=spec.annotations.labels,
     )
     if spec.mode.WhichOneof("mode") not in ("global", "global_job"):
-        task.slot = max(1, spec.mode.replicated.replicas, spec.mode.replicated_job.total_completions)
+        task.slot = max(1, most_tasks(spec), spec.mode.replicated_job.total_completions)
     return task
 
 

@@ -18,7 +18,7 @@ from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
 from orch_model.services.constraints import first_violated
-from orch_model.services.modes import concurrent_tasks, is_global, mention
+from orch_model.services.modes import is_global, mention, most_tasks
 from orch_proto.control_pb2 import QuotaUsage
 from orch_proto.objects_pb2 import Node, Service
 from orch_proto.specs_pb2 import Quota
@@ -115,7 +115,7 @@ def _requested(reader: StoreReader, services: Iterable[Service]) -> Usage:
     total = Usage()
     count_nodes = cache(lambda constraints: sum(not first_violated(constraints, node) for node in reader.all(Node)))
     for service in (service for service in services if not service.pending_delete):
-        tasks = concurrent_tasks(service.spec)
+        tasks = most_tasks(service.spec)
         if is_global(service):
             tasks = count_nodes(tuple(service.spec.task.placement.constraints))
         total += Usage(tasks, tasks * charged_memory_bytes(service.spec.task))

@@ -14,6 +14,7 @@ from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
 from orch_model.ingress.rules import domain_covers, is_domain_granted
 from orch_model.ingress.syntax import is_valid_host, route_name
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.services.modes import most_tasks
 from orch_proto import defaults
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED as SUCCEEDED
 from orch_proto.objects_pb2 import Cluster, Node, Secret, Service
@@ -148,7 +149,7 @@ def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None) -> tu
     specs = [spec]
     if current is not None and spec.update.failure_action == FAILURE_ACTION_ROLLBACK:
         specs += [current.spec] if current.outcome == SUCCEEDED else [current.spec, current.previous_spec]
-    tasks = len(reader.all(Node)) if spec.mode.WhichOneof("mode") == "global" else spec.mode.replicated.replicas
+    tasks = len(reader.all(Node)) if spec.mode.WhichOneof("mode") == "global" else most_tasks(spec)
     return {(route.host, route.path) for each in specs for route in each.endpoint.routes}, tasks
 
 

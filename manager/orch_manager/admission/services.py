@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from orch_manager.admission.autoscale import keep_count
 from orch_manager.admission.equivalence import with_current_spelling
 from orch_manager.admission.hostnames import check_hostname
 from orch_manager.admission.policies import PolicyCheck
@@ -53,6 +54,8 @@ class ServiceWrite:
     from_file: bool = False
     #: For a rollback of a stack: the spec in its history, with the grants that it had.
     restored: ServiceSpec | None = None
+    #: The request is to scale it, so the count in the spec also applies to an autoscaled service.
+    is_scale: bool = False
 
     @property
     def name(self) -> str:
@@ -126,7 +129,7 @@ def admit_services(
 
     Args:
         reader: the state before the request.
-        writes: the services. Their specs receive their grants.
+        writes: the services. Their specs receive their grants, and the counts that autoscaling has reached.
         what: the first part of error messages.
         request: what else the request does.
         new_networks: the networks that the same request creates, by ID.
@@ -135,6 +138,7 @@ def admit_services(
         OrchError: a service is refused.
     """
     networks, ports, reservations = dict(new_networks or {}), PortCheck(reader), ReservationCheck(reader)
+    kept = [(write, keep_count(write.spec, write.current)) for write in writes if not write.is_scale]
     models = [model_of(reader, write.spec, write.current) for write in writes]
     for write, model in zip(writes, models, strict=True):
         previous = write.current.spec if write.current else None
@@ -156,6 +160,7 @@ def admit_services(
     # A service must be able to shrink after its privileges have been withdrawn.
     policies.check(((write.spec, write.current) for write in writes if not write.only_scales), what)
     warnings = admit_routes(reader, [(write.spec, write.current) for write in writes], what, request)
+    warnings += [warning for write, warning in kept if warning and not (write.from_file or request.is_rollback)]
     return [*warnings, *_idleness_warnings(writes)] + [
         f"service {write.name}: the placement preference {descriptor!r} has no effect: spread over node.labels.NAME"
         for write in writes

@@ -30,7 +30,7 @@ from orch_model.network.routes import Subnet
 from orch_model.nodes import NODE_ATTRIBUTES
 from orch_model.services.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_problems
-from orch_model.services.modes import JOB_MODES, concurrent_tasks
+from orch_model.services.modes import JOB_MODES, most_tasks
 from orch_model.services.pods import partner_of, sharer_problems
 from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import first_unknown_placeholder, inserted_label_bytes, placeholder_length
@@ -131,7 +131,7 @@ def service(spec: ServiceSpec) -> Problems:
     if spec.task.HasField("standalone") and spec.mode.replicated.replicas != 1:
         yield "a standalone container has exactly one replica: create a service instead"
     yield from _task_totals([spec])
-    if (spec.task.networks or spec.endpoint.ports) and concurrent_tasks(spec) > defaults.MAX_NETWORKED_TASKS:
+    if (spec.task.networks or spec.endpoint.ports) and most_tasks(spec) > defaults.MAX_NETWORKED_TASKS:
         yield f"a service with networks or ports can run at most {defaults.MAX_NETWORKED_TASKS} tasks: split it"
     yield from (
         f"{port.range_first}-{port.range_last} is not a valid range of ports for a standalone container"
@@ -156,7 +156,6 @@ def service(spec: ServiceSpec) -> Problems:
                 driver.options["o"] = driver.options["o"].replace(REDACTED, "")
         yield from path_problems(task, SAMPLE_NODE)
     unsupported = {
-        "autoscale": spec.HasField("autoscale"),
         "schedule": spec.HasField("schedule"),
     }
     yield from (f"{key} is not supported yet" for key, used in unsupported.items() if used)
@@ -164,7 +163,7 @@ def service(spec: ServiceSpec) -> Problems:
 
 def _task_totals(services: Iterable[ServiceSpec]) -> Problems:
     """Limits the memory that tasks take on the managers, in a plan too. Each task has a copy of its service's spec."""
-    counts = [(item.mode.replicated.replicas or item.mode.replicated_job.total_completions, item) for item in services]
+    counts = [(item.mode.replicated_job.total_completions or most_tasks(item), item) for item in services]
     if (total := sum(count for count, _ in counts)) > defaults.STACK_TASKS:
         yield f"the services have {total} replicas in total and the limit is {defaults.STACK_TASKS}: split the stack"
     elif (size_bytes := sum(count * item.ByteSize() for count, item in counts)) > defaults.TASK_COPIES_BYTES:

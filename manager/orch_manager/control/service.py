@@ -297,15 +297,18 @@ class ControlService(ControlServicer):
     # ---- nodes ---------------------------------------------------------------------------------------
 
     async def ListTraffic(self, request: control.ListTrafficRequest, context: _Context) -> control.ListTrafficResponse:
-        """Returns the requests of the routes that the caller may see."""
+        """Returns the requests of the routes that the caller may see, and the usage of autoscaled services."""
         del context
-        store = self._store
+        store, reasons = self._store, self._traffic.autoscaling
 
         def visible() -> list[Service]:
             services = [resolve(store, Service, request.service)] if request.service else store.all(Service)
-            return [service for service in services if service.spec.endpoint.routes and is_visible(store, service)]
+            measured = (service for service in services if service.spec.endpoint.routes or service.id in reasons)
+            return [service for service in measured if is_visible(store, service)]
 
-        return control.ListTrafficResponse(routes=self._traffic.routes(await in_thread(store, visible)))
+        found = await in_thread(store, visible)
+        autoscaling = {service.id: reasons[service.id] for service in found if service.id in reasons}
+        return control.ListTrafficResponse(routes=self._traffic.routes(found), autoscaling=autoscaling)
 
     async def CallNodes(self, request: control.CallNodesRequest, context: _Context) -> control.CallNodesResponse:
         """Sends a short request to one node or to all ready nodes."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from orch_manager.admission.autoscale import check_count
 from orch_manager.admission.quotas import check_quotas
 from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services
@@ -58,9 +59,10 @@ def write_scales(transaction: Transaction, request: ScaleServicesRequest, what: 
                 "use placement constraints to select the nodes",
             )
         edited = with_replicas(found, scale.replicas, now_ms)
+        check_count(edited.spec, what)
         check_spec("service", edited.spec, what)
         if edited.spec.mode != found.spec.mode or found.pending_delete:
-            admit_services(transaction, [ServiceWrite(edited.spec, found)], what, RequestContext(now_ms))
+            admit_services(transaction, [ServiceWrite(edited.spec, found, is_scale=True)], what, RequestContext(now_ms))
         scaled[found.id] = edited
     check_quotas(transaction, scaled.values(), what)
     for edited in scaled.values():

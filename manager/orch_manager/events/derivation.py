@@ -7,12 +7,14 @@ from typing import Final
 
 from orch_manager.events.swarm import swarm_events
 from orch_manager.state import task_states
+from orch_manager.state.objects import copy_spec
 from orch_manager.state.queries import labels_of, name_of
 from orch_manager.store.changes import Committed, Event
 from orch_manager.store.schema import API_KINDS, SCHEMA, StoreObject
 from orch_model.bounds.kinds import as_duration
 from orch_model.events import event_labels, failure_text
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
+from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import is_job, is_standalone
 from orch_model.status.route_problems import failure_summary
@@ -195,6 +197,11 @@ def _failure_of(service: Service) -> str:
 
 def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fact]:
     before, after, state = old.spec, new.spec, new.update_status.state
+    if was_autoscaled(old, new):
+        counts = f"from {before.mode.replicated.replicas} to {after.mode.replicated.replicas}"
+        yield CHANGE, "autoscaled", f"{counts}: {new.autoscale.reason}"
+        before = copy_spec(before)
+        before.mode.CopyFrom(after.mode)
     has_new_state = state != old.update_status.state and state in _UPDATES
     is_rollback = has_new_state and state == types.UPDATE_STATE_ROLLBACK_STARTED
     if has_canary(old) and new.update_status.canary == types.CANARY_STAGE_NONE and before == after:

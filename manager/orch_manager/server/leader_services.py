@@ -14,6 +14,7 @@ from orch_manager.control_loops.cleanup.orphans import OrphanMarker
 from orch_manager.control_loops.cleanup.reaper import TaskReaper
 from orch_manager.control_loops.cleanup.removal import RemovalLoop
 from orch_manager.control_loops.cleanup.timestamps import TimestampCorrector
+from orch_manager.control_loops.orchestrator.autoscaler import Autoscaler
 from orch_manager.control_loops.orchestrator.idleness import IdleScaler
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
 from orch_manager.control_loops.orchestrator.stack_outcomes import StackOutcomeRecorder
@@ -104,6 +105,7 @@ class LeaderServices:
         loops = (
             TimestampCorrector(self._clock),
             IdleScaler(self._registry.traffic, self._clock),
+            Autoscaler(self._registry.traffic, self._clock, lambda: self._registry.liveness.period_ms),
             Orchestrator(
                 self._metrics.task_failed,
                 lambda: round((self._clock.monotonic_s() - started_s) * 1000),

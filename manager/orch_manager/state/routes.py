@@ -139,5 +139,7 @@ def drop_what_needs_routes(spec: ServiceSpec) -> None:
     """Removes the settings that need a route from an earlier spec that has none. Nothing could wake its tasks."""
     if not routes_to_tasks(spec):
         spec.idle_after_ms = 0
+        if spec.autoscale.requests_per_second:
+            spec.ClearField("autoscale")
         if spec.canary.HasField("traffic"):
             spec.canary.ClearField("traffic")

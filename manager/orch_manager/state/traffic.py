@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from typing import Final
 
 from orch_manager.clock import Clock
+from orch_manager.state.cpu_usage import CpuTable
 from orch_manager.state.routes import is_ingress
 from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
 from orch_proto.control_pb2 import RouteTraffic, Traffic
-from orch_proto.dispatcher_pb2 import TrafficReport
+from orch_proto.dispatcher_pb2 import Heartbeat, TrafficReport
 from orch_proto.objects_pb2 import Node, Service
 from orch_support.units import MAX_INT64
 
@@ -26,7 +27,7 @@ _Route = tuple[str, str]
 class TrafficTable:
     """The requests of each route. It keeps nothing about routes that do not exist, whatever a node reports.
 
-    The dispatcher writes it. `IdleScaler` reads single values from another thread.
+    The dispatcher writes it. `IdleScaler` and `Autoscaler` read it from another thread.
     """
 
     def __init__(self, reader: StoreReader, clock: Clock) -> None:
@@ -44,6 +45,9 @@ class TrafficTable:
         #: Whether `requested` has grown, and what to call then.
         self.has_news = False
         self.on_news: Callable[[], None] = lambda: None
+        self.cpu = CpuTable(reader, clock)
+        #: The latest reason for the count of each autoscaled service, by ID. `Autoscaler` replaces it.
+        self.autoscaling: Mapping[str, str] = {}
 
     def clear(self) -> None:
         """Forgets everything."""
@@ -52,6 +56,7 @@ class TrafficTable:
 
     def drop_node(self, node_id: str) -> None:
         """Leaves a node whose session has ended out of the rates. Its last requests may not have been reported."""
+        self.cpu.drop_node(node_id)
         if self._reports.pop(node_id, None):
             self._gap_s = self._clock.monotonic_s()
 
@@ -64,6 +69,13 @@ class TrafficTable:
             self._totals[service_id] = {route: totals[route] for route in totals.keys() & _routes_of(new)}
             for total in totals.values() if isinstance(old, Service) and old.spec_version < new.spec_version else ():
                 total.versions.pop(new.spec_version, None)
+
+    def record_heartbeat(self, node_id: str, heartbeat: Heartbeat) -> None:
+        """Adds the reports that a heartbeat carries."""
+        if heartbeat.HasField("traffic"):
+            self.record(node_id, heartbeat.traffic)
+        if heartbeat.HasField("cpu"):
+            self.cpu.record(node_id, heartbeat.cpu.cores)
 
     def record(self, node_id: str, report: TrafficReport) -> None:
         """Adds a report, if it is from an ingress node."""
@@ -111,7 +123,7 @@ class TrafficTable:
                 route = RouteTraffic(service_id=service.id, host=host, path=path, total=Traffic())
                 route.MergeFrom(self._totals.get(service.id, {}).get((host, path), RouteTraffic()))
                 found[host, path, service.id] = route
-        for reports in self._reports.values():
+        for reports in list(self._reports.values()):
             span_s = max(1.0, sum(report.period_ms for _, report in reports) / 1000)
             for position, (_, report) in enumerate(reports, 1):
                 for each in report.counts:

@@ -27,6 +27,13 @@ ROUTE_HOLD_MS: Final = _group.add(
     "time for which a request waits for a task", 30_000, "ms", "limit", "then it gets 503"
 )
 IDLE_AFTER_MIN_MS: Final = _group.add("shortest x-orch.idle_after", 1000, "ms", "limit", "HAProxy counts in seconds")
+AUTOSCALE_INTERVAL_MS: Final = _group.add("time between autoscaling decisions", 5000, "ms", "default", "one heartbeat")
+AUTOSCALE_TOLERANCE_PERCENT: Final = _group.add(
+    "x-orch.autoscale.tolerance in per cent", 10, "count", "default", "as in Kubernetes"
+)
+AUTOSCALE_CALM_PERIOD_MS: Final = _group.add(
+    "x-orch.autoscale.calm_period", 300_000, "ms", "default", "as in Kubernetes"
+)
 OWN_CERTIFICATE_BYTES: Final = _group.add(
     "chain and key of a route's own certificate", 15_000, "bytes", "limit", "HAProxy takes them in one command"
 )

@@ -24,7 +24,7 @@ services:
 LONG = "x" * 300
 #: Fields that no stack file sets, and keys below which the loader's table does not list the names.
 NOT_IN_FILES = re.compile(
-    r"name|standalone|autoscale|ordered|rebalance|singleton_strict|security_opt|blkio_config"
+    r"name|standalone|ordered|rebalance|singleton_strict|security_opt|blkio_config"
     r"|ulimits|extra_hosts|devices|platform\b|generic_resources|strategy|max_delay|progress_deadline"
     r"|volume\.driver|tmpfs\.options|networks\.target|depends_on\.service|storage_opt|driver_opts|ingress"
 )
@@ -62,6 +62,11 @@ def lines(old: ServiceSpec, new: ServiceSpec, names: dict[str, str] | None = Non
             "deploy: {mode: global-job}, x-orch: {schedule: '@daily'}",
             "deploy: {mode: global-job}, x-orch: {schedule: {cron: '@daily', overlap: queue}}",
             "x-orch.schedule.overlap:  -> queue",
+        ),
+        (
+            "x-orch: {autoscale: {max: 5, cpu: 70%}}",
+            "x-orch: {autoscale: {max: 5, cpu: 50%}}",
+            "x-orch.autoscale.cpu: 70% -> 50%",
         ),
         ("", "read_only: true", "read_only: false -> true"),
         ("", "command: []", "command:  -> []"),

@@ -13,7 +13,6 @@ from google.protobuf.message import Message
 
 from orch_model.bounds.keys import INTERNAL_FIELDS, with_key
 from orch_model.enums import enum_word
-from orch_model.ingress.parsing import format_share
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_proto import types_pb2
@@ -28,7 +27,7 @@ from orch_proto.types_pb2 import (
     Route,
     SecretReference,
 )
-from orch_support.units import format_duration_ms, format_size_bytes
+from orch_support.units import format_duration_ms, format_share, format_size_bytes
 
 #: The service fields that tasks are created from. A placement change keeps tasks whose node still qualifies, and limits
 #: change in place.
@@ -59,7 +58,9 @@ _SPELLINGS: Final[Mapping[str, Callable[[Any], str]]] = {
     "non_recursive": lambda value: "disabled" if value else "enabled",
     "nano_cpus": lambda value: f"{value / 1e9:g}" if value else "",
     "proxy_protocol": lambda value: f"v{value}" if value else "",
-    "traffic": format_share,
+    **dict.fromkeys(("traffic", "tolerance"), format_share),
+    "cpu_share": lambda value: format_share(value) if value else "",
+    "requests_per_second": lambda value: f"{value:.12g}" if value else "",
 }
 _HIDDEN: Final = "(hidden)"
 _PLAIN: Final = re.compile(r"[^\s,\[\]{}\"']+")

@@ -380,7 +380,8 @@ class DeploymentPlanner:
         find = partial(self._find_declared, name)
         spec = completed_spec(self._reader, desired, current, find, defined_volumes=self._volume_names)
         if self._restored is not None:
-            if current is not None and current.scaled and current.spec.mode != spec.mode and self._changes_programs:
+            is_scaled = current is not None and current.scaled and not spec.HasField("autoscale")
+            if current is not None and is_scaled and current.spec.mode != spec.mode and self._changes_programs:
                 spec.mode.CopyFrom(current.spec.mode)
                 kept, earlier = (
                     item.mode.replicated.replicas or item.mode.replicated_job.total_completions

@@ -62,6 +62,8 @@ def declaration(reader: StoreReader, item: Part) -> Any:
         return type(item.spec)(annotations=item.spec.annotations, templated=item.spec.templated)
     spec = copy_spec(item.spec)
     spec.task.force_update = 0  # a restart is not a new version
+    if spec.HasField("autoscale") and spec.mode.replicated.replicas:
+        spec.mode.replicated.replicas = spec.autoscale.min_replicas  # nor is autoscaling
     for attachment in spec.task.networks:
         if network := reader.get(Network, attachment.target):
             attachment.target = name_of(network)

@@ -174,9 +174,11 @@ def _carry_over(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None
             getattr(target, name).CopyFrom(getattr(new, name))
     if old.idle_after_ms != new.idle_after_ms:
         target.idle_after_ms = new.idle_after_ms
-    if old.canary != new.canary:
-        target.ClearField("canary")
-        target.MergeFrom(ServiceSpec(canary=new.canary if new.HasField("canary") else None))
+    for optional in ("canary", "autoscale"):
+        if getattr(old, optional) != getattr(new, optional):
+            target.ClearField(optional)
+            if new.HasField(optional):
+                getattr(target, optional).CopyFrom(getattr(new, optional))
     if old.endpoint.routes != new.endpoint.routes:
         _carry_over_routes(old, new, target)
     drop_what_needs_routes(target)

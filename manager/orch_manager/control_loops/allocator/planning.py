@@ -30,7 +30,7 @@ from orch_model.network import features
 from orch_model.network.ingress import ingress_network, uses_ingress
 from orch_model.network.published_ports import is_interface_name
 from orch_model.network.routes import Subnet, nodes_by_route
-from orch_model.services.modes import concurrent_tasks, mention
+from orch_model.services.modes import mention, most_tasks
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NetworkSpec, ServiceSpec
@@ -273,9 +273,9 @@ def check_fixed_addresses(
                 raise AllocationError(f"address {address} belongs to a node on network {network.annotations.name}")
             if spec.mode.WhichOneof("mode") in ("global", "global_job"):
                 raise AllocationError(f"address {address} is for one task, but a global service has one on every node")
-            if concurrent_tasks(spec) > 1:
+            if most_tasks(spec) > 1:
                 raise AllocationError(
-                    f"address {address} is for one task, but the service has {concurrent_tasks(spec)} replicas"
+                    f"address {address} is for one task, but the service has {most_tasks(spec)} replicas"
                 )
             if not spec.task.HasField("standalone"):  # see `TakenAddresses.check_container`
                 taken.check_free(text, attachment.target, service_id)

@@ -18,6 +18,7 @@ from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.services.autoscale import set_autoscaled, was_autoscaled
 from orch_model.services.modes import desired_tasks
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, RELEASE_OUTCOME_SUCCEEDED, Service, Task
 
@@ -44,7 +45,8 @@ class IdleScaler:
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Starts the period again when a service is changed, is woken or has finished an update."""
         if isinstance(new, Service) and _may_become_idle(new):
-            if not isinstance(old, Service) or old.spec != new.spec or object_id not in self._changed_s:
+            is_same = isinstance(old, Service) and (old.spec == new.spec or was_autoscaled(old, new))
+            if not is_same or object_id not in self._changed_s:
                 self._changed_s[object_id] = self._check_at_s = self._clock.monotonic_s()
         elif kind is Service:
             self._changed_s.pop(object_id, None)
@@ -105,4 +107,7 @@ def _has_settled(transaction: Transaction, service: Service) -> bool:
 def _set_idle_since(transaction: Transaction, service: Service, unix_ms: int) -> None:
     edited = copy_of(service)
     edited.idle_since_unix_ms = unix_ms
+    if unix_ms and service.spec.HasField("autoscale"):  # one request must not wake the replicas of the last peak
+        set_autoscaled(edited, service.spec.autoscale.min_replicas, "it is idle")
+        edited.autoscale.short_since_unix_ms = 0
     transaction.stage(edited)

@@ -1,0 +1,30 @@
+"""Measures the CPU usage of the tasks that the leader asks about, for autoscaling."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.runtime import Runtime
+from orch_proto.dispatcher_pb2 import CpuReport
+
+
+class CpuMeter:
+    """Reports the usage between two heartbeats. A task's first reading gives no figure, so its start does not count."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._read_at_ns = 0
+        self._usage_ns: dict[str, int] = {}
+
+    async def report(self, task_ids: Sequence[str]) -> CpuReport | None:
+        """Returns the cores that these tasks have used since the last call. None if there is nothing to report."""
+        try:
+            containers = await self._runtime.stats(list(task_ids)) if task_ids else []
+        except (LinkLost, LinkRefused):
+            return None  # a container has just been removed, or `NodeHealth` reports the problem
+        before, since_ns = self._usage_ns, self._read_at_ns
+        self._usage_ns, self._read_at_ns = {item.id: item.cpu_usage_ns for item in containers}, time.monotonic_ns()
+        used = {key: max(0, self._usage_ns[key] - before[key]) for key in self._usage_ns.keys() & before.keys()}
+        return CpuReport(cores={key: used[key] / (self._read_at_ns - since_ns) for key in used}) if used else None

@@ -1,0 +1,108 @@
+"""The settings of ``x-orch.autoscale``, and the rules for them that managers and clients share."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Service
+from orch_proto.specs_pb2 import AutoscaleConfig, ServiceSpec, TaskSpec
+from orch_support.units import MAX_INT64, format_share, parse_duration_ms, parse_share
+
+#: The kernel's default for ``cpu_period``.
+_CPU_PERIOD_US: Final = 100_000
+
+
+def _count(text: str) -> int:
+    if not re.fullmatch(r"[0-9]{1,9}", text):
+        raise ValueError("expected a number of replicas")
+    return int(text)
+
+
+def _rate(text: str) -> float:
+    if not re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,3})?", text):
+        raise ValueError("expected a number of requests per second, such as 50")
+    return float(text)
+
+
+#: By key: the field of `AutoscaleConfig`, and a parser that raises ValueError.
+KEYS: Final[Mapping[str, tuple[str, Callable[[str], float]]]] = {
+    "min": ("min_replicas", _count),
+    "max": ("max_replicas", _count),
+    "cpu": ("cpu_share", parse_share),
+    "requests": ("requests_per_second", _rate),
+    "tolerance": ("tolerance", parse_share),
+    "calm_period": ("calm_period_ms", lambda text: min(parse_duration_ms(text), MAX_INT64)),
+}
+
+
+def parse_autoscale(texts: Mapping[str, str]) -> AutoscaleConfig:
+    """Returns the settings with these `KEYS`. Raises ValueError if a text is not valid."""
+    config = AutoscaleConfig(min_replicas=1)
+    for key, text in texts.items():
+        setattr(config, KEYS[key][0], KEYS[key][1](text))
+    return config
+
+
+def tolerance(config: AutoscaleConfig) -> float:
+    """Returns the share by which the usage may differ from the target without a change."""
+    return config.tolerance if config.HasField("tolerance") else defaults.AUTOSCALE_TOLERANCE_PERCENT / 100
+
+
+def calm_period_ms(config: AutoscaleConfig) -> int:
+    """Returns how long fewer replicas must have been enough before some are stopped."""
+    return config.calm_period_ms or defaults.AUTOSCALE_CALM_PERIOD_MS
+
+
+def clamped(config: AutoscaleConfig, replicas: int) -> int:
+    """Returns the nearest count from `min` to `max`."""
+    return max(config.min_replicas, min(config.max_replicas, replicas))
+
+
+def set_autoscaled(service: Service, replicas: int, reason: str) -> None:
+    """Changes the count of an editable service, and records why. It makes no new version."""
+    if replicas != service.spec.mode.replicated.replicas:
+        service.spec.mode.replicated.replicas = replicas
+        service.autoscale.changes, service.autoscale.reason = service.autoscale.changes + 1, reason
+
+
+def was_autoscaled(old: Service, new: Service) -> bool:
+    """Returns whether `set_autoscaled` has changed a service."""
+    return new.autoscale.changes > old.autoscale.changes
+
+
+def _cpu_limit(task: TaskSpec) -> float:
+    limits = task.resources.limits
+    return limits.nano_cpus / 1e9 or max(0, limits.cpu_quota_us) / (limits.cpu_period_us or _CPU_PERIOD_US)
+
+
+def cpu_basis(task: TaskSpec) -> tuple[float, str]:
+    """Returns the cores that a CPU target is a share of, and their name."""
+    if reserved := task.resources.reservations.nano_cpus / 1e9:
+        return reserved, "its CPU reservation"
+    return (limit, "its CPU limit") if (limit := _cpu_limit(task)) else (1.0, "one core")
+
+
+def autoscale_problem(spec: ServiceSpec, *, is_routed: bool) -> str:
+    """Returns what is wrong with the autoscaling of a replicated service and what to do, or an empty string."""
+    config, limit = spec.autoscale, _cpu_limit(spec.task)
+    threshold = config.cpu_share * (1 + tolerance(config))
+    problems = {
+        "autoscale needs a min of at least 1: use idle_after to scale to zero": not config.min_replicas,
+        f"autoscale needs a max of at least its min: write max: {config.min_replicas + 4}, for example": (
+            config.max_replicas < config.min_replicas
+        ),
+        "autoscale needs a target above 0: add cpu: 70% or requests: 50": not (
+            config.cpu_share or config.requests_per_second
+        ),
+        "autoscale takes one target: remove cpu or requests": config.cpu_share and config.requests_per_second,
+        "only requests to routes are counted: add a route, or use a cpu target": (
+            config.requests_per_second and not is_routed
+        ),
+        f"autoscale adds replicas above {format_share(threshold)}, which the CPU limit prevents: lower cpu": (
+            0 < limit <= threshold * cpu_basis(spec.task)[0]
+        ),
+    }
+    return next((text for text, applies in problems.items() if applies), "")

@@ -1,0 +1,80 @@
+"""Decides how many replicas an autoscaled service needs. See docs/decisions/0088-autoscaling.md."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from statistics import fmean
+from typing import Final
+
+from orch_model.bounds.kinds import as_duration
+from orch_model.services.autoscale import calm_period_ms, clamped, cpu_basis, tolerance
+from orch_proto import defaults
+from orch_proto.specs_pb2 import ServiceSpec
+
+WINDOW_S: Final = defaults.TRAFFIC_RATE_WINDOW_MS / 1000
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """The usage of a whole service. Unlike that of one replica, it does not depend on the count."""
+
+    #: Monotonic.
+    at_s: float
+    #: In multiples of the target: the replicas that it would keep exactly at the target.
+    load: float
+    #: Why the real load may be higher, or an empty string.
+    doubt: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """A replica count with its reason, and what the next decision needs to know."""
+
+    replicas: int
+    reason: str = ""
+    #: Those of the last `WINDOW_S`.
+    samples: tuple[Sample, ...] = ()
+    #: The counts that were needed in the calm period, with when each last was. The highest is the first and oldest.
+    needs: tuple[tuple[int, float], ...] = ()
+    #: Since when `max` has not been enough.
+    short_since_s: float = math.inf
+
+
+def decide(spec: ServiceSpec, sample: Sample, last: Decision | None) -> Decision:
+    """Grows to the count that meets the target, and shrinks to the highest count that the calm period needed."""
+    config, count, now_s = spec.autoscale, spec.mode.replicated.replicas, sample.at_s
+    if last is None or last.replicas != count:  # a count of unknown origin was needed just now
+        last = Decision(count, needs=((count, now_s),))
+    samples = (*(each for each in last.samples if each.at_s > now_s - WINDOW_S), sample)
+    load = fmean(each.load for each in samples) if config.cpu_share else sample.load  # rates are averages already
+    doubt = next((each.doubt for each in reversed(samples) if each.doubt), "")
+    is_on_target = abs(load / count - 1) <= tolerance(config)
+    need = max(count if is_on_target else math.ceil(round(load, 6)), count if doubt else 0)
+    calm_ms = calm_period_ms(config)
+    needs = (*(each for each in last.needs if each[0] > need and each[1] > now_s - calm_ms / 1000), (need, now_s))
+    replicas = clamped(config, need if need > count else min(count, needs[0][0]))
+    if not config.min_replicas <= count <= config.max_replicas:
+        why = "the count was outside min and max"
+    elif replicas != count:
+        why = "that is too much" if replicas > count else f"no more were needed for {as_duration(calm_ms)}"
+    elif need > count:
+        why = f"that needs {need} replicas, but max is {config.max_replicas}"
+    elif doubt:
+        why = f"no replica is removed, because {doubt}"
+    elif need == count:
+        why = "that is within the tolerance" if is_on_target else "fewer replicas would be above it"
+    elif count == config.min_replicas:
+        why = f"min is {count}"
+    else:
+        left_ms = calm_ms - round(now_s - max(at_s for each, at_s in needs if each >= count)) * 1000
+        why = f"fewer replicas would do, and the calm period ends in {as_duration(max(1000, left_ms))}"
+    short_since_s = min(last.short_since_s, now_s) if need > config.max_replicas else math.inf
+    return Decision(replicas, f"{_usage(spec, load / count)}; {why}", samples, needs, short_since_s)
+
+
+def _usage(spec: ServiceSpec, ratio: float) -> str:
+    if share := spec.autoscale.cpu_share:
+        return f"each replica uses {ratio * share:.0%} of {cpu_basis(spec.task)[1]}, and the target is {share * 100:g}%"
+    rate = spec.autoscale.requests_per_second
+    return f"each replica gets {round(ratio * rate, 1):g} requests per second, and the target is {rate:g}"

@@ -1,0 +1,135 @@
+"""Measures autoscaled services, and writes the counts that `autoscale_rule` decides. The orchestrator does the rest."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Final
+
+from orch_manager.clock import Clock
+from orch_manager.control_loops.orchestrator.autoscale_rule import WINDOW_S, Decision, Sample, decide
+from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
+from orch_manager.state import task_states
+from orch_manager.state.faults import attempt
+from orch_manager.state.routes import ingress_nodes
+from orch_manager.state.traffic import TrafficTable
+from orch_manager.store.schema import Kind, StoreObject, copy_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_model.services.autoscale import calm_period_ms, cpu_basis, set_autoscaled
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import HEALTH_STATE_UNHEALTHY
+
+#: A task counts for at most this many targets, so one that spins, or whose node lies, adds one replica at most.
+_MOST_PER_TASK: Final = 2.0
+
+
+class Autoscaler:
+    """The control loop that sets the replica counts of autoscaled services.
+
+    Args:
+        traffic: what the nodes have reported.
+        clock: the time source.
+        heartbeat_period_ms: returns how often they report.
+    """
+
+    def __init__(self, traffic: TrafficTable, clock: Clock, heartbeat_period_ms: Callable[[], int]) -> None:
+        self._traffic = traffic
+        self._clock = clock
+        self._heartbeat_period_ms = heartbeat_period_ms
+        #: The last decision for each autoscaled service.
+        self._last: dict[str, Decision | None] = {}
+        self._due_s = math.inf
+
+    def reset(self, reader: StoreReader) -> None:
+        """Finds the autoscaled services. A new leader has no past, so it waits for their calm periods."""
+        self._last = {service.id: self._last.get(service.id) for service in filter(_is_active, reader.all(Service))}
+        self._due_s = self._clock.monotonic_s()
+
+    def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
+        """Forgets the past of a service whose settings have changed."""
+        if isinstance(new, Service) and _is_active(new):
+            if object_id not in self._last or (isinstance(old, Service) and old.spec.autoscale != new.spec.autoscale):
+                self._last[object_id], self._due_s = None, self._clock.monotonic_s()
+        elif kind is Service:
+            self._last.pop(object_id, None)
+
+    def has_work(self) -> bool:
+        """Returns whether the next round of decisions is due."""
+        return self._due_s <= self._clock.monotonic_s()
+
+    def step(self, transaction: Transaction) -> int | None:
+        """Decides about all autoscaled services, if that is due."""
+        now_s = self._clock.monotonic_s()
+        if self._due_s <= now_s:
+            self._due_s = now_s + defaults.AUTOSCALE_INTERVAL_MS / 1000 if self._last else math.inf
+            self._decide_all(transaction, now_s)
+        return None if self._due_s == math.inf else transaction.now_unix_ms + math.ceil((self._due_s - now_s) * 1000)
+
+    def _decide_all(self, transaction: Transaction, now_s: float) -> None:
+        services = [service for key in list(self._last) if (service := transaction.get(Service, key))]
+        self._traffic.cpu.service_ids = {service.id for service in services if service.spec.autoscale.cpu_share}
+        since_s = now_s - max(WINDOW_S, defaults.HEARTBEAT_GRACE_PERIODS * self._heartbeat_period_ms() / 1000)
+        routed = [service for service in services if service.spec.autoscale.requests_per_second]
+        rates: dict[str, float] = defaultdict(float)
+        for route in self._traffic.routes(routed) if routed else ():
+            rates[route.service_id] += route.total.requests_per_second
+        nodes = filter(task_states.node_is_up, ingress_nodes(transaction) if routed else ())
+        is_counted = self._traffic.reported_until_s(nodes) >= since_s
+
+        def scale(service: Service) -> None:
+            tasks = [task for task in transaction.find(Task, service_id=service.id) if task.node_id]
+            if target := service.spec.autoscale.requests_per_second:
+                load, is_known = rates[service.id] / target, is_counted
+            else:
+                load, is_known = self._cpu_load(service, tasks, since_s)
+            sample = Sample(now_s, load, _doubt(service, tasks, is_known=is_known))
+            decision = self._last[service.id] = decide(service.spec, sample, self._last[service.id])
+            if transaction.has_room():
+                _write(transaction, service, decision, now_s)
+
+        for service in services:
+            attempt(service, scale, service)
+        self._traffic.autoscaling = {key: last.reason for key, last in self._last.items() if last}
+
+    def _cpu_load(self, service: Service, tasks: list[Task], since_s: float) -> tuple[float, bool]:
+        """Returns the load of the tasks that were measured, and whether all were."""
+        load, is_known = 0.0, True
+        for task in filter(task_states.is_serving, tasks):
+            cores = self._traffic.cpu.cores(task, since_s)
+            load += min(_MOST_PER_TASK, (cores or 0) / cpu_basis(task.spec)[0] / service.spec.autoscale.cpu_share)
+            is_known &= cores is not None
+        return load, is_known
+
+
+def _is_active(service: Service) -> bool:
+    """Returns whether a service is autoscaled, and neither stopped, idle nor being removed."""
+    is_stopped = service.pending_delete or service.idle_since_unix_ms or not service.spec.mode.replicated.replicas
+    return service.spec.HasField("autoscale") and not is_stopped
+
+
+def _doubt(service: Service, placed: list[Task], *, is_known: bool) -> str:
+    """Returns why a low usage would prove nothing, or an empty string. A task without a node is no reason."""
+    live = [task for task in placed if task_states.should_run(task)]
+    if service.update_status.state in UNFINISHED:
+        return "an update has not finished"
+    is_unhealthy = any(task.status.health.state == HEALTH_STATE_UNHEALTHY for task in live)
+    if not live or is_unhealthy or not all(map(task_states.is_serving, live)):
+        return "not all replicas have been running"
+    return "" if is_known else "not all nodes have reported"
+
+
+def _write(transaction: Transaction, service: Service, decision: Decision, now_s: float) -> None:
+    """Stores a new count, and whether `max` has been too low for a calm period or enough for as long."""
+    config, edited = service.spec.autoscale, copy_of(service)
+    status = edited.autoscale
+    set_autoscaled(edited, decision.replicas, decision.reason)
+    is_enough = decision.needs[0][0] <= config.max_replicas and not any(each.doubt for each in decision.samples)
+    if now_s - decision.short_since_s >= calm_period_ms(config) / 1000:
+        status.short_since_unix_ms = status.short_since_unix_ms or transaction.now_unix_ms - calm_period_ms(config)
+    elif status.short_since_unix_ms and is_enough:
+        status.short_since_unix_ms = 0
+    if edited != service:
+        transaction.stage(edited)
