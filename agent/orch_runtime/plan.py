@@ -37,6 +37,8 @@ class LogOptions:
     path: str
     max_bytes: int = 10_000_000
     max_files: int = 3
+    #: If set, the output also goes to the journal, with these fields.
+    journal: dict[str, str] | None = None
 
 
 class RootfsPlan(TypedDict):
@@ -169,6 +171,7 @@ class LogPlan(TypedDict):
     path: str
     max_bytes: int
     max_files: int
+    journal: dict[str, str] | None
 
 
 class Plan(TypedDict):

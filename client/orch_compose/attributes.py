@@ -97,8 +97,8 @@ HEALTHCHECK: Final[Table] = {
 }
 
 LOGGING: Final[Table] = {
-    "driver": supported(note="json-file, local, none; others fall back to json-file with a warning"),
-    "options": supported(Shape.PAIRS, "max-size and max-file; others cause a warning"),
+    "driver": supported(note="json-file, local, journald, none; others fall back to json-file with a warning"),
+    "options": supported(Shape.PAIRS, "max-size, max-file and, for journald, tag; others cause a warning"),
 }
 
 SERVICE_NETWORK: Final[Table] = {
@@ -278,6 +278,7 @@ X_ORCH: Final[Table] = {
     "healthcheck": supported(
         Shape.TABLE, "a check by the node, which replaces `healthcheck.test`", PORT_CHECK, Merge.REPLACE
     ),
+    "secret_environment": supported(Shape.PAIRS, "`VARIABLE: secret`; the node sets the variable to the secret"),
     "volume": supported(note="pinned (default): tasks stay with their local volumes; any: they move, as in Swarm"),
     "schedule": supported(Shape.SCALAR | Shape.TABLE, "runs a job at the times of a cron expression", SCHEDULE),
     "max_concurrent": supported(note="how many tasks of a replicated job run at a time; default: all"),

@@ -21,7 +21,7 @@ _Table = dict[str, Any]
 #: The fields that `_Writer` handles, and those that a file implies.
 _SKIPPED: Final = INTERNAL_FIELDS | {
     *("mounts", "networks", "secrets", "configs", "depends_on", "privileges", "platforms", "blkio_devices"),
-    *("Annotations.name", "NetworkAttachmentConfig.target", "Dependency.service", "VolumeOptions.driver"),
+    *("secret_env", "Annotations.name", "NetworkAttachmentConfig.target", "Dependency.service", "VolumeOptions.driver"),
 }
 _DEFAULTS: Final = {("mode", "ingress"), ("protocol", "tcp"), ("deploy.endpoint_mode", "vip"), ("driver", "overlay")}
 #: The fields whose values a file spells in its own way.
@@ -115,6 +115,7 @@ class _Writer:
         for route in table.get("x-orch", {}).get("routes", ()):
             if "certificate" in route:
                 route["certificate"] = self._declare("secrets", route["certificate"])
+        self._add_secret_variables(table, spec)
         rest = {
             "network_mode": partner_of(task) and SERVICE_PREFIX + self._key(partner_of(task)),
             "ports": [_port(port) for port in table.pop("ports", ())],
@@ -128,6 +129,12 @@ class _Writer:
             "depends_on": {self._key(item.service): {"required": False, **_table(item)} for item in spec.depends_on},
         }
         return table | {key: value for key, value in rest.items() if value}
+
+    def _add_secret_variables(self, table: _Table, spec: ServiceSpec) -> None:
+        if variables := {
+            use.variable: self._declare("secrets", use.secret_name) for use in spec.task.container.secret_env
+        }:
+            _put(table, "x-orch.secret_environment", variables)
 
     def _reference(self, section: str, name: str, file: types.FileTarget) -> object:
         key, entry = self._declare(section, name), _table(file)

@@ -21,8 +21,10 @@ from orch_proto.types_pb2 import MOUNT_TYPE_BIND
 
 _NO_FILES: Final = "the page cannot read other files"
 _USE_THE_COMMAND: Final = "or deploy the file with orch deploy"
-#: Stands for stored content, as a path and as data. No real path has this character.
+#: Stands for stored content, as a path. No real path has this character.
 _KEPT: Final = "\0kept"
+#: The data at that path. No text encodes to it.
+_KEPT_DATA: Final = b"\xffkept"
 
 
 def editable_text(stored: StackSpec, source: str) -> str:
@@ -64,9 +66,11 @@ def load_isolated(text: str, stored: StackSpec) -> LoadedStack:
 
 
 def _load(text: str, stored: StackSpec) -> LoadedStack:
-    files = {seccomp_file(item): item.task.container.privileges.seccomp for item in stored.services} | {_KEPT: _KEPT}
+    files = {seccomp_file(item): item.task.container.privileges.seccomp for item in stored.services}
 
     def read_file(path: str, _limit: int) -> bytes:
+        if path == _KEPT:
+            return _KEPT_DATA
         if files.get(path):
             return files[path].encode()
         raise PermissionError(errno.EACCES, _NO_FILES)
@@ -95,7 +99,7 @@ def _load(text: str, stored: StackSpec) -> LoadedStack:
         (loaded.spec.configs, loaded.spec.kept_configs),
     ):
         for item in items:
-            if item.data == _KEPT.encode():
+            if item.data == _KEPT_DATA:
                 item.ClearField("data")
                 kept.append(item.annotations.name)
     return loaded._replace(builds=(), warnings=(*loaded.warnings, *report.warnings))

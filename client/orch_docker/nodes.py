@@ -13,7 +13,7 @@ from orch_proto.types_pb2 import Annotations
 
 #: The built-in drivers, which Docker calls plugins.
 PLUGINS: Final = {
-    "Log": ["json-file", "local"],
+    "Log": ["journald", "json-file", "local"],
     "Network": ["bridge", "host", "ipvlan", "macvlan", "null", "overlay"],
     "Volume": ["local"],
 }

@@ -43,7 +43,7 @@ _REFUSED: Final = {
 #: The values of those fields that ask for nothing special.
 _DEFAULTS: Final = (-1, "local", "orch", "runc")
 #: Docker has these. They are replaced by the default, with a warning.
-_OTHER_LOG_DRIVERS: Final = ("awslogs", "fluentd", "gcplogs", "gelf", "journald", "splunk", "syslog")
+_OTHER_LOG_DRIVERS: Final = ("awslogs", "fluentd", "gcplogs", "gelf", "splunk", "syslog")
 _NO_MAC_ADDRESSES: Final = "it is not supported: remove it, because orch assigns MAC addresses itself"
 _IGNORED: Final = (
     "CgroupParent", "CpusetMems", "OomKillDisable",

@@ -534,6 +534,7 @@ class ContainerSpec(_message.Message):
     HEALTHCHECK_FIELD_NUMBER: _builtins.int
     MOUNTS_FIELD_NUMBER: _builtins.int
     SECRETS_FIELD_NUMBER: _builtins.int
+    SECRET_ENV_FIELD_NUMBER: _builtins.int
     CONFIGS_FIELD_NUMBER: _builtins.int
     DNS_FIELD_NUMBER: _builtins.int
     HOSTS_FIELD_NUMBER: _builtins.int
@@ -609,6 +610,10 @@ class ContainerSpec(_message.Message):
     @_builtins.property
     def secrets(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.SecretReference]: ...
     @_builtins.property
+    def secret_env(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.SecretVariable]:
+        """Sorted by variable."""
+
+    @_builtins.property
     def configs(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.ConfigReference]: ...
     @_builtins.property
     def dns(self) -> _types_pb2.DnsConfig: ...
@@ -668,6 +673,7 @@ class ContainerSpec(_message.Message):
         healthcheck: _types_pb2.HealthConfig | None = ...,
         mounts: _abc.Iterable[_types_pb2.Mount] | None = ...,
         secrets: _abc.Iterable[_types_pb2.SecretReference] | None = ...,
+        secret_env: _abc.Iterable[_types_pb2.SecretVariable] | None = ...,
         configs: _abc.Iterable[_types_pb2.ConfigReference] | None = ...,
         dns: _types_pb2.DnsConfig | None = ...,
         hosts: _abc.Iterable[_types_pb2.HostEntry] | None = ...,
@@ -693,7 +699,7 @@ class ContainerSpec(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj", "_shm_size_bytes", b"_shm_size_bytes", "_stop_delay_ms", b"_stop_delay_ms", "_stop_grace_ms", b"_stop_grace_ms", "dns", b"dns", "healthcheck", b"healthcheck", "namespaces", b"namespaces", "oom_score_adj", b"oom_score_adj", "privileges", b"privileges", "shm_size_bytes", b"shm_size_bytes", "stop_delay_ms", b"stop_delay_ms", "stop_grace_ms", b"stop_grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj", "_shm_size_bytes", b"_shm_size_bytes", "_stop_delay_ms", b"_stop_delay_ms", "_stop_grace_ms", b"_stop_grace_ms", "args", b"args", "args_set", b"args_set", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "configs", b"configs", "device_cgroup_rules", b"device_cgroup_rules", "device_requests", b"device_requests", "devices", b"devices", "dns", b"dns", "docker_api", b"docker_api", "docker_api_prefix", b"docker_api_prefix", "domainname", b"domainname", "entrypoint", b"entrypoint", "entrypoint_set", b"entrypoint_set", "env", b"env", "groups", b"groups", "healthcheck", b"healthcheck", "hostname", b"hostname", "hosts", b"hosts", "image", b"image", "image_digest", b"image_digest", "init", b"init", "labels", b"labels", "mac_address", b"mac_address", "mounts", b"mounts", "namespaces", b"namespaces", "oci_annotations", b"oci_annotations", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "post_start", b"post_start", "pre_stop", b"pre_stop", "privileges", b"privileges", "pull_policy", b"pull_policy", "read_only_root", b"read_only_root", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "stop_delay_ms", b"stop_delay_ms", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal", "storage_size_bytes", b"storage_size_bytes", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "user", b"user", "working_dir", b"working_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj", "_shm_size_bytes", b"_shm_size_bytes", "_stop_delay_ms", b"_stop_delay_ms", "_stop_grace_ms", b"_stop_grace_ms", "args", b"args", "args_set", b"args_set", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "configs", b"configs", "device_cgroup_rules", b"device_cgroup_rules", "device_requests", b"device_requests", "devices", b"devices", "dns", b"dns", "docker_api", b"docker_api", "docker_api_prefix", b"docker_api_prefix", "domainname", b"domainname", "entrypoint", b"entrypoint", "entrypoint_set", b"entrypoint_set", "env", b"env", "groups", b"groups", "healthcheck", b"healthcheck", "hostname", b"hostname", "hosts", b"hosts", "image", b"image", "image_digest", b"image_digest", "init", b"init", "labels", b"labels", "mac_address", b"mac_address", "mounts", b"mounts", "namespaces", b"namespaces", "oci_annotations", b"oci_annotations", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "post_start", b"post_start", "pre_stop", b"pre_stop", "privileges", b"privileges", "pull_policy", b"pull_policy", "read_only_root", b"read_only_root", "secret_env", b"secret_env", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "stop_delay_ms", b"stop_delay_ms", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal", "storage_size_bytes", b"storage_size_bytes", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "user", b"user", "working_dir", b"working_dir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__oom_score_adj: _TypeAlias = _typing.Literal["oom_score_adj"]  # noqa: Y015
     _WhichOneofArgType__oom_score_adj: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj"]  # noqa: Y015

@@ -1649,6 +1649,33 @@ class SecretReference(_message.Message):
 Global___SecretReference: _TypeAlias = SecretReference  # noqa: Y015
 
 @_typing.final
+class SecretVariable(_message.Message):
+    """A service's use of a secret as an environment variable. Only the node knows the value."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECRET_ID_FIELD_NUMBER: _builtins.int
+    SECRET_NAME_FIELD_NUMBER: _builtins.int
+    VARIABLE_FIELD_NUMBER: _builtins.int
+    secret_id: _builtins.str
+    secret_name: _builtins.str
+    variable: _builtins.str
+    def __init__(
+        self,
+        *,
+        secret_id: _builtins.str = ...,
+        secret_name: _builtins.str = ...,
+        variable: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["secret_id", b"secret_id", "secret_name", b"secret_name", "variable", b"variable"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SecretVariable: _TypeAlias = SecretVariable  # noqa: Y015
+
+@_typing.final
 class ConfigReference(_message.Message):
     """A service's use of a config."""
 
@@ -2015,7 +2042,7 @@ class LogDriver(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """json-file, local, none; empty: the cluster's default."""
+    """json-file, local, journald, none; empty: the cluster's default."""
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(

@@ -62,6 +62,14 @@ END
   curl --silent --insecure --retry 8 --retry-connrefused https://registry.example.com/
 }
 
+# Runs systemd's journal for the journey. Its files stay in the journey's own /run.
+start_journald() {
+  mkdir -p /run/log/journal
+  PYTHONPATH=$REPOSITORY/tests python -c 'from runtime.journald import *; prepare()'
+  timeout 300 /usr/lib/systemd/systemd-journald >/dev/null 2>&1 </dev/null &
+  timeout 20 sh -c "until test -S /run/systemd/journal/socket; do sleep 0.1; done"
+}
+
 # Serves a webhook on port 8099 for two minutes, and writes its requests to ~/webhook.log.
 start_webhook() {
     timeout 120 python3 -u -c '

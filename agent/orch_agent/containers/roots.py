@@ -30,7 +30,16 @@ from orch_runtime import names
 
 _WAIT_S: Final = 60.0
 #: Settings that only the program needs. They must not keep its files from being opened.
-_PROGRAM_SETTINGS: Final = ("devices", "sysctls", "ulimits", "groups", "tty", "open_stdin", "shm_size_bytes")
+_PROGRAM_SETTINGS: Final = (
+    "secret_env",
+    "devices",
+    "sysctls",
+    "ulimits",
+    "groups",
+    "tty",
+    "open_stdin",
+    "shm_size_bytes",
+)
 
 
 @dataclass(slots=True)

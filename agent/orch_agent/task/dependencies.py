@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from orch_agent.assignments import AssignedObjects
+from orch_model.services.secret_variables import secret_references
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 
@@ -25,7 +26,7 @@ class TaskDependencies:
 def select_dependencies(task: objects.Task, assigned: AssignedObjects) -> TaskDependencies:
     """Selects a task's dependencies from the node's assignments."""
     networks = [attachment.network_id for attachment in task.networks]
-    secrets = [reference.secret_id for reference in task.spec.container.secrets]
+    secrets = [reference.secret_id for reference in secret_references(task.spec.container)]
     configs = [use.config_id for use in task.spec.container.configs]
     return TaskDependencies(
         networks={key: assigned.networks[key] for key in networks if key in assigned.networks},

@@ -76,6 +76,7 @@ class _Files:
     is_adopted: bool = False
     id_shift: IdShift | None = None
     apparmor_profile: str = ""
+    secret_env: tuple[str, ...] = field(default=(), repr=False)
 
 
 class TaskPreparer:
@@ -326,6 +327,7 @@ class TaskPreparer:
             mounts.with_files([*oci_mounts, *self._sockets.mounts(task, self._node)], binds),
             id_shift=shift,
             apparmor_profile=self._apparmor.profile_for(task.spec.container.privileges),
+            secret_env=tuple(files.secret_variables(task, self._node, dependencies.secrets, dependencies.configs)),
         )
 
     def _release_files(self, task: objects.Task) -> None:
@@ -363,6 +365,7 @@ class TaskPreparer:
             )
         config = container_config(task, image, arguments, prepared_files.mounts, self._node)
         if not prepared_files.is_adopted:
+            config["process"]["env"] += prepared_files.secret_env  # The last entry of a name wins.
             apply_privileges(config, task)
             if prepared_files.id_shift:
                 userns.add_namespace(config, prepared_files.id_shift)

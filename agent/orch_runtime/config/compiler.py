@@ -261,7 +261,12 @@ def compile_config(
         "limits": cached("resources", resources.raw, lambda: read_limits(resources)),
         "log": None
         if log is None
-        else {"path": normal_path(log.path, "log.path"), "max_bytes": log.max_bytes, "max_files": log.max_files},
+        else {
+            "path": normal_path(log.path, "log.path"),
+            "max_bytes": log.max_bytes,
+            "max_files": log.max_files,
+            "journal": log.journal,
+        },
     }
     linux.finish()
     top.finish()

@@ -141,7 +141,7 @@ class Container:
             "exit_known": self.exit_known,
             "oom_killed": self.oom_killed,
             "annotations": self.annotations,
-            "warnings": self.warnings,
+            "warnings": self.warnings + (self.log.journal.warnings if self.log and self.log.journal else []),
             "logs_dropped": self.log.dropped if self.log is not None else 0,
         }
 

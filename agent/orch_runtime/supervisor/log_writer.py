@@ -17,6 +17,7 @@ import termios
 import time
 
 from orch_kernel import KernelError, process
+from orch_runtime.supervisor.journal import JournalStream
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -207,6 +208,8 @@ class LogPump:
         if has_terminal:
             self._terminal_pipe = os.open(f"/proc/self/fd/{descriptors[0]}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         self._file: LogFile | None = None
+        fields = options.get("journal") if options else None
+        self.journal = JournalStream(loop, fields) if isinstance(fields, dict) else None
         if options is not None:
             path, max_bytes, max_files = options["path"], options["max_bytes"], options["max_files"]
             assert isinstance(path, str)
@@ -292,7 +295,10 @@ class LogPump:
     def _write(self, records: list[bytes], stream: str) -> None:
         if self._file is None:
             return
-        tail = f',"stream":"{stream}","time":"{timestamp()}"}}\n'
+        now = timestamp()
+        if self.journal is not None:
+            self.journal.write(records, stream, now)
+        tail = f',"stream":"{stream}","time":"{now}"}}\n'
         self._file.write(
             [f'{{"log":{json.dumps(record.decode(errors="surrogateescape"))}{tail}'.encode() for record in records]
         )

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from orch_cli.errors import UsageError
 from orch_cli.service_flags import values
+from orch_cli.service_flags.secret_variables import add_variables
 from orch_compose.syntax.short_forms import parse_ports
 from orch_docker.devices import device_request_document
 from orch_docker.documents import Document
@@ -82,6 +83,8 @@ _OPTIONS: Final = (
     ),
     _RunOption("--stop-signal", "StopSignal", "SIGNAL", "the signal that stops the container"),
     _RunOption("--stop-timeout", "StopTimeout", "SECONDS", "time between the stop signal and SIGKILL", int),
+    _RunOption("--log-driver", ".LogConfig.Type", "DRIVER", "json-file, local, journald or none"),
+    _RunOption("--log-opt", ".LogConfig.Config", "NAME=VALUE...", "max-size, max-file or tag", _pairs("=")),
     _RunOption("--init", ".Init", "", "run an init process that forwards signals"),
     _RunOption("--read-only", ".ReadonlyRootfs", "", "make the root file system read-only"),
     _RunOption("--cap-add", ".CapAdd", "CAPABILITY...", "add a capability"),
@@ -99,7 +102,11 @@ def add_run_options(parser: argparse.ArgumentParser) -> None:
     repeatable = partial(parser.add_argument, action="append", default=[])
     repeatable("-e", "--env", metavar="NAME[=VALUE]", help="set an environment variable")
     repeatable("--env-file", metavar="FILE", help="read environment variables from a file; --env wins")
-    repeatable("--secret", metavar="NAME|source=NAME,target=PATH", help="mount a secret")
+    repeatable(
+        "--secret",
+        metavar="NAME|source=NAME,target=PATH",
+        help="mount a secret; as a variable: NAME,type=env,target=VARIABLE",
+    )
     parser.add_argument(
         "--like", metavar="SERVICE", help="use a service's image, environment, secrets, networks and mounts; omit IMAGE"
     )
@@ -140,7 +147,8 @@ def create_request(arguments: argparse.Namespace) -> dict[str, object]:
         flag = option.flags.split()[-1]
         if (value := getattr(arguments, flag[2:].replace("-", "_"))) is not None:
             try:
-                (host if option.field.startswith(".") else body)[option.field.lstrip(".")] = option.convert(value)
+                parent, key = values.locate(host if option.field.startswith(".") else body, option.field.lstrip("."))
+                parent[key] = option.convert(value)
             except ValueError as error:
                 raise UsageError(f"invalid {flag}", str(error), "see `orch run --help`") from error
     return body
@@ -148,7 +156,7 @@ def create_request(arguments: argparse.Namespace) -> dict[str, object]:
 
 def add_secrets(arguments: argparse.Namespace, container: ContainerSpec) -> None:
     """Adds those of ``--secret``. In Docker's API, only services have secrets."""
-    secrets = _parsed("--secret", arguments.secret, partial(values.file_reference, "Secret"))
+    secrets = _parsed("--secret", add_variables(container, arguments.secret), partial(values.file_reference, "Secret"))
     service = {"Name": "run", "TaskTemplate": {"ContainerSpec": {"Image": container.image, "Secrets": secrets}}}
     container.secrets.extend(read_service_spec(Document(service))[0].task.container.secrets)
 

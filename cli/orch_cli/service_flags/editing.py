@@ -9,6 +9,7 @@ from typing import Any
 
 from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError
 from orch_cli.service_flags.routes import ROUTE_FLAGS, apply_route_flag
+from orch_cli.service_flags.secret_variables import add_variables, remove_variables
 from orch_cli.service_flags.table import CONTAINER, FLAGS, ServiceFlag
 from orch_cli.service_flags.values import JsonObject, capability, gpus, is_id_of, locate
 from orch_docker.documents import Document, InvalidDocumentError
@@ -17,7 +18,7 @@ from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_spec_document
 from orch_model.devices import is_gpu
 from orch_proto.objects_pb2 import Network
-from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 
 
 def _flags_of(command: str, table: Sequence[ServiceFlag] = FLAGS) -> Iterator[ServiceFlag]:
@@ -71,6 +72,10 @@ def build_spec(
         attachment["Target"] = names.get(attachment["Target"], attachment["Target"])
     for name in given.keys() & {"--network-add", "--network-rm"}:
         given[name] = [_network_name(text, names) for text in given[name]]
+    variables = copy.deepcopy(stored.task.container) if stored else ContainerSpec()
+    for name, edit in (("--secret-rm", remove_variables), ("--secret-add", add_variables), ("--secret", add_variables)):
+        if files := edit(variables, given.pop(name, ())):
+            given[name] = files
     _clear_overridden(document, given, no_healthcheck=arguments.no_healthcheck)
     flags = [flag for flag in _flags_of(command) if flag.names in given]
     warnings = [warning for flag in flags for warning in _apply(document, flag, given[flag.names])]
@@ -82,6 +87,8 @@ def build_spec(
         raise UsageError(f"invalid {culprit}", str(error), f"see `orch service {command} --help`") from error
     for flag in (flag for flag in _flags_of(command, ROUTE_FLAGS) if flag.names in given):
         warnings += apply_route_flag(spec, flag, given)
+    spec.task.container.ClearField("secret_env")
+    spec.task.container.secret_env.extend(variables.secret_env)
     if "--domainname" in given:  # Docker's format has no such field
         spec.task.container.domainname = given["--domainname"]
     if "--gpus" in given:  # nor has it this one

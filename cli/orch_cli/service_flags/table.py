@@ -161,7 +161,9 @@ FLAGS: Final = (
     ServiceFlag("--container-label", f"{CONTAINER}.Labels", _MAP, "a container label"),
     ServiceFlag("--env-file", f"{CONTAINER}.Env", _ENV_FILE, "a file of environment variables", ("create",)),
     ServiceFlag("-e --env", f"{CONTAINER}.Env", _ENV, "an environment variable"),
-    ServiceFlag("--secret", f"{CONTAINER}.Secrets", _files("Secret"), "a secret"),
+    ServiceFlag(
+        "--secret", f"{CONTAINER}.Secrets", _files("Secret"), "a secret; as a variable: NAME,type=env,target=VARIABLE"
+    ),
     ServiceFlag("--config", f"{CONTAINER}.Configs", _files("Config"), "a config"),
     ServiceFlag("--mount", f"{CONTAINER}.Mounts", _MOUNTS, "a mount"),
     ServiceFlag("-p --publish", "EndpointSpec.Ports", _PORTS, "a published port"),
@@ -220,9 +222,9 @@ FLAGS: Final = (
         "--log-driver",
         "TaskTemplate.LogDriver",
         FlagType("NAME", lambda name: {"Name": name}),
-        "json-file, local or none",
+        "json-file, local, journald or none",
     ),
-    ServiceFlag("--log-opt", "TaskTemplate.LogDriver.Options", _MAP, "max-size or max-file", _BOTH),
+    ServiceFlag("--log-opt", "TaskTemplate.LogDriver.Options", _MAP, "max-size, max-file or tag", _BOTH),
     *_rollout_flags("update", "pause, continue or rollback"),
     *_rollout_flags("rollback", "pause or continue"),
 )

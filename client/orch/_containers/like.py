@@ -52,7 +52,10 @@ def _container(model: ContainerSpec, overrides: ContainerSpec) -> ContainerSpec:
         container.ClearField("image_digest")
     if given.privileges.allow_new_privileges:  # the default
         given.privileges.ClearField("allow_new_privileges")
-    _drop_replaced(container.env, given.env, lambda entry: entry.partition("=")[0])
+    replaced = {*(entry.partition("=")[0] for entry in given.env), *(item.variable for item in given.secret_env)}
+    container.env[:] = [entry for entry in container.env if entry.partition("=")[0] not in replaced]
+    for item in [item for item in container.secret_env if item.variable in replaced]:
+        container.secret_env.remove(item)
     _drop_replaced(container.mounts, given.mounts, lambda mount: posixpath.normpath(mount.target))
     _drop_replaced(container.hosts, given.hosts, attrgetter("hostname"))
     _drop_replaced(container.secrets, given.secrets, lambda each: posixpath.join(SECRETS_DIRECTORY, each.file.path))

@@ -27,11 +27,19 @@ from orch_compose.syntax.short_forms import (
 )
 from orch_compose.syntax.view import MappingView
 from orch_model.limits import ULIMITS
-from orch_model.services.container_settings import HOSTNAME, LOG_DRIVERS, UNSET_LOG_OPTION, signal_number
+from orch_model.services.container_settings import (
+    HOSTNAME,
+    LOG_DRIVERS,
+    SUPPORTED_LOG_OPTIONS,
+    UNSET_LOG_OPTION,
+    signal_number,
+)
+from orch_model.services.log_tags import tag_problem
+from orch_model.services.secret_variables import data_problem, variable_problems
 from orch_model.templates import placeholders
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec
-from orch_proto.types_pb2 import HostEntry, Ulimit
+from orch_proto.types_pb2 import HostEntry, SecretVariable, Ulimit
 from orch_support.text import did_you_mean, is_decimal
 
 #: From resolv.conf(5). Matches the node's limit in orch_network.limits.
@@ -88,6 +96,7 @@ def read_container(service: MappingView, image: str, project: Project) -> Contai
     spec.namespaces.network = predefined_network(service, project)
     read_namespaces(service, spec)
     read_docker_api(service, spec)
+    _secret_variables(own, spec, project)
     _commands(service, spec)
     _dns(service, spec)
     _check_placeholders(service, spec)
@@ -134,6 +143,20 @@ def _environment(service: MappingView, project: Project) -> list[str]:
     mark, where = service.mark("environment"), service.where("environment")
     project.budget.spend(sum(map(text_size, result.values())), mark, "environment variables")
     return [valid_text(f"{name}={result[name]}", mark, f"{where}.{name}", service.report) for name in sorted(result)]
+
+
+def _secret_variables(own: MappingView, spec: ContainerSpec, project: Project) -> None:
+    table = own.view("secret_environment")
+    for variable, key in sorted(own.label_pairs("secret_environment").items()):
+        if key not in project.secrets:
+            hint = did_you_mean(key, project.secrets) or "name a secret of the top-level `secrets:`"
+            table.error(variable, "there is no such secret", "", hint)  # Not quoted: it may be the value itself.
+            continue
+        spec.secret_env.append(use := SecretVariable(secret_name=project.secrets[key].name, variable=variable))
+        if problem := data_problem(use, project.secret_data.get(key, b"")):
+            table.error(variable, problem)
+    for variable, problem in variable_problems(spec):
+        table.error(variable, problem)
 
 
 def _container_labels(service: MappingView, project: Project) -> dict[str, str]:
@@ -283,8 +306,12 @@ def read_log_options(view: MappingView) -> tuple[str, Mapping[str, str]] | None:
             count = table.integer(name, 1, defaults.LOG_FILES_LIMIT)
             if count is not None:
                 options[name] = str(count)
+        elif (driver, name) == ("journald", "tag"):
+            options[name] = value
+            if problem := tag_problem(value):
+                table.error(name, problem)
         else:
-            table.warn(name, "has no effect", f"{value[:30]!r} is ignored; only max-size and max-file are supported")
+            table.warn(name, "has no effect", f"{value[:30]!r} is ignored; {SUPPORTED_LOG_OPTIONS}")
     file_bytes = int(options.get("max-size", defaults.LOG_MAX_SIZE_BYTES))
     if file_bytes * int(options.get("max-file", defaults.LOG_MAX_FILES)) > defaults.LOG_TOTAL_BYTES:
         limit = f"{defaults.LOG_TOTAL_BYTES // defaults.MIB} MiB"

@@ -129,7 +129,7 @@ _CONTAINERS: Final[_Table] = {
         **_allowed("stop_signal healthcheck post_start pre_stop shm_size_bytes"),
         **_stop_period("stop_grace_ms", "stop_grace_period"),
         **_stop_period("stop_delay_ms", "stop_delay"),
-        **_allowed("secrets configs cap_drop ulimits privileges namespaces"),
+        **_allowed("secrets secret_env configs cap_drop ulimits privileges namespaces"),
         **_allowed("docker_api docker_api_prefix"),  # see `require_socket_access`
         **_forbidden("cap_add", "additional capabilities"),
         **_forbidden("devices device_cgroup_rules device_requests", "devices of the node"),
@@ -168,6 +168,7 @@ _CONTAINERS: Final[_Table] = {
     "TmpfsOptions": {**_allowed("size_bytes mode"), "options": _only("options", _TMPFS_OPTION, "the tmpfs option")},
     "ImageMountOptions": _allowed("subpath digest"),
     "SecretReference": _allowed("secret_id secret_name file"),
+    "SecretVariable": _allowed("secret_id secret_name variable"),
     "ConfigReference": _allowed("config_id config_name file"),
     "FileTarget": _allowed("path uid gid mode"),
     "DnsConfig": _allowed("nameservers search options"),

@@ -70,6 +70,7 @@ _KEYS: Final = {
     "ContainerSpec": {
         "args": "command",
         "env": "environment",
+        "secret_env": "x-orch.secret_environment",
         "groups": "group_add",
         "open_stdin": "stdin_open",
         "read_only_root": "read_only",
@@ -101,6 +102,7 @@ _KEYS: Final = {
         "user": "/userns_mode",
     },
     "SecretReference": {"secret_name": "source"},
+    "SecretVariable": {"secret_name": "", "variable": ""},
     "ConfigReference": {"config_name": "source"},
     "VolumeOptions": {"no_copy": "nocopy"},
     "BindOptions": {"non_recursive": "recursive"},

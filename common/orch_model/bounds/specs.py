@@ -143,6 +143,7 @@ _CONTAINERS: Final[Table] = {
         # Together with the runtime's own mounts, these stay below its limit of 1,024.
         "mounts": Many(500),
         **fields(Many(250), "secrets configs devices"),
+        "secret_env": Many(250),
         "working_dir": PATH,
         "user": NAME,
         "groups": Many(1024, NAME),
@@ -170,6 +171,7 @@ _CONTAINERS: Final[Table] = {
     "TmpfsOptions": {"size_bytes": SIZE, "mode": FILE_MODE, "options": Many(32, NAME)},
     "ImageMountOptions": {"subpath": PATH, "digest": REFERENCE},
     "SecretReference": {"secret_id": WORD, "secret_name": NAME},
+    "SecretVariable": {"secret_id": WORD, **fields(NAME, "secret_name variable")},
     "ConfigReference": {"config_id": WORD, "config_name": NAME},
     "FileTarget": {"path": PATH, **fields(WORD, "uid gid"), "mode": FILE_MODE},
     "DnsConfig": fields(Many(64, NAME), "nameservers search options"),

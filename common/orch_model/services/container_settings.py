@@ -16,7 +16,9 @@ from typing import Final
 from orch_model.devices import request_problem
 from orch_model.images.references import image_reference_problem
 from orch_model.limits import ULIMITS
+from orch_model.services.log_tags import tag_problem
 from orch_model.services.pods import partner_of
+from orch_model.services.secret_variables import variable_problems
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec, TaskSpec
 from orch_proto.types_pb2 import Limits, LogDriver
@@ -66,7 +68,8 @@ CPUSET: Final = re.compile(r"[0-9]{1,4}(-[0-9]{1,4})?(,[0-9]{1,4}(-[0-9]{1,4})?)
 HOST_GATEWAY: Final = "host-gateway"
 #: Where a secret with a relative target is mounted.
 SECRETS_DIRECTORY: Final = "/run/secrets"
-LOG_DRIVERS: Final = ("json-file", "local", "none")
+LOG_DRIVERS: Final = ("json-file", "local", "journald", "none")
+SUPPORTED_LOG_OPTIONS: Final = "only max-size and max-file are supported, and tag for journald"
 #: The values of a log option that select the default.
 UNSET_LOG_OPTION: Final = ("", "-1")
 
@@ -95,7 +98,9 @@ def log_limits(driver: LogDriver) -> tuple[int, int] | None:
         ValueError: the driver or an option is not valid.
     """
     if driver.name and driver.name not in LOG_DRIVERS:
-        raise ValueError(f"log driver {driver.name} is unknown; use json-file, local or none")
+        raise ValueError(f"log driver {driver.name} is unknown; use json-file, local, journald or none")
+    if driver.name == "journald" and (problem := tag_problem(driver.options.get("tag", ""))):
+        raise ValueError(problem)
     if driver.name == "none":
         return None
     size_bytes, files = defaults.LOG_MAX_SIZE_BYTES, defaults.LOG_MAX_FILES
@@ -136,6 +141,7 @@ def setting_problems(task: TaskSpec) -> Iterator[str]:
     container = task.container
     if container.image and (reason := image_reference_problem(container.image)):
         yield f"{container.image!r} is not a valid image reference: {reason}"
+    yield from (problem for _, problem in variable_problems(container))
     yield from _process_problems(container)
     yield from _command_problems(container)
     yield from _address_problems(container)

@@ -32,6 +32,7 @@ from orch_manager.state.volume_options import inherit_drivers, restore_passwords
 from orch_manager.store.tables import StoreReader
 from orch_model.services.constraints import preference_problem
 from orch_model.services.modes import is_standalone, mention
+from orch_model.services.secret_variables import data_problem, secret_references
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
@@ -99,7 +100,7 @@ def completed_spec(
         container.privileges.allow_new_privileges = True
     for attachment in spec.task.networks:
         attachment.target, _ = find(Network, "", attachment.target)
-    for secret in container.secrets:
+    for secret in secret_references(container):
         secret.secret_id, name = find(Secret, secret.secret_id, secret.secret_name)
         secret.secret_name = secret.secret_name or name
     for config in container.configs:
@@ -150,6 +151,10 @@ def admit_services(
             check_ports_on_node(reader, write.current, what)
         reservations.check(write.spec, what, previous)
         check_hostname(reader, write.spec, what, previous)
+        for use in write.spec.task.container.secret_env:
+            secret = request.new_secrets.get(use.secret_id) or reader.get(Secret, use.secret_id) or Secret()
+            if problem := data_problem(use, secret.spec.data):
+                raise InvalidArgument(what, problem)
     _check_networks(reader, writes, networks, what)
     _check_dependencies(reader, writes, what)
     policies = PolicyCheck(reader, networks)

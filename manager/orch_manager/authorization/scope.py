@@ -40,6 +40,7 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import PortIndex, host_port_of
 from orch_model.services.modes import is_standalone, mention
+from orch_model.services.secret_variables import secret_references
 from orch_model.volumes.anonymous import creator_key
 from orch_model.volumes.drivers import RESERVED_PREFIXES
 from orch_proto import control_pb2 as control
@@ -412,7 +413,7 @@ class StackScope:
     def _task(self, prefix: str, spec: TaskSpec, failure: str, stack: str, all_specs: Iterable[TaskSpec]) -> None:
         """Checks a task of a stack. The advice covers `all_specs`, so that one grant is enough for the request."""
         container = spec.container
-        self._references(prefix, Secret, (secret.secret_id or secret.secret_name for secret in container.secrets))
+        self._references(prefix, Secret, (use.secret_id or use.secret_name for use in secret_references(container)))
         self._references(prefix, Config, (config.config_id or config.config_name for config in container.configs))
         for _, network in self._foreign_networks(prefix, spec):
             if not is_shared(network, prefix):

@@ -6,6 +6,7 @@ from orch_manager.state.quotas import owner_name
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.network.ingress import INGRESS_NAME, uses_ingress
+from orch_model.services.secret_variables import secret_references
 from orch_proto.objects_pb2 import Cluster, Config, Network, Secret, Service
 from orch_proto.specs_pb2 import PolicyRules, ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import NetworkAttachmentConfig
@@ -44,7 +45,7 @@ def referenced_ids(spec: TaskSpec) -> set[str]:
     """Returns the IDs of the networks, secrets and configs that a template uses."""
     return {
         *(attachment.target for attachment in spec.networks),
-        *(secret.secret_id for secret in spec.container.secrets),
+        *(secret.secret_id for secret in secret_references(spec.container)),
         *(config.config_id for config in spec.container.configs),
     }
 
@@ -65,7 +66,7 @@ def missing_references(reader: StoreReader, service: ServiceSpec) -> list[str]:
         },
         *(
             f"secret {secret.secret_name}"
-            for secret in spec.container.secrets
+            for secret in secret_references(spec.container)
             if not reader.get(Secret, secret.secret_id)
         ),
         *(

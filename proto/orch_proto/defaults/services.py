@@ -140,6 +140,11 @@ HOOK_TIMEOUT_MS: Final = _group.add(
 )
 HEALTH_MIN_MS: Final = _group.add("smallest interval or timeout", 1, "ms", "limit", "as in Docker")
 
+_group = SettingGroup("Secrets as variables")
+SECRET_VARIABLE_BYTES: Final = _group.add(
+    "size of the secret", 64 * KIB, "bytes", "limit", "Linux allows 128 KiB for a variable with its name"
+)
+
 _group = SettingGroup("Logs")
 LOG_DRIVER: Final = _group.add_text("driver", "json-file", "as in Docker")
 LOG_MAX_SIZE_BYTES: Final = _group.add(

@@ -76,6 +76,12 @@ def lines(old: ServiceSpec, new: ServiceSpec, names: dict[str, str] | None = Non
         ("environment: {A: x}", "environment: {A: x, B: y}", "environment.B:  -> (hidden)"),
         ("labels: {a: x}", "labels: {a: y}", "labels.a: x -> y"),
         ("secrets: [b]", "secrets: [a, b]", "secrets.a:  -> {target: a}"),
+        ("", "x-orch: {secret_environment: {KEY: a}}", "x-orch.secret_environment.KEY:  -> a"),
+        (
+            "x-orch: {secret_environment: {KEY: a}}",
+            "x-orch: {secret_environment: {KEY: b}}",
+            "x-orch.secret_environment.KEY: a -> b",
+        ),
         ("volumes: [data:/d]", "volumes: [other:/d]", "volumes[/d].source: shop_data -> shop_other"),
         ("ports: [80:80, 81:81]", "ports: [81:81]", "ports[80/tcp]: {published: 80, mode: ingress} -> "),
         ("networks: [front]", "networks: [back, front]", "networks.shop_back:  -> {aliases: [web]}"),

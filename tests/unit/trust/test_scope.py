@@ -100,6 +100,7 @@ def test_other_stacks_are_denied(scope: StackScope, method: str, request_: objec
     ("change", "why"),
     [
         (lambda spec: spec.task.container.secrets.add(secret_id="blog-key-id"), "cannot access blog_key"),
+        (lambda spec: spec.task.container.secret_env.add(secret_id="blog-key-id"), "cannot access blog_key"),
         (lambda spec: spec.task.networks.add(target="blog_net"), "orch network share blog_net shop"),
         (
             lambda spec: spec.task.container.mounts.add(type=MountType.MOUNT_TYPE_VOLUME, source="blog_data"),

@@ -15,8 +15,11 @@ from typing import Any, Final
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup import process
 from orch_images.model import ImageConfig
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.container_settings import capability_name, log_limits, signal_number
-from orch_model.templates.placeholders import NodeFacts, task_hostname
+from orch_model.services.log_tags import expand_tag
+from orch_model.services.modes import is_standalone
+from orch_model.templates.placeholders import NodeFacts, container_id, short_id, task_hostname, task_name
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
@@ -257,4 +260,23 @@ def log_options(task: objects.Task, path: Path) -> LogOptions | None:
         limits = log_limits(task.spec.log_driver)
     except ValueError as error:
         raise TaskFailure(str(error), types.FAILURE_REASON_START) from error
-    return LogOptions(path=str(path), max_bytes=limits[0], max_files=limits[1]) if limits else None
+    journal = _journal_fields(task) if task.spec.log_driver.name == "journald" else None
+    return LogOptions(path=str(path), max_bytes=limits[0], max_files=limits[1], journal=journal) if limits else None
+
+
+def _journal_fields(task: objects.Task) -> dict[str, str]:
+    """Returns the fields of Docker's journald driver, and orch's own."""
+    full_id, name, image = container_id(task), task_name(task), task.spec.container.image
+    values = {"ID": short_id(full_id), "FullID": full_id, "Name": name, "ImageName": image, "DaemonName": "orch"}
+    tag = expand_tag(task.spec.log_driver.options.get("tag", ""), values)
+    fields = {
+        "CONTAINER_ID": values["ID"],
+        "CONTAINER_ID_FULL": full_id,
+        "CONTAINER_NAME": name,
+        "CONTAINER_TAG": tag,
+        "SYSLOG_IDENTIFIER": tag,
+        "IMAGE_NAME": image,
+        "ORCH_SERVICE": "" if is_standalone(task) else task.service_name,
+        "ORCH_STACK": task.service_labels.get(NAMESPACE_LABEL, "") if task.stack_id else "",
+    }
+    return {key: value for key, value in fields.items() if value}

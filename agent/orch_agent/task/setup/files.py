@@ -17,6 +17,7 @@ from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.templates import FileRenderer
 from orch_images.layers.merged import Attributes, LayerWriter, PathProblem
 from orch_model.services.container_settings import HOST_GATEWAY, SECRETS_DIRECTORY
+from orch_model.services.secret_variables import data_problem, variable_value
 from orch_model.templates.placeholders import NodeFacts, full_hostname, task_hostname
 from orch_network.dns.upstream import parse_resolv_conf
 from orch_proto import objects_pb2 as objects
@@ -148,6 +149,26 @@ def write_task_files(
         source = _write_data(directory / "configs", position, use.file, contents.render(config))
         binds.append(BindFile(source, target, read_only=True))
     return binds
+
+
+def secret_variables(
+    task: objects.Task, node: NodeFacts, secrets: Mapping[str, objects.Secret], configs: Mapping[str, objects.Config]
+) -> list[str]:
+    """Returns ``NAME=value`` for each variable that comes from a secret.
+
+    Raises:
+        TaskFailure: a secret has not been delivered to this node, or a variable cannot hold it.
+    """
+    if not task.spec.container.secret_env:
+        return []
+    contents, entries = FileRenderer(task, node, secrets, configs), []
+    for use in task.spec.container.secret_env:
+        if use.secret_id not in secrets:
+            raise _missing("secret", use.secret_name)
+        if problem := data_problem(use, data := contents.render(secrets[use.secret_id])):
+            raise TaskFailure(problem, types.FAILURE_REASON_DEPENDENCY)
+        entries.append(f"{use.variable}={variable_value(data)}")
+    return entries
 
 
 def _read_host_file(path: str) -> str:

@@ -26,6 +26,7 @@ from orch_proto.types_pb2 import (
     PortProtocol,
     Route,
     SecretReference,
+    SecretVariable,
 )
 from orch_support.units import format_duration_ms, format_share, format_size_bytes
 
@@ -42,6 +43,7 @@ _ENTRIES: Final[Mapping[str, tuple[Callable[[Any], str], tuple[str, ...]]]] = {
     ),
     "Route": (lambda item: f"[{route_name(item)}]", ("host", "path")),
     "SecretReference": (lambda item: f".{item.secret_name}", ("secret_name",)),
+    "SecretVariable": (lambda item: f".{item.variable}", ("variable",)),
     "ConfigReference": (lambda item: f".{item.config_name}", ("config_name",)),
     "NetworkAttachmentConfig": (lambda item: f".{item.target}", ("target",)),
     "Dependency": (lambda item: f".{item.service}", ("service",)),
@@ -144,9 +146,11 @@ def _derived_differences(path: str, key: str, old: Any, new: Any) -> Iterator[_D
         yield path, f"{key}.source", old.source, other_image.format(new.source)
     elif isinstance(old, TaskSpec) and old.force_update != new.force_update:
         yield path, "tasks", "running", "restarted"
-    elif (isinstance(old, SecretReference) and old.secret_id and old.secret_id != new.secret_id) or (
-        isinstance(old, ConfigReference) and old.config_id and old.config_id != new.config_id
-    ):
+    elif (
+        isinstance(old, SecretReference | SecretVariable)
+        and old.secret_name == new.secret_name
+        and old.secret_id not in ("", new.secret_id)
+    ) or (isinstance(old, ConfigReference) and old.config_id and old.config_id != new.config_id):
         yield path, key, "old content", "new content"
     elif isinstance(old, Route) and old.certificate == new.certificate and old.certificate_id != new.certificate_id:
         yield path, f"{key}.certificate", "old content", "new content"
@@ -196,6 +200,8 @@ def _entry(item: Any) -> str:
     """Returns a whole entry in YAML's flow style."""
     if item is None:
         return ""
+    if isinstance(item, SecretVariable):
+        return item.secret_name
     name = item.DESCRIPTOR.name
     shown = _ENTRIES[name][1] if name in _ENTRIES else ()
     settings = _differences("", "", type(item)(), item, {})

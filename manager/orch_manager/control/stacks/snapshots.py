@@ -9,6 +9,7 @@ from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.labels import is_listed
 from orch_model.services.modes import is_standalone
+from orch_model.services.secret_variables import secret_references
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, StackVersion, Volume
 from orch_proto.specs_pb2 import StackSpec
 
@@ -86,7 +87,7 @@ def _list_externals(spec: StackSpec) -> None:
     tasks = [service.task for service in spec.services]
     used = {
         "networks": {network.target for task in tasks for network in task.networks},
-        "secrets": {secret.secret_name for task in tasks for secret in task.container.secrets},
+        "secrets": {secret.secret_name for task in tasks for secret in secret_references(task.container)},
         "configs": {config.config_name for task in tasks for config in task.container.configs},
     }
     used["secrets"].update(

@@ -1,0 +1,60 @@
+"""The form ``NAME,type=env,target=VARIABLE`` of ``--secret``, which Docker's format has no field for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError
+from orch_proto.specs_pb2 import ContainerSpec
+from orch_proto.types_pb2 import SecretVariable
+
+
+def add_variables(container: ContainerSpec, texts: Iterable[str]) -> list[str]:
+    """Adds or replaces the variables among the values of ``--secret``. Returns the other values, which are files."""
+    files = []
+    for text in texts:
+        if new := _parse(text):
+            new.variable = new.variable or new.secret_name
+            _store(container, [*(item for item in container.secret_env if item.variable != new.variable), new])
+        else:
+            files.append(text)
+    return files
+
+
+def remove_variables(container: ContainerSpec, texts: Iterable[str]) -> list[str]:
+    """Removes the variables that the values of ``--secret-rm`` select. Returns the values that are left to apply."""
+    left = []
+    for text in texts:
+        named = _parse(text) or SecretVariable(secret_name=text)
+        kept = [
+            item
+            for item in container.secret_env
+            if named.secret_name not in (item.secret_name, item.secret_id) or named.variable not in ("", item.variable)
+        ]
+        if len(kept) == len(container.secret_env) and named.secret_name != text:
+            raise UsageError(f"cannot remove {text}", "the service has no such variable", "see `orch service inspect`")
+        is_file = any(text in (item.secret_name, item.secret_id) for item in container.secrets)
+        left += [text] if is_file or len(kept) == len(container.secret_env) else []
+        _store(container, kept)
+    return left
+
+
+def _store(container: ContainerSpec, items: list[SecretVariable]) -> None:
+    container.ClearField("secret_env")
+    container.secret_env.extend(sorted(items, key=lambda item: item.variable))
+
+
+def _parse(text: str) -> SecretVariable | None:
+    """Returns None for a file. As in Podman, the first field needs no key."""
+    fields = {key or "source": value for key, _, value in (field.rpartition("=") for field in text.split(","))}
+    if fields.pop("type", "") != "env":
+        return None
+    item = SecretVariable(
+        secret_name=fields.pop("source", "") or fields.pop("src", ""), variable=fields.pop("target", "")
+    )
+    if fields or not item.secret_name:
+        advice = "write NAME,type=env,target=VARIABLE"
+        raise UsageError(
+            f"invalid secret {text!r}", "a variable has a source and a target", advice, status=EXIT_UNKNOWN_FLAG
+        )
+    return item
