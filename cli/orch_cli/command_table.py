@@ -103,6 +103,9 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "exec": Subcommand("task.exec:EXEC", "Run a command in a running task", shortcuts=("exec",), common=True),
             "attach": Subcommand("task.attach:ATTACH", "Attach to a task's input and output", shortcuts=("attach",)),
             "cp": Subcommand("task.copy:CP", "Copy files to or from a running task", shortcuts=("cp",), common=True),
+            "port-forward": Subcommand(
+                "task.port_forward:PORT_FORWARD", "Reach a task's ports from this machine", shortcuts=("port-forward",)
+            ),
             "top": Subcommand("task.pause:TOP", "List the processes of a task", shortcuts=("top",)),
             "stats": Subcommand(
                 "task.stats:STATS", "Show the resource usage of tasks", shortcuts=("stats",), common=True

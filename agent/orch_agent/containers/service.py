@@ -12,6 +12,7 @@ from orch_agent.client_stream import ClientStream, Stream
 from orch_agent.containers.attachment import Attachment
 from orch_agent.containers.command import Command
 from orch_agent.containers.file_calls import FileCalls
+from orch_agent.containers.port_forward import forward_connection
 from orch_agent.containers.processes import read_processes
 from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import LinkRefused, RelayFailed
@@ -25,8 +26,10 @@ from orch_runtime import names
 from orch_support.fair_share import FairSlots
 
 #: The kinds of RelayCall that are served here.
-KINDS = frozenset({"exec", "processes", "pause", "kill", "attach", *FILE_CALLS})
+KINDS = frozenset({"exec", "processes", "pause", "kill", "attach", "port_forward", *FILE_CALLS})
 MAX_CALLS = 128
+#: Counted apart, so that a pool of database connections cannot keep exec out.
+MAX_FORWARDED_CONNECTIONS = 512
 _NOT_RUNNING = "the container is not running; check it with orch ps -a"
 
 
@@ -52,6 +55,7 @@ class ContainerCalls:
         self._runtime_socket = runtime_socket
         self._controllers = controllers
         self._slots = FairSlots(MAX_CALLS)
+        self._connection_slots = FairSlots(MAX_FORWARDED_CONNECTIONS)
 
     async def serve(self, call: calls.RelayCall, stream: Stream) -> None:
         """Serves a call until it completes.
@@ -63,8 +67,9 @@ class ContainerCalls:
         kind = call.WhichOneof("call")
         assert kind is not None
         reason = "this node has too many open container calls; close some and try again"
+        slots = self._connection_slots if kind == "port_forward" else self._slots
         try:
-            with self._slots.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason)):
+            with slots.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason)):
                 await (self._files.serve if kind in FILE_CALLS else self._serve)(kind, call, ClientStream(stream))
         except LinkRefused as error:
             raise RelayFailed("FAILED_PRECONDITION", str(error)) from error
@@ -76,6 +81,12 @@ class ContainerCalls:
             raise RelayFailed(
                 "NOT_FOUND", f"task {task_id} is no longer running on this node; check it with orch ps -a"
             )
+        if kind == "port_forward":
+            if port := call.port_forward.port:
+                await forward_connection(controller.connect, port, client)
+            else:
+                await client.send(calls.RelayOutput(result=calls.RelayResult()))
+            return
         if kind == "attach":
             self._record_event(task_id, "attach", {})
             await Attachment(call.attach, client, controller, self._runtime_socket).run()

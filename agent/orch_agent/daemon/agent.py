@@ -212,7 +212,7 @@ class Agent:
             lambda: self._data_path.local_node,
             self._assigned_objects,
             self._attached_tasks,
-            paths.network_root / "netns",
+            namespaces := paths.network_root / "netns",
         )
         self._stats = StatsReader(self._runtime)
         workers = self._image_workers = ImageWorkers(paths.state_dir, paths.run_dir)
@@ -222,7 +222,7 @@ class Agent:
             node=self._node,
             assigned=self._assigned_objects,
             images=TaskImages(self._images, self._containers, self._assigned_objects, pulls.pull, peers.fetch),
-            networks=TaskNetworks(self._network_link, self._network.attach, self._assigned_objects),
+            networks=TaskNetworks(self._network_link, self._network.attach, self._assigned_objects, namespaces),
             snapshots=self._snapshots,
             volumes=self._volumes,
             containers=self._containers,

@@ -14,7 +14,7 @@ from orch_network.kernel import vxlan, wireguard
 from orch_proto import defaults
 
 _SIOCGIFADDR, _SIOCGIFMTU = 0x8915, 0x8921  # linux/sockios.h
-_IPV6_ADDRESSES = Path("/proc/net/if_inet6")
+_IPV6_ADDRESSES = Path("/proc/thread-self/net/if_inet6")
 _IFREQ = struct.Struct("=16s24s")
 
 

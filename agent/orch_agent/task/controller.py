@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import socket
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
@@ -333,6 +334,10 @@ class TaskController:
             )
         )
 
+    async def connect(self, port: int) -> socket.socket:
+        """Connects to one of the task's TCP ports. Raises OSError."""
+        return await self._context.preparer.networks.connect(self.task, port)
+
     async def _watch(self) -> None:
         """Monitors the container until it exits, becomes unhealthy or must stop."""
         if self.prepared is None:
@@ -346,7 +351,7 @@ class TaskController:
         elif self.status.state == types.TASK_STATE_STARTING and not self._should_stop():
             self.status.message = "starting: waiting for the health check to pass"
             self.tracker.report()
-        monitor = HealthMonitor(self.task, self.tracker, self._context.runtime, self._context.records)
+        monitor = HealthMonitor(self.task, self.tracker, self._context.runtime, self._context.records, self.connect)
         probing = asyncio.get_running_loop().create_task(monitor.run(self.prepared.health, self._mark_running))
         stop_requested = asyncio.get_running_loop().create_task(self._wait_for_stop_request())
         limiting = asyncio.get_running_loop().create_task(self._sync_limits())

@@ -12,7 +12,9 @@ from dataclasses import dataclass, replace
 
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.runtime import Runtime
+from orch_agent.task.port_probes import Connector, probe_port
 from orch_images.model import HealthCheck
+from orch_model.services.port_checks import has_port_check
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 
@@ -27,6 +29,9 @@ class HealthPlan:
     retries: int
     start_period_s: float
     start_interval_s: float
+    #: Without a command, the node requests this path from this port, or only connects if the path is empty.
+    port: int = 0
+    path: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,9 +52,12 @@ def plan_health(
     As in Docker, a service that sets only the timing keeps the image's test.
     """
     test = tuple(config.test) or (image.test if image else ())
-    if not test or test[0] == "NONE":
+    command: tuple[str, ...]
+    if has_port_check(config):
+        command, image = (), None  # the image's timing was chosen for its own test
+    elif not test or test[0] == "NONE":
         return None
-    if test[0] == "CMD":
+    elif test[0] == "CMD":
         command = test[1:]
     elif test[0] == "CMD-SHELL":
         command = (*(image_shell or ("/bin/sh", "-c")), *test[1:])
@@ -68,6 +76,8 @@ def plan_health(
 
     return HealthPlan(
         command=command,
+        port=config.http.port or config.tcp_port,
+        path=config.http.path,
         interval_s=interval("interval_ms", image.interval_s if image else None, defaults.HEALTH_INTERVAL_MS),
         timeout_s=seconds("timeout_ms", image.timeout_s if image else None, defaults.HEALTH_TIMEOUT_MS),
         retries=(
@@ -130,6 +140,7 @@ async def run_next_probe(
     *,
     age_s: Callable[[], float],
     is_paused: Callable[[], bool],
+    connect: Connector,
 ) -> HealthView:
     """Waits until the next probe is due, runs it and returns the new health.
 
@@ -140,12 +151,16 @@ async def run_next_probe(
         view: the health before the probe.
         age_s: returns the container's uptime.
         is_paused: returns whether the container is paused. A paused container is not probed.
+        connect: connects to a port of the container.
     """
     while True:
         await asyncio.sleep(next_probe_in_s(plan, view, age_s()))
         if is_paused():
             continue
         age = age_s()
+        if plan.port or plan.path:
+            passed, output = await probe_port(connect, plan.port, plan.path, plan.timeout_s)
+            return after_probe(plan, view, passed=passed, output=output, age_s=age)
         try:
             probe = await runtime.execute(
                 container_id,

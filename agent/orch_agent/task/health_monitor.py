@@ -13,6 +13,7 @@ from dataclasses import replace
 from orch_agent.errors import TaskFailure
 from orch_agent.runtime import Runtime
 from orch_agent.task.health import HealthPlan, HealthView, run_next_probe
+from orch_agent.task.port_probes import Connector
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.status import StatusTracker
 from orch_model.services.modes import is_standalone
@@ -23,7 +24,10 @@ from orch_proto import types_pb2 as types
 class HealthMonitor:
     """Monitors the health of one task's container."""
 
-    def __init__(self, task: objects.Task, tracker: StatusTracker, runtime: Runtime, records: TaskRecords) -> None:
+    def __init__(
+        self, task: objects.Task, tracker: StatusTracker, runtime: Runtime, records: TaskRecords, connect: Connector
+    ) -> None:
+        self._connect = connect
         self._task_id = task.id
         self._is_standalone = is_standalone(task)
         self._tracker = tracker
@@ -48,7 +52,13 @@ class HealthMonitor:
         while True:
             before = self._health
             health = self._health = await run_next_probe(
-                self._runtime, self._task_id, plan, before, age_s=tracker.age_s, is_paused=lambda: tracker.paused
+                self._runtime,
+                self._task_id,
+                plan,
+                before,
+                age_s=tracker.age_s,
+                is_paused=lambda: tracker.paused,
+                connect=self._connect,
             )
             if self._is_standalone:
                 self._report_change(before, health)

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 from collections.abc import Awaitable, Callable, Collection
+from pathlib import Path
 
 from orch_agent.assignments import AssignedObjects
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.network.port_conflicts import describe, try_ports
 from orch_agent.packet_client import JsonObject, PacketLink
+from orch_agent.task.connections import connect_inside
 from orch_agent.task.dependencies import TaskDependencies
 from orch_model.network.addressing import by_family
 from orch_model.services.modes import is_standalone
@@ -28,6 +31,7 @@ class TaskNetworks:
         network: the link to the network process.
         attach: sends ``attach`` or ``reattach`` to the network process, and returns the path of the namespace.
         assigned: returns the current assignments.
+        namespaces: the directory in which the network process mounts network namespaces.
     """
 
     def __init__(
@@ -35,7 +39,9 @@ class TaskNetworks:
         network: PacketLink,
         attach: Callable[[str, network_protocol.Task], Awaitable[str]],
         assigned: Callable[[], AssignedObjects],
+        namespaces: Path,
     ) -> None:
+        self._namespaces = namespaces
         self._network = network
         self._attach_to_networks = attach
         self._assigned_objects = assigned
@@ -85,6 +91,13 @@ class TaskNetworks:
             return await self._attach_to_networks(operation, desired)
         except (LinkRefused, LinkLost) as error:
             raise TaskFailure(f"network: {error}", types.FAILURE_REASON_NETWORK) from error
+
+    async def connect(self, task: objects.Task, port: int) -> socket.socket:
+        """Connects to a TCP port of a task, as one of its own processes would. Raises OSError."""
+        # Unlike a PID, the path cannot come to mean another task.
+        path = None if task.spec.container.namespaces.network == "host" else f"{self._namespaces}/task-{task.id}"
+        addresses = (address.partition("/")[0] for attachment in task.networks for address in attachment.addresses)
+        return await connect_inside(path, addresses, port)
 
     async def check_host_ports(self, task: objects.Task) -> None:
         """Fails the task if another program on this node uses one of its host-mode ports."""

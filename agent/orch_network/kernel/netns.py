@@ -1,7 +1,7 @@
 """Creates, enters and bind-mounts network namespaces.
 
-Use this module only in a single-threaded process. Entering a namespace affects the calling thread, and sockets stay in
-the namespace where they were opened.
+Entering a namespace affects the calling thread, so nothing else may run on it meanwhile. Sockets stay in the namespace
+where they were opened.
 """
 
 # pathlib is avoided to save memory.
@@ -75,7 +75,7 @@ class Namespaces:
         try:
             setns(self.home_fd, CLONE_NEWNET)
         except KernelError as failure:
-            os.write(2, f"orch-netd: cannot return to the node's network namespace: {failure}\n".encode())
+            os.write(2, f"orch: cannot return to the node's network namespace: {failure}\n".encode())
             os._exit(70)
 
     def is_namespace(self, path: str) -> bool:

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncGenerator, AsyncIterable, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
 
 from orch._node_stream import NodeStream, task_stream
 from orch._objects import Objects, require_lists
 from orch._tasks.logs import read_logs
+from orch._tasks.port_forward import forwarding
 from orch._tasks.process import MAX_OUTPUT_BYTES, ExecResult, Process
 from orch._tasks.stats import StatsSample, follow_stats, read_stats
 from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import ExecStart, LogsRequest
 from orch_proto.node_pb2 import ContainerProcess, FileChange, LogLine, PathStat, RelayCall, RelayResult, TaskStats
 from orch_proto.objects_pb2 import Task
+from orch_rpc.errors import InvalidArgument
 
 
 class Tasks(Objects[Task]):
@@ -172,6 +175,32 @@ class Tasks(Objects[Task]):
         """
         call = RelayCall(attach=calls.AttachCall(rows=size[0], columns=size[1], no_stdin=not stdin))
         return Process(self._stream(target, call, "attach to"))
+
+    @asynccontextmanager
+    async def forward_port(
+        self, target: str, port: int, *, local_port: int = 0, address: str = "127.0.0.1"
+    ) -> AsyncIterator[int]:
+        """Forwards a local TCP port to a task for the duration of an ``async with`` block, and yields that port.
+
+        It needs the same rights as `exec`. A connection that fails is reset, and causes a notice.
+
+        Args:
+            target: is looked up again for each connection, so a service stays reachable after an update.
+            port: the task's port. It need not be published.
+            local_port: the port to listen on, or 0 for any free one.
+            address: the IP address to listen on. Everyone who reaches it can connect to the task.
+
+        Raises:
+            FailedPrecondition: the local port is in use.
+            InvalidArgument: a port is out of range.
+        """
+        if not (0 < port < 2**16 and 0 <= local_port < 2**16):
+            raise InvalidArgument(f"cannot forward {local_port}:{port}", "a port is a number from 1 to 65535")
+        await self._call(target, RelayCall(port_forward=calls.PortForwardCall()), "forward a port to")
+        call = RelayCall(port_forward=calls.PortForwardCall(port=port))
+        stream, what = partial(self._stream, target, call, "connect to"), f"a connection to {target}:{port} failed"
+        async with forwarding(stream, address, local_port, what, self._connection.on_notice) as bound:
+            yield bound
 
     def copy_from(
         self, target: str, path: str, *, follow_link: bool = False, contents_only: bool = False

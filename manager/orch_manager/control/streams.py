@@ -233,6 +233,8 @@ class StreamApi:
         if kind in ("pause", "kill", "copy_in") and len(running) > 1:
             names = ", ".join(name_of(task) for task in running[:3])
             raise FailedPrecondition(what, f"it runs {len(running)} tasks", f"name one of them: {names}")
+        if kind == "port_forward":  # during an update, a task that has passed its health check comes first
+            running = [task for task in running if task.status.state == task_states.RUNNING] or running
         return min(running, key=lambda task: task.slot)
 
     async def send_to_node(self, context: _Context) -> AsyncIterator[RelayOutput]:

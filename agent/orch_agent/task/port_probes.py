@@ -1,0 +1,48 @@
+"""Makes one HTTP or TCP health check. Every role can read its output, so that never quotes what the task sent."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import socket
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from orch_agent.task.connections import describe_failure
+
+#: Connects to a port of one task. Raises OSError.
+Connector = Callable[[int], Awaitable[socket.socket]]
+#: These bound the work for a server that floods or drips.
+_MAX_READS: Final = 32
+_READ_BYTES: Final = 4096
+#: How long the rest of a response may take. Many servers log an error if the client leaves before its end.
+_BODY_WAIT_S: Final = 0.5
+#: The final status line, after any interim responses (RFC 9112, section 4).
+_STATUS: Final = re.compile(rb"(?:HTTP/1\.1 1\d\d[^\r\n]*\r\n(?:[^\r\n]+\r\n)*\r\n)*HTTP/1\.[01] ([2-9]\d\d)\s")
+
+
+async def probe_port(connect: Connector, port: int, path: str, timeout_s: float) -> tuple[bool, str]:
+    """Returns whether a check passed, and one line about it. Without a `path`, it only connects."""
+    if not port:
+        return False, f"the port is unknown, because the image was not available at the deploy: write PORT{path}"
+    status = 0
+    try:
+        async with asyncio.timeout(timeout_s) as deadline:
+            with await connect(port) as connection:
+                if not path:
+                    return True, f"port {port} accepts connections"
+                loop, received = asyncio.get_running_loop(), b""
+                headers = f"Host: localhost:{port}\r\nUser-Agent: orch-health\r\nAccept: */*\r\nConnection: close\r\n"
+                await loop.sock_sendall(connection, f"GET {path} HTTP/1.1\r\n{headers}\r\n".encode())
+                for _ in range(_MAX_READS):
+                    if not (data := await loop.sock_recv(connection, _READ_BYTES)):
+                        break
+                    if not status and (match := _STATUS.match(received := (received + data)[:_READ_BYTES])):
+                        status = int(match[1])
+                        deadline.reschedule(loop.time() + min(timeout_s, _BODY_WAIT_S))
+        failure = f"port {port} did not answer with HTTP"
+    except TimeoutError:
+        failure = f"port {port} did not answer within {timeout_s:g} s"
+    except OSError as error:
+        failure = describe_failure(error, port)
+    return 200 <= status < 400, f"GET {path} on port {port} returned status {status}" if status else failure

@@ -1,0 +1,55 @@
+"""``orch port-forward``: reaches a task's ports from this machine."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import signal
+from contextlib import AsyncExitStack
+from ipaddress import ip_address
+from typing import Final
+
+from orch_cli.connection import connect
+from orch_cli.errors import EXIT_OK, UsageError, note
+from orch_cli.handler import CommandHandler
+from orch_model.services.port_checks import parse_port
+
+
+def _configure(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("target", metavar="SERVICE|TASK", help="service, task name (web.2), task ID or container")
+    parser.add_argument(
+        "ports", metavar="[LOCAL:]PORT", nargs="+", help="the task's TCP port; LOCAL is the same, or 0 for a free one"
+    )
+    parser.add_argument(
+        "--address", metavar="IP", type=ip_address, default="127.0.0.1", help="listen here (default: 127.0.0.1)"
+    )
+
+
+def _parse(text: str) -> tuple[int, int]:
+    local, colon, port = text.rpartition(":")
+    try:
+        return 0 if colon and local in ("", "0") else parse_port(local or port), parse_port(port)
+    except ValueError as error:
+        advice = "write 5432 or 15432:5432, and use --address for the local address"
+        raise UsageError(f"invalid port {text!r}", str(error), advice) from error
+
+
+async def _run(arguments: argparse.Namespace) -> int:
+    ports, address, stop = [*map(_parse, arguments.ports)], arguments.address, asyncio.Event()
+    host = f"[{address}]" if address.version == 6 else address
+    async with connect(arguments) as cluster, AsyncExitStack() as stack:
+        lines = []
+        for local, port in ports:
+            forward = cluster.tasks.forward_port(arguments.target, port, local_port=local, address=str(address))
+            lines.append(f"Forwarding {host}:{await stack.enter_async_context(forward)} to {arguments.target}:{port}")
+        for number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        if not address.is_loopback:
+            note(f"warning: everyone who reaches this machine at {address} can connect, without signing in")
+        print("\n".join(lines), flush=True)
+        note("Press Ctrl-C to stop.")
+        await stop.wait()
+    return EXIT_OK
+
+
+PORT_FORWARD: Final = CommandHandler(_configure, _run)

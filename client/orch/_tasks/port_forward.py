@@ -1,0 +1,73 @@
+"""Forwards the connections to a local port to a task, each over a stream of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+
+from orch._connection.notices import Notice, NoticeHandler
+from orch._node_stream import NodeStream
+from orch_proto import defaults
+from orch_rpc.errors import FailedPrecondition, OrchError
+from orch_support.sockets import reset_on_close
+
+
+@asynccontextmanager
+async def forwarding(
+    open_stream: Callable[[], NodeStream], address: str, port: int, what: str, on_notice: NoticeHandler
+) -> AsyncIterator[int]:
+    """Listens for the duration of the block, and yields the port. `what` starts the notice of a failed connection."""
+    connections: set[asyncio.Task[None]] = set()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        is_complete = False
+        try:
+            async with open_stream() as stream:
+                await _copy(stream, reader, writer)
+            is_complete = True
+        except OrchError as error:
+            on_notice(Notice(what, error.why or error.what, error.advice))
+        except OSError:
+            pass  # the local program has gone
+        finally:
+            if not is_complete:
+                reset_on_close(writer.get_extra_info("socket"))
+            writer.transport.abort()
+
+    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        connections.add(task := asyncio.create_task(serve(reader, writer)))
+        task.add_done_callback(connections.discard)
+
+    try:
+        server = await asyncio.start_server(accept, address, port, backlog=1024)
+    except OSError as error:
+        number = error.errno or errno.EADDRNOTAVAIL
+        why = os.strerror(number).lower() if number > 0 else "the address is not valid"
+        is_taken = number in (errno.EADDRINUSE, errno.EACCES)
+        advice = "choose another local port, or 0 for any free one" if is_taken else "use an address of this machine"
+        raise FailedPrecondition(f"cannot listen on port {port} of {address}", why, advice) from error
+    try:
+        yield server.sockets[0].getsockname()[1]
+    finally:
+        server.close()
+        for task in connections:
+            task.cancel()
+        await asyncio.gather(*connections, return_exceptions=True)
+
+
+async def _copy(stream: NodeStream, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def chunks() -> AsyncIterator[bytes]:
+        while data := await reader.read(defaults.RELAY_CHUNK_BYTES):
+            yield data
+
+    writer.transport.set_write_buffer_limits(0)  # nothing is left to send when the stream ends
+    stream.upload(chunks())
+    async for output in stream:
+        if output.end_of_data:
+            writer.write_eof()
+        elif data := output.data:
+            writer.write(data)
+            await writer.drain()

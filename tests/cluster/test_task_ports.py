@@ -1,0 +1,154 @@
+"""HTTP and TCP health checks and `orch port-forward`, which both connect to a task from inside its network."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import signal
+import socket
+import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from cluster.playground_driver import ORCH, Playground, wait_for
+
+pytestmark = pytest.mark.long
+
+CHECKED = """
+x-common: &common
+  image: test:1
+  stop_grace_period: 0s
+  healthcheck: {interval: 200ms, start_period: 20s, start_interval: 100ms}
+  x-orch: {healthcheck: {http: 80/hostname}}
+services:
+  loopback: {<<: *common, command: "httpd -f -h /etc -p 127.0.0.1:80", network_mode: none}
+  ipv6: {<<: *common, command: "httpd -f -h /etc -p [::1]:80", userns_mode: auto}
+  address: {<<: *common, command: [sh, -c, "httpd -f -h /etc -p $$(hostname -i):80"]}
+  late: {<<: *common, command: [sh, -c, "sleep 1; httpd -f -p 81"], x-orch: {healthcheck: {tcp: 81}}}
+  web:
+    <<: *common
+    command: [sh, -c, "mkdir /www; touch /www/up; httpd -f -h /www"]
+    expose: [80]
+    depends_on: {late: {condition: service_healthy}}
+    x-orch: {healthcheck: {http: /up}}
+"""
+SERVERS = """
+services:
+  db:
+    image: test:1
+    stop_grace_period: 0s
+    command:
+      - sh
+      - -c
+      - |
+        nc -ll -p 7 -e cat & nc -ll -p 8 -e sha256sum & nc -ll -p 9 -e yes &
+        httpd -f -p 127.0.0.1:80 -h /etc
+    healthcheck: {interval: 200ms, start_period: 20s}
+    x-orch: {healthcheck: {tcp: 80}}
+"""
+
+
+def test_checks_find_the_server_and_notice_its_failure(clean: Playground) -> None:
+    """Any local address passes. After a restart of orchd, checks go on, and a failure is explained."""
+    clean.deploy("checked", CHECKED)
+    before = {task.id for task in clean.running()}
+    assert len(before) == 5
+    clean.restart_daemon()
+    wait_for(lambda: clean.orch("exec", "checked_web", "rm", "/www/up", ok=False).status == 0, "the node")
+    reason = "GET /up on port 80 returned status 404"
+    wait_for(lambda: reason in clean.orch("explain", "checked_web", ok=False).stdout, "the explanation")
+    assert len(before & {task.id for task in clean.running()}) == 4
+    update = ("service", "update", "--health-tcp=82", "--health-start-period=1ms", "--update-failure-action=rollback")
+    result = clean.orch(*update, "checked_late", ok=False)
+    assert result.status
+    assert "nothing listens on port 82" in result.stdout + result.stderr
+
+
+@contextmanager
+def forwarding(cluster: Playground, *words: str, env: dict[str, str] | None = None) -> Iterator[list[int]]:
+    """Runs the command on free ports, and yields them. Ctrl-C must end it cleanly."""
+    env = os.environ | {"ORCH_HOST": f"unix://{cluster.node.manager_socket}"} | (env or {})
+    with (
+        (cluster.folder / "forward.log").open("w") as log,
+        subprocess.Popen([ORCH, "port-forward", *words], env=env, stdout=subprocess.PIPE, stderr=log) as process,
+    ):
+        try:
+            assert process.stdout is not None
+            yield [int(process.stdout.readline().split()[1].rpartition(b":")[2]) for _ in words[1:]]
+            process.send_signal(signal.SIGINT)
+            assert process.wait(20) == 0
+        finally:
+            process.kill()
+    assert "Traceback" not in (cluster.folder / "forward.log").read_text()
+
+
+def dial(port: int) -> socket.socket:
+    return socket.create_connection(("127.0.0.1", port), timeout=30)
+
+
+def exchange(connection: socket.socket, data: bytes) -> bytes:
+    """Sends data, closes that direction, and returns all that comes back."""
+
+    def send() -> None:
+        connection.sendall(data)
+        connection.shutdown(socket.SHUT_WR)
+
+    with connection, connection.makefile("rb") as reader, ThreadPoolExecutor(1) as pool:
+        pool.submit(send)
+        return reader.read()
+
+
+def test_forwarded_connections_behave_like_tcp(clean: Playground) -> None:
+    """Large, half-closed, stalled and simultaneous connections work, and new ones follow an update."""
+    clean.deploy("shop", SERVERS)
+    data, request = os.urandom(32 << 20), b"GET /hostname HTTP/1.0\r\n\r\n"
+    with forwarding(clean, "shop_db", "0:7", "0:8", ":9", "0:80", "0:81") as (echo, digest, flood, web, closed):
+        stalled, idle = dial(flood), dial(echo)
+        assert exchange(dial(echo), data) == data
+        assert exchange(dial(digest), data).split()[0].decode() == hashlib.sha256(data).hexdigest()
+        for connection in [dial(web) for _ in range(200)]:
+            assert b"200 OK" in (first := exchange(connection, request))
+        assert exchange(idle, b"still there") == b"still there"
+        assert stalled.recv(2) == b"y\n"
+        stalled.close()
+        wait_for(lambda: " yes\n" not in clean.orch("top", "shop_db").stdout.replace("-e yes", ""), "the end of yes")
+        with pytest.raises(ConnectionResetError), dial(closed) as connection:
+            connection.recv(1)
+        assert "nothing listens on port 81" in (clean.folder / "forward.log").read_text()
+        assert "already in use" in clean.orch("port-forward", "shop_db", f"{web}:80", ok=False).stderr
+        clean.orch("service", "update", "--hostname", "second", "shop_db")
+        assert not first.endswith(b"second\n")
+        assert exchange(dial(web), request).endswith(b"second\n")
+        left_open = dial(flood)
+        assert left_open.recv(1)
+    with left_open, suppress(ConnectionResetError):
+        while left_open.recv(1 << 20):
+            pass
+        pytest.fail("an interrupted connection looks complete")
+
+
+def test_forwarding_has_the_rights_of_exec(clean: Playground, tmp_path: Path) -> None:
+    """Remote users reach exactly the tasks that they can run commands in, and each connection is audited."""
+    clean.deploy("shop", SERVERS)
+    clean.deploy("shop-node", "services: {db: {image: test:1, network_mode: host, stop_grace_period: 0s}}")
+    users = {
+        "reader": ("read",),
+        "shopper": ("deploy", "--stack-prefix=shop"),
+        "blogger": ("deploy", "--stack-prefix=b"),
+    }
+    config = {"ORCH_CONFIG": str(tmp_path / "config")}
+    for name, role in users.items():
+        clean.orch("cluster", "user", "add", name, "--role", *role, "-o", str(tmp_path / name))
+        clean.orch("context", "import", name, str(tmp_path / name), env=config)
+    for name, target in (("reader", "shop_db"), ("blogger", "shop_db"), ("shopper", "shop-node_db")):
+        env = config | {"ORCH_HOST": name}
+        assert clean.orch("exec", target, "true", env=env, ok=False).status
+        assert clean.orch("port-forward", target, "0:7", env=env, ok=False).status
+    with forwarding(clean, "shop_db.1", "0:7", env=config | {"ORCH_HOST": "shopper"}) as (echo,):
+        assert exchange(dial(echo), b"hello") == b"hello"
+    audit = ("events", "--audit", "--no-follow")
+    wait_for(lambda: "connect to port 7 of shop_db.1" in clean.orch(*audit).stdout, "the audit record")
