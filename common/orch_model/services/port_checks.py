@@ -6,7 +6,6 @@ import re
 from collections.abc import Collection
 from typing import Final
 
-from orch_model.network.features import HOST
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import HealthConfig, HttpCheck
 
@@ -70,6 +69,6 @@ def port_check_problem(container: ContainerSpec) -> str:
         return "a task has one health check: keep only one of test, http and tcp"
     if health.HasField("http") and not _PATH.fullmatch(health.http.path):
         return f"the path of the HTTP health check is not valid: {_PATH_RULE}"
-    if has_port_check(health) and container.namespaces.network == HOST:
+    if has_port_check(health) and container.namespaces.network == "host":
         return "with network_mode host, an HTTP or TCP check could reach any program on the node: use healthcheck.test"
     return ""
