@@ -38,6 +38,8 @@ services:
     command: [sh, -c, "echo serving; httpd -p 80 -h /www; while [ ! -e /die ]; do sleep 0.05; done; exit 3"]
     ports: ["127.0.0.1:{PORT}:80", "81:80"]
     volumes: [kept:/kept]
+    healthcheck: {{start_period: 20s, start_interval: 100ms}}
+    x-orch: {{healthcheck: {{http: 80/}}}}
     deploy:
       resources: {{limits: {{memory: 64M}}}}
       restart_policy: {{delay: 100ms}}

@@ -19,6 +19,7 @@ import pytest
 
 import orch
 from cluster.playground_driver import COMMAND_TIMEOUT_S, ORCH, Playground, Result, wait_for
+from cluster.test_task_ports import dial, exchange, forwarding
 from gateway.clients import CACHE, DockerCli
 
 pytestmark = pytest.mark.long
@@ -115,6 +116,17 @@ def server(trio: Playground, tmp_path_factory: pytest.TempPathFactory) -> Iterat
         finally:
             sshd.terminate()
     trio.orch("network", "rm", "standalone", ok=False)
+
+
+def test_a_port_is_forwarded(server: Server) -> None:
+    """All connections share one login."""
+    server.orch("run", "-d", "--name=echo", "--stop-timeout=0", "test:1", "nc", "-ll", "-p", "7", "-e", "cat")
+    before = server.logins()
+    with forwarding(server.playground, "echo", "0:7", env=server.env | {"ORCH_HOST": "ssh://node"}) as (port,):
+        for data in (b"one", os.urandom(5_000_000)):
+            assert exchange(dial(port), data) == data
+    assert server.logins() == before + 1
+    server.orch("rm", "-f", "echo")
 
 
 def test_each_command_needs_one_login(server: Server, tmp_path: Path) -> None:

@@ -1,0 +1,23 @@
+# The node checks both services, so their images need no shell, curl or client program.
+name: checked
+
+x-timing: &timing
+  interval: 5s
+  start_period: 30s
+  start_interval: 200ms
+
+services:
+  cache:
+    image: redis:7
+    healthcheck: *timing
+    x-orch:
+      healthcheck: {tcp: 6379}
+
+  web:
+    image: nginx:1.27
+    ports: ["8080:80"]
+    depends_on:
+      cache: {condition: service_healthy}
+    healthcheck: *timing
+    x-orch:
+      healthcheck: {http: /index.html}  # on port 80, the service's only one
