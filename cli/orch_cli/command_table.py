@@ -62,7 +62,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "rm": Subcommand(
                 "stack.manage:RM", "Remove stacks (alias: down)", aliases=("remove", "down"), shortcuts=("down",)
             ),
-            "config": Subcommand("stack.manage:CONFIG", "Print the merged and interpolated stack file"),
+            "config": Subcommand("stack.config:CONFIG", "Print the merged stack file, or Kubernetes manifests"),
             "inspect": Subcommand("inspect:STACK", "Show details of stacks"),
             "history": Subcommand("stack.releases:HISTORY", "List the versions of a stack and their outcomes"),
             "diff": Subcommand("stack.releases:DIFF", "Compare two versions of a stack, or one with what runs"),

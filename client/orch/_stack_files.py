@@ -33,6 +33,7 @@ def load_stack(
     profiles: Iterable[str] = (),
     env_files: Iterable[str | os.PathLike[str] | BinaryIO] = (),
     environment: Mapping[str, str] | None = None,
+    check_only: bool = False,
 ) -> LoadedStack:
     """Loads a stack from files in the format of the Compose Specification. It needs no cluster.
 
@@ -45,13 +46,17 @@ def load_stack(
         profiles: the profiles whose services are included. ``*`` selects all.
         env_files: files with variables for interpolation. The default is ``.env`` next to the first file.
         environment: variables that take precedence over those files. The default is this process's environment.
+        check_only: a secret or config without content is only a warning. Do not deploy the result.
 
     Raises:
         StackFileError: the stack is not valid.
         InvalidArgument: a file cannot be read, or is too large.
     """
     with _compose_errors():
-        return loader.load_stack(*_read_all(files, name, profiles, env_files, environment))
+        sources, options = _read_all(files, name, profiles, env_files, environment)
+        if check_only:
+            return loader.build_stack(loader.load_model(sources, options), "", check_only=True)
+        return loader.load_stack(sources, options)
 
 
 def check_stack(

@@ -42,16 +42,20 @@ _SPELLINGS: Final[Mapping[str, Callable[[Any], object]]] = {
 }
 
 
-class _Dumper(yaml.SafeDumper):
+class QuotingDumper(yaml.SafeDumper):
     """Also quotes the strings that only YAML 1.2 reads as numbers, such as ``1e3``."""
 
 
-_Dumper.add_implicit_resolver("tag:yaml.org,2002:float", re.compile(r"[-+.\d][\da-fA-Fox.+-]*$"), list("-+.0123456789"))
+QuotingDumper.add_implicit_resolver(
+    "tag:yaml.org,2002:float", re.compile(r"[-+.\d][\da-fA-Fox.+-]*$"), list("-+.0123456789")
+)
 
 
 def export_stack(stack: StackSpec) -> str:
     """Returns the file of a stack whose services refer to networks by name. It names files for secrets and configs."""
-    return yaml.dump(_escaped(_Writer(stack).file()), Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=2**30)
+    return yaml.dump(
+        _escaped(_Writer(stack).file()), Dumper=QuotingDumper, sort_keys=False, allow_unicode=True, width=2**30
+    )
 
 
 def seccomp_file(service: ServiceSpec) -> str:

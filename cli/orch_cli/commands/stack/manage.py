@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import argparse
-import json
-from typing import Any, Final
-
-import yaml
+from typing import Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, note, print_error, warn
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, note, print_error
 from orch_cli.handler import CommandHandler
-from orch_cli.options.stack_files import add_file_options, read_files
 from orch_cli.options.values import parse_filters
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.plan import change_lines
@@ -134,43 +130,7 @@ async def _remove(cluster: orch.Client, name: str, waiter: Waiter) -> int:
     return status
 
 
-# ---- config ------------------------------------------------------------------------------------------
-
-
-def _configure_config(parser: argparse.ArgumentParser) -> None:
-    add_file_options(parser)
-    parser.add_argument("--format", choices=("yaml", "json"), default="yaml", help="output format")
-    parser.add_argument("-q", "--quiet", action="store_true", help="validate without printing the result")
-
-
-def _run_config(arguments: argparse.Namespace) -> int:
-    """Validates the stack files and prints the merged, interpolated result."""
-    document, warnings = read_files(arguments, orch.check_stack)
-    warn(*warnings)
-    if arguments.quiet:
-        return EXIT_OK
-    escaped = _escape(document)
-    if arguments.format == "json":
-        print(json.dumps(escaped, indent=2, ensure_ascii=False))
-    else:
-        dumper = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
-        print(yaml.dump(escaped, Dumper=dumper, sort_keys=False, allow_unicode=True), end="")
-    return EXIT_OK
-
-
-def _escape(value: Any) -> Any:
-    """Doubles dollar signs, so that the output can be read again."""
-    if isinstance(value, str):
-        return value.replace("$", "$$")
-    if isinstance(value, list):
-        return [_escape(item) for item in value]
-    if isinstance(value, dict):
-        return {key: _escape(item) for key, item in value.items()}
-    return value
-
-
 LS: Final = CommandHandler(add_list_options, _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
 LIST_SERVICES: Final = CommandHandler(_configure_services, _run_services)
 RM: Final = CommandHandler(_configure_rm, _run_rm)
-CONFIG: Final = CommandHandler(_configure_config, _run_config)

@@ -1,0 +1,76 @@
+"""Translates names, ports and routes into Services and Ingresses."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from orch_compose.kubernetes.translation import Table, Translation, compact, take
+from orch_model.enums import enum_word
+from orch_proto import types_pb2 as types
+from orch_proto.specs_pb2 import ServiceSpec
+
+_SERVICE_NAME: Final = re.compile(r"[a-z]([-a-z0-9]{0,61}[a-z0-9])?")
+
+
+def add_names(out: Translation, members: Sequence[ServiceSpec], selector: Table) -> None:
+    """Adds a headless Service for each name of a pod. It resolves to the ready pods, so it needs no list of ports."""
+    own = {out.name("service", spec.annotations.name): spec.annotations.name for spec in members}
+    others = {out.name("service", spec.annotations.name) for spec in out.stack.services} - own.keys()
+    aliases = [alias.lower() for item in members[0].task.networks for alias in take(item, "aliases")]
+    take(members[0].endpoint, "mode")
+    for name in dict.fromkeys((*own, *(out.key(full_name).lower() for full_name in own.values()), *aliases)):
+        if _SERVICE_NAME.fullmatch(name) and name not in others:
+            out.add("v1", "Service", name, spec={"clusterIP": "None", "selector": selector})
+        else:
+            out.note(members[0].annotations.name, f"the name {name} does not reach it: use {next(iter(own))}")
+
+
+def add_ports(out: Translation, spec: ServiceSpec, selector: Table) -> list[Table]:
+    """Adds a load balancer for the ports that all nodes publish. Returns the ports that a pod takes on its own node."""
+    balanced, own = [], []
+    for port in spec.endpoint.ports:
+        protocol = enum_word(types.PortProtocol, take(port, "protocol", types.PORT_PROTOCOL_TCP)).upper()
+        target = take(port, "target_port")
+        published = take(port, "published_port", target)
+        # A port on one address, such as 127.0.0.1, must not become public.
+        if take(port, "mode") == types.PUBLISH_MODE_HOST or port.host_ip:
+            own.append(
+                compact(containerPort=target, hostPort=published, protocol=protocol, hostIP=take(port, "host_ip"))
+            )
+        else:
+            entry = {"name": f"{protocol.lower()}-{published}", "port": published, "targetPort": target}
+            balanced.append(compact(**entry, protocol=protocol, appProtocol=take(port, "app_protocol")))
+    if balanced:
+        name = out.name("service", f"{spec.annotations.name}:published")
+        out.add("v1", "Service", name, spec={"type": "LoadBalancer", "selector": selector, "ports": balanced})
+    return own
+
+
+def add_ingress(out: Translation, spec: ServiceSpec, selector: Table) -> None:
+    """Adds an Ingress for the routes, and the Service behind it."""
+    full_name, rules, tls, ports = spec.annotations.name, [], {}, set()
+    backend = out.name("service", f"{full_name}:http")
+    for route in spec.endpoint.routes:
+        host, path, port = take(route, "host"), take(route, "path"), take(route, "port")
+        certificate = take(route, "certificate")
+        if take(route, "redirect"):
+            out.note(full_name, f"the route {host}{path} is left out: an Ingress cannot redirect")
+            continue
+        if not port:
+            port = 80
+            out.note(full_name, f"the route {host}{path} goes to port 80: if that is wrong, give the route a port")
+        ports.add(port)
+        target = {"service": {"name": backend, "port": {"number": port}}}
+        rules.append(
+            {"host": host, "http": {"paths": [{"path": path or "/", "pathType": "Prefix", "backend": target}]}}
+        )
+        tls[host] = out.name("secret", f"{certificate or host}:tls")
+        out.steps.append(f"kubectl -n {out.namespace} create secret tls {tls[host]} --cert=FILE --key=FILE")
+    if rules:
+        entries = [{"name": f"http-{port}", "port": port} for port in sorted(ports)]
+        out.add("v1", "Service", backend, spec={"selector": selector, "ports": entries})
+        body = {"tls": [{"hosts": [host], "secretName": name} for host, name in tls.items()], "rules": rules}
+        out.add("networking.k8s.io/v1", "Ingress", out.name("service", full_name), spec=body)
+        out.note(full_name, "its routes need an ingress controller, and nothing renews their certificates")

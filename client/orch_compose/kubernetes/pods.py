@@ -1,0 +1,96 @@
+"""Translates a service, with those that share its network, into the template of a pod."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from orch_compose.kubernetes.containers import container_of
+from orch_compose.kubernetes.networking import add_ingress, add_names, add_ports
+from orch_compose.kubernetes.storage import mounts_of
+from orch_compose.kubernetes.translation import (
+    LABEL_KEY,
+    LABEL_VALUE,
+    Table,
+    Translation,
+    compact,
+    dns_label,
+    seconds,
+    take,
+    take_annotations,
+)
+from orch_model.images.platforms import normal_architecture
+from orch_model.services import constraints
+from orch_model.services.container_settings import HOST_GATEWAY
+from orch_proto import defaults
+from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
+
+_NODE_LABELS: Final = {
+    "node.hostname": "kubernetes.io/hostname",
+    "node.platform.os": "kubernetes.io/os",
+    "node.platform.arch": "kubernetes.io/arch",
+}
+
+
+def pod_of(out: Translation, members: Sequence[ServiceSpec], *, is_global: bool) -> Table:
+    """Returns the template, and adds the objects that it needs. The first member has the pod's network."""
+    owner, volumes, containers, annotations, stop_ms = members[0], list[Table](), [], Table(), 0
+    selector = {"app.kubernetes.io/name": out.name("service", owner.annotations.name)}
+    add_names(out, members, selector)
+    for spec in members:
+        own = spec.task.container
+        # Kubernetes counts the delay as part of the grace period.
+        stop_ms = max(stop_ms, take(own, "stop_grace_ms", defaults.STOP_GRACE_MS) + own.stop_delay_ms)
+        annotations |= take_annotations(own) | take_annotations(own, "oci_annotations")
+        ports, mounts = add_ports(out, spec, selector), mounts_of(out, spec, volumes, is_global=is_global)
+        containers.append(container_of(out, spec) | compact(ports=ports, volumeMounts=mounts))
+        add_ingress(out, spec, selector)
+    if owner.task.container.sysctls:
+        out.note(owner.annotations.name, "a kubelet refuses most sysctls unless it lists them in allowedUnsafeSysctls")
+    pod = compact(
+        containers=containers,
+        volumes=volumes,
+        terminationGracePeriodSeconds=seconds(stop_ms),
+        # Variables such as DB_PORT=tcp://… break many images, and the token would be mounted below /run/secrets.
+        enableServiceLinks=False,
+        automountServiceAccountToken=False,
+        **_settings(owner.task.container),
+        affinity=_affinity(out, members),
+    )
+    return {"metadata": compact(labels=selector, annotations=annotations), "spec": pod}
+
+
+def _settings(container: ContainerSpec) -> Table:
+    modes = container.namespaces
+    keys = {"hostNetwork": "network", "hostPID": "pid", "hostIPC": "ipc"}
+    shared = {
+        key: take(modes, field) == "host" or None
+        for key, field in keys.items()
+        if getattr(modes, field) in ("host", "private")
+    }
+    groups = [int(group) for group in container.groups if group.isdecimal()]
+    container.groups[:] = [group for group in container.groups if not group.isdecimal()]
+    hosts = [item for item in container.hosts if item.address != HOST_GATEWAY]
+    sysctls = [{"name": name, "value": value} for name, value in sorted(take(container, "sysctls").items())]
+    return compact(
+        **shared,
+        dnsPolicy="ClusterFirstWithHostNet" if shared.get("hostNetwork") else None,
+        hostname=take(container, "hostname") if container.hostname == dns_label(container.hostname) else None,
+        hostAliases=[{"ip": take(item, "address"), "hostnames": [take(item, "hostname").lower()]} for item in hosts],
+        securityContext=compact(supplementalGroups=groups, sysctls=sysctls),
+    )
+
+
+def _affinity(out: Translation, members: Sequence[ServiceSpec]) -> Table:
+    terms = []
+    for spec in members:
+        for rule in map(constraints.parse, take(spec.task.placement, "constraints")):
+            label = rule.key.removeprefix("node.labels.") if rule.key.startswith("node.labels.") else ""
+            key = _NODE_LABELS.get(rule.key, label)
+            value = normal_architecture(rule.value) if rule.key == "node.platform.arch" else rule.value
+            if LABEL_KEY.fullmatch(key) and LABEL_VALUE.fullmatch(value):
+                terms.append({"key": key, "operator": "In" if rule.equal else "NotIn", "values": [value]})
+            else:
+                out.note(spec.annotations.name, f"the constraint {rule} is left out")
+    required = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [{"matchExpressions": terms}]}}
+    return {"nodeAffinity": required} if terms else {}

@@ -1,0 +1,113 @@
+"""Translates mounts, secrets and configs into the volumes of a pod, with their claims and ConfigMaps."""
+
+from __future__ import annotations
+
+import base64
+import posixpath
+from typing import Final
+
+from orch_compose.kubernetes.containers import quantity
+from orch_compose.kubernetes.translation import DATA_KEY, Table, Translation, compact, take, take_annotations
+from orch_model.services.container_settings import SECRETS_DIRECTORY
+from orch_model.templates.placeholders import has_placeholder
+from orch_model.volumes.drivers import NETWORK_TYPES, file_system_of
+from orch_proto import types_pb2 as types
+from orch_proto.specs_pb2 import ServiceSpec
+
+_CLAIM_SIZE: Final = "10Gi"
+
+
+def add_config_maps(out: Translation) -> None:
+    """Adds a ConfigMap for each config whose content the stack has."""
+    for config in out.stack.configs:
+        data = take(config, "data")
+        try:
+            body = {"data": {DATA_KEY: data.decode()}}
+        except UnicodeDecodeError:
+            body = {"binaryData": {DATA_KEY: base64.b64encode(data).decode()}}
+        out.add(
+            "v1", "ConfigMap", out.name("config", config.annotations.name), take_annotations(config.annotations), **body
+        )
+
+
+def mounts_of(out: Translation, spec: ServiceSpec, volumes: list[Table], *, is_global: bool) -> list[Table]:
+    """Returns a container's mounts, and adds their sources to the pod's `volumes`."""
+    container, mounts = spec.task.container, []
+
+    def mount(source: Table, path: str, subpath: str = "", *, read_only: bool = False) -> None:
+        volume = next((item for item in volumes if item.items() >= source.items() and "emptyDir" not in source), None)
+        if volume is None:
+            volumes.append(volume := {"name": f"volume-{len(volumes) + 1}", **source})
+        mounts.append(compact(name=volume["name"], mountPath=path, subPath=subpath, readOnly=read_only or None))
+
+    for item in container.mounts:
+        if has_placeholder(item.source + item.target):
+            out.note(spec.annotations.name, f"the placeholders of the volume at {item.target} are not filled in")
+        subpath = take(item.volume, "subpath") or take(item.image, "subpath")
+        source = _source(out, spec.annotations.name, item, is_global=is_global)
+        mount(source, take(item, "target"), subpath, read_only=take(item, "read_only"))
+    if size := quantity(take(container, "shm_size_bytes")):
+        mount({"emptyDir": {"medium": "Memory", "sizeLimit": size}}, "/dev/shm")  # noqa: S108 - a mount target
+    for secret in container.secrets:
+        source = compact(secretName=out.secret(take(secret, "secret_name")), defaultMode=_mode(secret.file))
+        mount(
+            {"secret": source}, posixpath.join(SECRETS_DIRECTORY, take(secret.file, "path")), DATA_KEY, read_only=True
+        )
+    for config in container.configs:
+        name = out.name("config", full_name := take(config, "config_name"))
+        if not any(item.annotations.name == full_name for item in out.stack.configs):
+            out.steps.append(f"kubectl -n {out.namespace} create configmap {name} --from-file={DATA_KEY}=FILE")
+        source = compact(name=name, defaultMode=_mode(config.file))
+        mount({"configMap": source}, posixpath.join("/", take(config.file, "path")), DATA_KEY, read_only=True)
+    return mounts
+
+
+def _mode(file: types.FileTarget) -> int | None:
+    """The file will belong to root, so a mode for another owner would lock the program out."""
+    return take(file, "mode") if file.HasField("mode") and {file.uid, file.gid} <= {"", "0"} else None
+
+
+def _source(out: Translation, service: str, mount: types.Mount, *, is_global: bool) -> Table:
+    file_system = file_system_of(mount)
+    kind, source = take(mount, "type"), take(mount, "source")
+    take_annotations(mount.volume)  # They repeat those of the top-level volume.
+    if kind == types.MOUNT_TYPE_BIND:
+        take(mount.bind, "create_on_only_node")
+        out.note(
+            service,
+            f"{source} must exist on the node"
+            + ("; Kubernetes has no Docker API" if source.endswith("docker.sock") else ""),
+        )
+        return {
+            "hostPath": compact(path=source, type="DirectoryOrCreate" if take(mount.bind, "create_host_path") else "")
+        }
+    if kind == types.MOUNT_TYPE_IMAGE:
+        return {"image": {"reference": source}}
+    if kind == types.MOUNT_TYPE_TMPFS:
+        return {"emptyDir": compact(medium="Memory", sizeLimit=quantity(take(mount.tmpfs, "size_bytes")))}
+    take(mount.volume, "no_copy")  # Kubernetes never copies.
+    if not source:
+        return {"emptyDir": {}}
+    name, is_shared = out.name("volume", source), file_system is not None and file_system.type in NETWORK_TYPES
+    if take(mount.volume, "driver").options:
+        out.note(source, "its driver_opts are left out: create a PersistentVolume with them for the claim", "volumes")
+    elif is_global:  # each node has its own data
+        return {"hostPath": {"path": f"/var/lib/{out.namespace}-volumes/{name}", "type": "DirectoryOrCreate"}}
+    claim = {
+        "accessModes": ["ReadWriteMany" if is_shared else "ReadWriteOnce"],
+        "resources": {"requests": {"storage": _CLAIM_SIZE}},
+    }
+    labels = next(
+        (take_annotations(item.annotations) for item in out.stack.volumes if item.annotations.name == source), {}
+    )
+    out.add("v1", "PersistentVolumeClaim", name, labels, spec=claim)
+    out.note(source, f"the claim asks for {_CLAIM_SIZE} and starts empty: check the size, and copy the data", "volumes")
+    return {"persistentVolumeClaim": {"claimName": name}}
+
+
+def exclusive_claims(out: Translation, volumes: list[Table]) -> list[str]:
+    """Returns the claims among a pod's volumes that only one node can mount."""
+    used = (item["persistentVolumeClaim"]["claimName"] for item in volumes if "persistentVolumeClaim" in item)
+    return [
+        name for name in used if "ReadWriteOnce" in out.objects["PersistentVolumeClaim", name]["spec"]["accessModes"]
+    ]

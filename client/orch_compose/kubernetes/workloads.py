@@ -1,0 +1,118 @@
+"""Translates a service's mode into a Deployment, a DaemonSet, a Job or a CronJob."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from orch_compose.kubernetes.pods import pod_of
+from orch_compose.kubernetes.storage import exclusive_claims
+from orch_compose.kubernetes.translation import Table, Translation, compact, seconds, take, take_annotations
+from orch_proto import defaults
+from orch_proto import types_pb2 as types
+from orch_proto.specs_pb2 import ServiceSpec
+
+_CONCURRENCY: Final = {types.OVERLAP_SKIP: "Forbid", types.OVERLAP_QUEUE: "Forbid", types.OVERLAP_REPLACE: "Replace"}
+#: What Kubernetes's cron lacks: the last day, the last or nth weekday, and 7 for Sunday.
+_OWN_CRON: Final = re.compile(r"(?<![A-Z])L|#|7\S*$", re.IGNORECASE)
+_LONGEST_CALM_S: Final = 3600
+
+
+def add_workload(out: Translation, members: Sequence[ServiceSpec], *, is_awaited: bool) -> list[str]:
+    """Adds the objects for a pod, and returns its claims that only one node can mount.
+
+    Args:
+        out: the translation.
+        members: the service, and then those that share its network.
+        is_awaited: whether another service waits for it to complete.
+    """
+    spec, mode = members[0], members[0].mode.WhichOneof("mode") or "replicated"
+    name, annotations = out.name("service", spec.annotations.name), take_annotations(spec.annotations)
+    template = pod_of(out, members, is_global=mode == "global")
+    claims, condition = exclusive_claims(out, template["spec"].get("volumes", [])), spec.task.restart.condition
+    # A Deployment would run such a program again and again.
+    runs_once = condition == types.RESTART_CONDITION_NONE or (is_awaited and condition != types.RESTART_CONDITION_ANY)
+    if mode.endswith("_job") or (runs_once and mode == "replicated"):
+        job = _job(out, spec, template)
+        if spec.schedule.cron:
+            out.add("batch/v1", "CronJob", name, annotations, spec=_cron_job(out, spec, job))
+        else:
+            out.add("batch/v1", "Job", name, annotations, spec=job)
+        return claims
+    for member in members:
+        if member.task.restart.condition == types.RESTART_CONDITION_ANY:
+            take(member.task.restart, "condition")
+    body = {"selector": {"matchLabels": template["metadata"]["labels"]}, "template": template}
+    if mode == "global":
+        take(spec.mode, "global")
+        out.add("apps/v1", "DaemonSet", name, annotations, spec={"updateStrategy": _rolling_update(spec), **body})
+        return claims
+    replicas = take(spec.mode.replicated, "replicas")
+    if spec.HasField("autoscale") and spec.autoscale.cpu_share:
+        _add_autoscaler(out, spec, template["spec"]["containers"][0])
+        replicas = None  # Otherwise each `kubectl apply` would reset the count.
+    strategy = {"type": "Recreate"} if claims else _rolling_update(spec)
+    out.add("apps/v1", "Deployment", name, annotations, spec=compact(replicas=replicas, strategy=strategy, **body))
+    if claims and replicas != 1:
+        out.note(spec.annotations.name, f"only one node can mount {claims[0]}: keep the replicas on it")
+    return claims
+
+
+def _rolling_update(spec: ServiceSpec) -> Table:
+    count = take(spec.update, "parallelism", defaults.UPDATE_PARALLELISM) or "100%"
+    surges = take(spec.update, "order") == types.UPDATE_ORDER_START_FIRST
+    return {
+        "type": "RollingUpdate",
+        "rollingUpdate": {"maxSurge": count if surges else 0, "maxUnavailable": 0 if surges else count},
+    }
+
+
+def _job(out: Translation, spec: ServiceSpec, template: Table) -> Table:
+    job, restart = spec.mode.replicated_job, spec.task.restart
+    if spec.mode.HasField("global_job"):
+        take(spec.mode, "global_job")
+        out.note(spec.annotations.name, "the Job runs once, not on every node")
+        completions = parallelism = 1
+    elif spec.mode.HasField("replicated_job"):
+        completions = take(job, "total_completions")
+        parallelism = take(job, "max_concurrent", completions)
+    else:
+        completions = parallelism = take(spec.mode.replicated, "replicas")
+    retries = 0 if take(restart, "condition") == types.RESTART_CONDITION_NONE else take(restart, "max_attempts") or None
+    template["spec"]["restartPolicy"] = "Never"
+    return compact(completions=completions, parallelism=parallelism, backoffLimit=retries, template=template)
+
+
+def _cron_job(out: Translation, spec: ServiceSpec, job: Table) -> Table:
+    schedule = spec.schedule
+    cron, overlap = take(schedule, "cron"), take(schedule, "overlap")
+    if _OWN_CRON.search(cron):
+        out.note(spec.annotations.name, f"Kubernetes knows no L, # or weekday 7: rewrite the schedule {cron}")
+    return compact(
+        schedule=cron,
+        timeZone=take(schedule, "time_zone", "Etc/UTC"),
+        concurrencyPolicy=_CONCURRENCY[overlap],
+        # Without a deadline, a run that was forbidden starts when the previous one ends.
+        startingDeadlineSeconds=60 if overlap == types.OVERLAP_SKIP else None,
+        jobTemplate={"spec": compact(activeDeadlineSeconds=seconds(take(schedule, "timeout_ms")) or None, **job)},
+    )
+
+
+def _add_autoscaler(out: Translation, spec: ServiceSpec, container: Table) -> None:
+    """The target is an amount of CPU, because Kubernetes takes a percentage only of a reservation."""
+    autoscale, name = spec.autoscale, container["name"]
+    amounts = (container.get("resources", {}).get(kind, {}).get("cpu", "0") for kind in ("requests", "limits"))
+    millicores = next((int(amount.removesuffix("m")) for amount in amounts if amount != "0"), 1000)
+    target = {"type": "AverageValue", "averageValue": f"{max(1, round(millicores * take(autoscale, 'cpu_share')))}m"}
+    calm_s = seconds(take(autoscale, "calm_period_ms", defaults.AUTOSCALE_CALM_PERIOD_MS))
+    body = {
+        "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": name},
+        "minReplicas": take(autoscale, "min_replicas"),
+        "maxReplicas": take(autoscale, "max_replicas"),
+        "metrics": [
+            {"type": "ContainerResource", "containerResource": {"name": "cpu", "container": name, "target": target}}
+        ],
+        "behavior": {"scaleDown": {"stabilizationWindowSeconds": min(calm_s, _LONGEST_CALM_S)}},
+    }
+    out.add("autoscaling/v2", "HorizontalPodAutoscaler", name, spec=body)

@@ -1,0 +1,91 @@
+"""The translation of stacks into Kubernetes manifests."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import kubernetes_validate
+import pytest
+import yaml
+
+import orch
+from orch_compose.kubernetes.manifests import KubernetesManifests, translate
+from unit.compose.loading import load
+
+EVERY_FEATURE = Path(__file__).with_name("every_feature.yml")
+EXAMPLES = sorted((Path(__file__).parents[3] / "compose-examples").glob("*/stack.yml"))
+
+
+def manifests_of(path: Path) -> KubernetesManifests:
+    return translate(orch.load_stack(path, environment={"DB_PASSWORD": "hunter2"}, check_only=True))
+
+
+@pytest.fixture(scope="module")
+def shop() -> KubernetesManifests:
+    return manifests_of(EVERY_FEATURE)
+
+
+def spec_of(manifests: KubernetesManifests, kind: str, name: str) -> Any:
+    return next(item["spec"] for item in manifests.objects if (item["kind"], item["metadata"]["name"]) == (kind, name))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("path", [EVERY_FEATURE, *EXAMPLES], ids=lambda path: path.parent.name)
+def test_the_output_passes_the_strict_schemas(path: Path) -> None:
+    """Every object is valid, and has a name that the API server accepts."""
+    for item in yaml.safe_load_all(manifests_of(path).to_yaml()):
+        kubernetes_validate.validate(item, "1.33" if path == EVERY_FEATURE else "1.30", strict=True)
+        assert re.fullmatch(r"[a-z]([-a-z0-9]{0,50}[a-z0-9])?", item["metadata"]["name"])
+
+
+def test_secret_values_are_left_out(shop: KubernetesManifests) -> None:
+    """Neither a secret nor a volume's password is written, and a command creates the secret that pods refer to."""
+    assert "hunter2" not in shop.to_yaml()
+    variable = spec_of(shop, "Deployment", "web")["template"]["spec"]["containers"][0]["env"][-1]
+    assert variable == {"name": "PASSWORD", "valueFrom": {"secretKeyRef": {"name": "db-password", "key": "value"}}}
+    assert "kubectl -n my-shop create secret generic db-password --from-file=value=FILE" in shop.steps
+
+
+def test_commands_and_values_keep_their_meaning(shop: KubernetesManifests) -> None:
+    """Kubernetes neither expands a dollar sign nor reads a string as a boolean or number."""
+    web = spec_of(shop, "Deployment", "web")["template"]["spec"]["containers"][0]
+    assert (web["command"], web["args"]) == (["sh", "-c"], ["echo $$(date) $$$$ $HOME"])
+    assert spec_of(shop, "Deployment", "my-db")["template"]["spec"]["containers"][0]["command"] == ["serve"]
+    for value in ("on", "no", "1e3", "y", "007"):
+        assert f"value: '{value}'" in shop.to_yaml()
+
+
+def test_each_mode_gets_its_workload(shop: KubernetesManifests) -> None:
+    """A migration runs once, a pod stays together, and a claim is never mounted by an old and a new pod."""
+    assert spec_of(shop, "Job", "migrate")["template"]["spec"]["restartPolicy"] == "Never"
+    assert spec_of(shop, "DaemonSet", "agent")["template"]["spec"]["hostNetwork"]
+    cron = spec_of(shop, "CronJob", "backup")
+    assert (cron["timeZone"], cron["concurrencyPolicy"]) == ("Europe/Berlin", "Replace")
+    assert cron["jobTemplate"]["spec"]["activeDeadlineSeconds"] == 3600
+    vpn, sharer = spec_of(shop, "Deployment", "vpn")["template"]["spec"]["containers"]
+    assert (vpn["image"], sharer["resources"]) == ("vpn:1", {"limits": {"nvidia.com/gpu": 2}})
+    assert spec_of(shop, "Deployment", "my-db-627527")["strategy"] == {"type": "Recreate"}
+    assert "replicas" not in spec_of(shop, "Deployment", "web")
+    metric = spec_of(shop, "HorizontalPodAutoscaler", "web")["metrics"][0]
+    assert metric["containerResource"]["target"]["averageValue"] == "350m"
+
+
+def test_names_reach_their_pods(shop: KubernetesManifests) -> None:
+    """Short names and aliases select the service's pods. A name that had to change is reported."""
+    for name, pod in (("web", "web"), ("www", "web"), ("web-http", "web"), ("my-db", "my-db"), ("x-2nd", "vpn")):
+        labels = spec_of(shop, "Deployment", pod)["template"]["metadata"]["labels"]
+        assert spec_of(shop, "Service", name)["selector"] == labels
+    assert "services.my_db: the name my_db does not reach it: use my-db-627527" in shop.notes
+    assert [port["port"] for port in spec_of(shop, "Service", "web-published")["ports"]] == [80, 53]
+
+
+def test_what_is_not_translated_is_listed() -> None:
+    """A plain stack has no notes. A field that the translation has never heard of gets one."""
+    loaded = load("services: {web: {image: web, restart: always, ports: ['80:80']}}")
+    assert translate(loaded).notes == ()
+    loaded.spec.services[0].task.container.mac_address = "02:00:00:00:00:01"
+    loaded.spec.services[0].endpoint.ports[0].range_first = 1
+    loaded.spec.kept_secrets.append("key")
+    assert translate(loaded).notes == ("left out: kept_secrets", "services.web: left out: mac_address, ports.published")
