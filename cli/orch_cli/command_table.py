@@ -82,6 +82,9 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "inspect": Subcommand("inspect:SERVICE", "Show details of services"),
             "logs": Subcommand("logs:LOGS", "Show the logs of a service or task", shortcuts=("logs",), common=True),
             "scale": Subcommand("service:SCALE", "Set the number of replicas"),
+            "rebalance": Subcommand(
+                "rebalance:REBALANCE", "Even out replicas over the nodes", shortcuts=("rebalance",)
+            ),
             "rollback": Subcommand("service:ROLLBACK", "Return services to the last version that ran"),
             "promote": Subcommand("service:PROMOTE", "Continue an update past its canaries"),
             "pause": Subcommand("service:PAUSE", "Pause a rolling update"),
@@ -319,6 +322,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
         "Run a test cluster on this machine",
         {
             "up": Subcommand("playground:UP", "Create a playground and wait until its cluster is ready"),
+            "add": Subcommand("playground:ADD", "Add a worker to a playground"),
             "down": Subcommand("playground:DOWN", "Remove a playground and all its data, even if it is broken"),
             "status": Subcommand("playground:STATUS", "Show a playground's nodes and injected faults"),
             "env": Subcommand("playground:ENV", "Print shell commands that point orch and docker at a working manager"),

@@ -7,12 +7,12 @@ import time
 from collections.abc import Coroutine, Iterable
 from typing import Any, Final
 
-from orch import Client, Datastore, OrchError, Unavailable, connect, connect_daemon
+from orch import Client, Datastore, FailedPrecondition, OrchError, Unavailable, connect, connect_daemon
 from orch_model.cluster_settings import ACME_OFF
 from orch_playground import daemon, disk, etcd
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import ProcessId
-from orch_playground.record import PlaygroundRecord
+from orch_playground.record import PlaygroundRecord, name_option
 from orch_proto import (
     objects_pb2,
 )
@@ -81,6 +81,26 @@ async def bootstrap(playground: PlaygroundRecord, *, on_etcd: bool) -> None:
             for node in others
         )
         await _wait_until_ready(playground, first, client)
+
+
+async def add_worker(playground: PlaygroundRecord, node: NodeLayout, manager: NodeLayout) -> None:
+    """Joins a node through a manager, and waits until it is ready. Other nodes may be down. Raises as `bootstrap`."""
+    async with connect(str(manager.manager_socket)) as client:
+        await _join(node, playground.daemons[node.hostname], manager, (await client.cluster.join_tokens()).worker)
+        deadline = time.monotonic() + _READY_TIMEOUT_S
+        while not any(
+            each.description.hostname == node.hostname and each.status.state == objects_pb2.NODE_STATE_READY
+            for each in await client.nodes.list()
+        ):
+            if time.monotonic() > deadline:
+                raise daemon.start_error(node, f"it was not ready within {_READY_TIMEOUT_S:g} s")
+            await asyncio.sleep(_POLL_S)
+
+
+def no_manager_error(name: str, further_advice: str = "") -> FailedPrecondition:
+    """Returns the error for a playground in which no manager responds."""
+    advice = f"check it with: orch playground status{name_option(name)}{further_advice}"
+    return FailedPrecondition(f"cannot find a manager in playground {name}", "no manager responds", advice)
 
 
 async def _join(node: NodeLayout, identity: ProcessId, first: NodeLayout, token: str) -> None:

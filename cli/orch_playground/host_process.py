@@ -11,6 +11,7 @@ from typing import Literal, get_args
 from orch_playground import record
 from orch_playground.layout import Layout
 from orch_playground.processes import ProcessId, identify
+from orch_playground.routes import ADDRESSES_FILE
 from orch_playground.tools import PYTHON_MODULE
 
 Name = Literal["page", "routes"]
@@ -29,9 +30,10 @@ def start(layout: Layout, name: Name, command: Sequence[str], listening: socket 
 def follow_routes(layout: Layout) -> None:
     """Starts the process that forwards the host's ports while there are routes, unless it is running."""
     with record.lock(layout):
+        addresses = " ".join(str(node.address) for node in layout.nodes)
+        (layout.run_root / ADDRESSES_FILE).write_text(addresses, encoding="ascii")
         if not _running(layout, "routes"):
-            addresses = (str(node.address) for node in layout.nodes)
-            start(layout, "routes", [*PYTHON_MODULE, "orch_playground.routes", str(layout.run_root), *addresses])
+            start(layout, "routes", [*PYTHON_MODULE, "orch_playground.routes", str(layout.run_root)])
 
 
 def port(layout: Layout, name: Name) -> int:

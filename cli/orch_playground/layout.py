@@ -32,6 +32,14 @@ def selected_name() -> str:
     return os.environ.get(NAME_VARIABLE) or DEFAULT_NAME
 
 
+def check_room(subnet: IPv4Network, node_count: int) -> None:
+    """Raises `InvalidArgument` if a subnet is too small for that many nodes."""
+    if node_count > (room := subnet.num_addresses // 4):
+        raise InvalidArgument(
+            f"cannot start {node_count} nodes", f"{subnet} has room for {room}", "use --subnet with orch playground up"
+        )
+
+
 @dataclass(frozen=True)
 class NodeLayout:
     """The names, paths and address of a node, or of a member of etcd."""

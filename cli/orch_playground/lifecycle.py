@@ -1,15 +1,16 @@
-"""Creates and removes playgrounds (`up` and `down`)."""
+"""Creates, extends and removes playgrounds (`up`, `add` and `down`)."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
+from dataclasses import replace
 from itertools import chain
 from typing import Final
 
 from orch import Internal, OrchError
 from orch_playground import cleanup, cluster, daemon, disk, etcd, host_process, network, power, record, tools
-from orch_playground.layout import NodeLayout
+from orch_playground.layout import NodeLayout, check_room
 from orch_playground.processes import in_network_namespace, kill_until_gone
 from orch_playground.record import PlaygroundRecord
 
@@ -60,6 +61,40 @@ def up(playground: PlaygroundRecord, *, make_cluster: bool, make_disks: bool, on
             print(f"  {line}", file=sys.stderr)
         down(layout.name)
         raise
+
+
+def add(name: str, *, join: bool) -> NodeLayout:
+    """Starts a further node and, with `join`, waits until it is a ready worker of the cluster.
+
+    Raises:
+        OrchError: The subnet is full, no manager responds, or the node failed to start or to join.
+    """
+    playground = record.load(name)
+    manager = asyncio.run(cluster.find_responsive_manager(playground)) if join else None
+    if join and manager is None:
+        raise cluster.no_manager_error(name, "; without a cluster, use --no-cluster")
+    with record.lock(playground.layout):
+        layout = record.load(name).layout  # another command may have added a node meanwhile
+        check_room(layout.subnet, layout.node_count + 1)
+        playground = replace(playground, layout=(layout := replace(layout, node_count=layout.node_count + 1)))
+        playground.save()
+        node = layout.nodes[-1]
+        if layout.nodes[0].disk_image.exists():
+            _try_create_disk(node)
+    try:
+        power.start(playground, node)
+        asyncio.run(
+            cluster.add_worker(playground, node, manager[0])
+            if manager
+            else cluster.wait_for_daemons(playground, [node])
+        )
+    except OrchError:
+        print(*daemon.log_tails(node), sep="\n", file=sys.stderr)
+        raise
+    host_process.follow_routes(layout)
+    if playground.show_metrics:
+        layout.scrape_file.write_text(scrape_configuration(playground), encoding="utf-8")
+    return node
 
 
 def _try_create_disk(node: NodeLayout) -> bool:

@@ -65,6 +65,13 @@ class PlaygroundRecord:
                 f"or remove it with: orch playground down{name_option(self.layout.name)}",
             ) from error
 
+    def save(self) -> None:
+        """Overwrites the record in one write. It needs `lock`, which is tied to the file, and must not get shorter."""
+        with self.layout.record.open("r+", encoding="utf-8") as file:
+            file.write(self._text())
+            file.flush()
+            os.fsync(file.fileno())
+
     def _text(self) -> str:
         return json.dumps(
             {

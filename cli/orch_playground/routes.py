@@ -1,6 +1,6 @@
 """Forwards ports 80 and 443 of the host's loopback addresses to a playground, so that ``shop.localhost`` answers.
 
-``python -m orch_playground.routes RUN_ROOT ADDRESS...`` runs as long as the playground, and holds the ports while any
+``python -m orch_playground.routes RUN_ROOT`` runs as long as the playground, and holds the ports while any
 node serves routes. It sees that from the nodes' files, so it needs no manager and only the standard library.
 """
 
@@ -16,6 +16,8 @@ from typing import Final
 
 #: Exists in the playground's run directory while the ports are forwarded.
 FORWARDING_FILE: Final = "forwarding"
+#: Lists the addresses of the nodes, in the same directory.
+ADDRESSES_FILE: Final = "addresses"
 _PORTS: Final = (443, 80)
 _CONNECT_TIMEOUT_S: Final = 1
 #: Less than HAProxy takes to start.
@@ -56,8 +58,13 @@ def _has_routes(run_root: Path) -> bool:
     return any(run_root.glob("*/ingress"))
 
 
-async def _forward(run_root: Path, addresses: list[str]) -> None:
+def _new_addresses(run_root: Path, known: list[str]) -> list[str]:
+    return [each for each in (run_root / ADDRESSES_FILE).read_text(encoding="ascii").split() if each not in known]
+
+
+async def _forward(run_root: Path) -> None:
     """Forwards until the last route has gone. Raises OSError if another program has a port."""
+    addresses = _new_addresses(run_root, [])
     with ExitStack() as stack:
         for family, address in _loopback_addresses():
             for port in _PORTS:
@@ -65,17 +72,18 @@ async def _forward(run_root: Path, addresses: list[str]) -> None:
                 stack.callback((await asyncio.start_server(partial(_relay, addresses), sock=sock)).close)
         (run_root / FORWARDING_FILE).touch()
         stack.callback((run_root / FORWARDING_FILE).unlink)
-        while _has_routes(run_root):  # noqa: ASYNC110 -- there is no event to wait for
+        while _has_routes(run_root):
+            addresses += _new_addresses(run_root, addresses)
             await asyncio.sleep(_CHECK_EVERY_S)
 
 
-async def _follow(run_root: Path, addresses: list[str]) -> None:
+async def _follow(run_root: Path) -> None:
     while run_root.exists():  # noqa: ASYNC240 -- it is on a tmpfs
         with suppress(OSError):
             if _has_routes(run_root):
-                await _forward(run_root, addresses)
+                await _forward(run_root)
         await asyncio.sleep(_CHECK_EVERY_S)
 
 
 if __name__ == "__main__":
-    asyncio.run(_follow(Path(sys.argv[1]), sys.argv[2:]))
+    asyncio.run(_follow(Path(sys.argv[1])))

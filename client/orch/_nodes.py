@@ -12,12 +12,12 @@ from orch._convergence.goals import DrainGoal, moving_services
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
 from orch._examination import Examination, examine
 from orch._images.transfer import OnProgress
-from orch._objects import Objects, WriteResult, as_filters, repeat_if_out_of_date
+from orch._objects import Objects, WriteResult, of_services, repeat_if_out_of_date
 from orch._usage import Usage, read_usage
 from orch._volume_transfers import results
 from orch_proto import defaults
 from orch_proto import specs_pb2 as specs
-from orch_proto.control_pb2 import Filter, PlanStackResponse, Spec, UpdateRequest, VolumeTransfer
+from orch_proto.control_pb2 import PlanStackResponse, Spec, UpdateRequest, VolumeTransfer
 from orch_proto.node_pb2 import TransferredVolume, UsageCall
 from orch_proto.objects_pb2 import Node, Task
 from orch_rpc.errors import FailedPrecondition
@@ -26,11 +26,6 @@ from orch_support.clock import now_unix_ms
 
 class _StoredTasks(Objects[Task]):
     _type = Task
-
-
-def _of_services(identifiers: set[str]) -> list[Filter]:
-    """Returns the filters that select some services, or all of them if the request would be too large."""
-    return as_filters(service=identifiers) if len(identifiers) <= defaults.FILTER_VALUES else []
 
 
 class Nodes(Objects[Node]):
@@ -164,12 +159,12 @@ class Nodes(Objects[Node]):
             raise FailedPrecondition(f"cannot wait for the drain of {subject}", "it has not been started")
         tasks: dict[str, list[Task]] = {}
         if on_nodes := await stored.list(brief=True, node=node_ids):
-            for task in await stored.list(*_of_services({task.service_id for task in on_nodes}), brief=True):
+            for task in await stored.list(*of_services({task.service_id for task in on_nodes}), brief=True):
                 tasks.setdefault(task.service_id, []).append(task)
         if not (moving := moving_services(on_nodes, tasks)):
             yield Progress((), outcome=Outcome.CONVERGED)
             return
-        goal, filters = DrainGoal(node_ids, moving, since_unix_ms), _of_services(moving)
+        goal, filters = DrainGoal(node_ids, moving, since_unix_ms), of_services(moving)
         updates = follow_progress(self._connection, f"the drain of {subject}", filters, goal, timeout_s=timeout_s)
         async with aclosing(updates):
             async for progress in updates:

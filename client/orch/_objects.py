@@ -10,6 +10,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 from orch._connection.connection import CALL_TIMEOUT_S, Connection
 from orch._connection.notices import Notice
+from orch_proto import defaults
 from orch_proto.control_pb2 import (
     CreateRequest,
     Filter,
@@ -163,6 +164,11 @@ def as_filters(**where: str | Iterable[str]) -> list[Filter]:
         Filter(key=key.replace("_", "-"), values=[values] if isinstance(values, str) else values)
         for key, values in where.items()
     ]
+
+
+def of_services(identifiers: set[str]) -> list[Filter]:
+    """Returns the filters that select some services, or all of them if the request would be too large."""
+    return as_filters(service=identifiers) if len(identifiers) <= defaults.FILTER_VALUES else []
 
 
 async def repeat_if_out_of_date(attempt: Callable[[], Awaitable[R]]) -> R:

@@ -10,16 +10,18 @@ from dataclasses import replace
 from typing import Final, Literal
 
 from orch._convergence.evaluation import ServiceConvergence
-from orch._convergence.goals import Goal
+from orch._convergence.goals import Goal, RebalanceGoal
 from orch._convergence.removal import RELEASE_TIMEOUT_S, require_removed, wait_for_release
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
-from orch._objects import Objects, WriteResult, as_filters, repeat_if_out_of_date
+from orch._objects import Objects, WriteResult, as_filters, of_services, repeat_if_out_of_date
 from orch._registries import credentials_for
 from orch_proto.control_pb2 import (
     CreateRequest,
     Filter,
     ListRequest,
     PlanStackResponse,
+    RebalanceRequest,
+    RebalanceResponse,
     ScaleServicesRequest,
     ServiceScale,
     Spec,
@@ -143,6 +145,28 @@ class Services(Objects[Service]):
         """Returns which tasks `scale` would stop and where new ones would run. It has the same errors."""
         with rpc_errors(f"plan to scale {reference}"):
             return await self._connection.control.PlanScale(_scales({reference: replicas}), timeout=APPLY_TIMEOUT_S)
+
+    async def rebalance(self, *targets: str, dry_run: bool = False) -> RebalanceResponse:
+        """Starts the moves that even out stacks or services, by default all. Returns them, and what cannot move.
+
+        While earlier moves of these services are unfinished, it returns those and starts none.
+
+        Raises:
+            NotFound: a target does not exist.
+        """
+        with rpc_errors("rebalance"):
+            request = RebalanceRequest(targets=targets, dry_run=dry_run)
+            return await self._connection.control.Rebalance(request, timeout=APPLY_TIMEOUT_S)
+
+    def follow_rebalance(
+        self, plan: RebalanceResponse, *, timeout_s: float = WAIT_TIMEOUT_S
+    ) -> AsyncGenerator[Progress]:
+        """Yields the progress of the moves that `rebalance` has returned. The outcome is FAILED if one is abandoned."""
+        goal, filters = (
+            RebalanceGoal(plan.moves, now_unix_ms()),
+            of_services({move.service_name for move in plan.moves}),
+        )
+        return follow_progress(self._connection, "the rebalance", filters, goal, timeout_s=timeout_s)
 
     async def plan(
         self, reference: str, action: Literal["restart", "rollback", "resume", "promote"]

@@ -28,6 +28,7 @@ _PHRASES: Final = {
     "complete": "completed",
     "shutdown": "stopped",
     "idle": "is idle",
+    "moving": "is being replaced",
     "woken": "was woken",
     "rejected": "was rejected",
     "out of memory": "ran out of memory",

@@ -194,6 +194,7 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
         variants=Variants(_removed_kind, {**_OBJECT_KINDS, "container": Callers.DEPLOYERS}),
     ),
     "ScaleServices": _write(Callers.DEPLOYERS),
+    "Rebalance": _write(Callers.DEPLOYERS),
     "PlanScale": _read(Callers.DEPLOYERS),
     "PlanUpdate": AccessRule(
         Callers.DEPLOYERS, variants=Variants(lambda request: kind_name(request.kind), _OBJECT_KINDS)

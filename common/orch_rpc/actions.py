@@ -292,6 +292,12 @@ def _scale(request: control.ScaleServicesRequest, find: Finder) -> AuditAction:
     )
 
 
+def _rebalance(request: control.RebalanceRequest, _find: Finder) -> AuditAction:
+    subject = ", ".join(request.targets[:_MOST_NAMES])
+    action = AuditAction(f"rebalance {subject or 'all services'}", subject)
+    return _planned(action) if request.dry_run else action
+
+
 def _share(request: control.ShareNetworkRequest, find: Finder) -> AuditAction:
     kind = types.OBJECT_KIND_NETWORK
     verb = "stop sharing" if request.unshare else "share"
@@ -370,6 +376,7 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Control/Update": _update,
     "Control/Remove": _remove,
     "Control/ScaleServices": _scale,
+    "Control/Rebalance": _rebalance,
     "Control/PlanScale": lambda request, find: _planned(_scale(request, find)),
     "Control/PlanUpdate": lambda request, find: _planned(_update(request, find)),
     "Control/ShareNetwork": _share,

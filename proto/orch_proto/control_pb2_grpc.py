@@ -95,6 +95,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.UpdateRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.PlanStackResponse.FromString,
                 _registered_method=True)
+        self.Rebalance = channel.unary_unary(
+                '/orch.v1.Control/Rebalance',
+                request_serializer=orch__proto_dot_control__pb2.RebalanceRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.RebalanceResponse.FromString,
+                _registered_method=True)
         self.ShareNetwork = channel.unary_unary(
                 '/orch.v1.Control/ShareNetwork',
                 request_serializer=orch__proto_dot_control__pb2.ShareNetworkRequest.SerializeToString,
@@ -272,6 +277,13 @@ class ControlServicer:
 
     def PlanUpdate(self, request, context):
         """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Rebalance(self, request, context):
+        """Queues the moves that even out replicas. While earlier ones are unfinished, it only returns those.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -475,6 +487,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.PlanUpdate,
                     request_deserializer=orch__proto_dot_control__pb2.UpdateRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.PlanStackResponse.SerializeToString,
+            ),
+            'Rebalance': grpc.unary_unary_rpc_method_handler(
+                    servicer.Rebalance,
+                    request_deserializer=orch__proto_dot_control__pb2.RebalanceRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.RebalanceResponse.SerializeToString,
             ),
             'ShareNetwork': grpc.unary_unary_rpc_method_handler(
                     servicer.ShareNetwork,
@@ -901,6 +918,33 @@ class Control:
             '/orch.v1.Control/PlanUpdate',
             orch__proto_dot_control__pb2.UpdateRequest.SerializeToString,
             orch__proto_dot_control__pb2.PlanStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Rebalance(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/Rebalance',
+            orch__proto_dot_control__pb2.RebalanceRequest.SerializeToString,
+            orch__proto_dot_control__pb2.RebalanceResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -53,6 +53,8 @@ class ControlStub:
     """Performs a dry run of ScaleServices."""
     PlanUpdate: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateRequest, _control_pb2.PlanStackResponse]
     """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service."""
+    Rebalance: _grpc.UnaryUnaryMultiCallable[_control_pb2.RebalanceRequest, _control_pb2.RebalanceResponse]
+    """Queues the moves that even out replicas. While earlier ones are unfinished, it only returns those."""
     ShareNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.ShareNetworkRequest, _control_pb2.UpdateResponse]
     """Lets the users of a stack prefix attach services to a network that is not theirs, or ends that."""
     Watch: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]
@@ -110,6 +112,8 @@ class ControlAsyncStub(ControlStub):
     """Performs a dry run of ScaleServices."""
     PlanUpdate: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateRequest, _control_pb2.PlanStackResponse]  # type: ignore[assignment]
     """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service."""
+    Rebalance: _aio.UnaryUnaryMultiCallable[_control_pb2.RebalanceRequest, _control_pb2.RebalanceResponse]  # type: ignore[assignment]
+    """Queues the moves that even out replicas. While earlier ones are unfinished, it only returns those."""
     ShareNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.ShareNetworkRequest, _control_pb2.UpdateResponse]  # type: ignore[assignment]
     """Lets the users of a stack prefix attach services to a network that is not theirs, or ends that."""
     Watch: _aio.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]  # type: ignore[assignment]
@@ -236,6 +240,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.PlanStackResponse, _abc.Awaitable[_control_pb2.PlanStackResponse]]:
         """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service."""
+
+    @_abc_1.abstractmethod
+    def Rebalance(
+        self,
+        request: _control_pb2.RebalanceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.RebalanceResponse, _abc.Awaitable[_control_pb2.RebalanceResponse]]:
+        """Queues the moves that even out replicas. While earlier ones are unfinished, it only returns those."""
 
     @_abc_1.abstractmethod
     def ShareNetwork(

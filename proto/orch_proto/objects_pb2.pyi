@@ -125,6 +125,31 @@ RUN_OUTCOME_SKIPPED: RunOutcome.ValueType  # 5
 RUN_OUTCOME_MISSED: RunOutcome.ValueType  # 6
 Global___RunOutcome: _TypeAlias = RunOutcome  # noqa: Y015
 
+class _MoveState:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _MoveStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MoveState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    MOVE_STATE_NONE: _MoveState.ValueType  # 0
+    MOVE_STATE_QUEUED: _MoveState.ValueType  # 1
+    MOVE_STATE_LEAVING: _MoveState.ValueType  # 2
+    """The task serves until its replacement has proved itself. It keeps this state when it stops."""
+    MOVE_STATE_ARRIVING: _MoveState.ValueType  # 3
+    """The task is that replacement."""
+    MOVE_STATE_ABANDONED: _MoveState.ValueType  # 4
+
+class MoveState(_MoveState, metaclass=_MoveStateEnumTypeWrapper): ...
+
+MOVE_STATE_NONE: MoveState.ValueType  # 0
+MOVE_STATE_QUEUED: MoveState.ValueType  # 1
+MOVE_STATE_LEAVING: MoveState.ValueType  # 2
+"""The task serves until its replacement has proved itself. It keeps this state when it stops."""
+MOVE_STATE_ARRIVING: MoveState.ValueType  # 3
+"""The task is that replacement."""
+MOVE_STATE_ABANDONED: MoveState.ValueType  # 4
+Global___MoveState: _TypeAlias = MoveState  # noqa: Y015
+
 class _ReleaseOutcome:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1220,6 +1245,38 @@ class Refusal(_message.Message):
 Global___Refusal: _TypeAlias = Refusal  # noqa: Y015
 
 @_typing.final
+class TaskMove(_message.Message):
+    """A task's part in a rebalance."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    NODE_NAME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    state: Global___MoveState.ValueType
+    node_id: _builtins.str
+    """The destination."""
+    node_name: _builtins.str
+    reason: _builtins.str
+    """Why the task moves, or why the move was abandoned."""
+    def __init__(
+        self,
+        *,
+        state: Global___MoveState.ValueType = ...,
+        node_id: _builtins.str = ...,
+        node_name: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "node_name", b"node_name", "reason", b"reason", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskMove: _TypeAlias = TaskMove  # noqa: Y015
+
+@_typing.final
 class Task(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1293,6 +1350,7 @@ class Task(_message.Message):
     FINISHES_REQUESTS_FIELD_NUMBER: _builtins.int
     STOP_FIRST_REASON_FIELD_NUMBER: _builtins.int
     OWNER_NAME_FIELD_NUMBER: _builtins.int
+    MOVE_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
     RUNS_FIELD_NUMBER: _builtins.int
     PARTNER_TASK_ID_FIELD_NUMBER: _builtins.int
@@ -1365,6 +1423,8 @@ class Task(_message.Message):
         """
 
     @_builtins.property
+    def move(self) -> Global___TaskMove: ...
+    @_builtins.property
     def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Refusal]:
         """Why a PENDING task has no node. `status.message` is the summary."""
 
@@ -1405,14 +1465,15 @@ class Task(_message.Message):
         finishes_requests: _builtins.bool = ...,
         stop_first_reason: _builtins.str = ...,
         owner_name: _builtins.str = ...,
+        move: Global___TaskMove | None = ...,
         refusals: _abc.Iterable[Global___Refusal] | None = ...,
         runs: Global___EarlierRuns | None = ...,
         partner_task_id: _builtins.str = ...,
         replaced_for: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "runs", b"runs", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "move", b"move", "runs", b"runs", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "partner_task_id", b"partner_task_id", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "partner_task_id", b"partner_task_id", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__job_iteration: _TypeAlias = _typing.Literal["job_iteration"]  # noqa: Y015
     _WhichOneofArgType__job_iteration: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration"]  # noqa: Y015

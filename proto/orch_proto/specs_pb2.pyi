@@ -1119,17 +1119,9 @@ class ServiceSpec(_message.Message):
     DEPENDS_ON_FIELD_NUMBER: _builtins.int
     AUTOSCALE_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
-    ORDERED_FIELD_NUMBER: _builtins.int
-    REBALANCE_FIELD_NUMBER: _builtins.int
     CANARY_FIELD_NUMBER: _builtins.int
-    SINGLETON_STRICT_FIELD_NUMBER: _builtins.int
     STANDALONE_STATE_FIELD_NUMBER: _builtins.int
     IDLE_AFTER_MS_FIELD_NUMBER: _builtins.int
-    ordered: _builtins.bool
-    rebalance: _builtins.bool
-    """Move tasks to new nodes automatically."""
-    singleton_strict: _builtins.bool
-    """Stop the task on a node cut off for longer than its lease."""
     standalone_state: _types_pb2.TaskState.ValueType
     """Standalone containers only: READY (created), RUNNING (started) or SHUTDOWN (stopped)."""
     idle_after_ms: _builtins.int
@@ -1166,16 +1158,13 @@ class ServiceSpec(_message.Message):
         depends_on: _abc.Iterable[_types_pb2.Dependency] | None = ...,
         autoscale: Global___AutoscaleConfig | None = ...,
         schedule: Global___ScheduleConfig | None = ...,
-        ordered: _builtins.bool = ...,
-        rebalance: _builtins.bool = ...,
         canary: Global___CanaryConfig | None = ...,
-        singleton_strict: _builtins.bool = ...,
         standalone_state: _types_pb2.TaskState.ValueType = ...,
         idle_after_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "endpoint", b"endpoint", "mode", b"mode", "rollback", b"rollback", "schedule", b"schedule", "task", b"task", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "idle_after_ms", b"idle_after_ms", "mode", b"mode", "ordered", b"ordered", "rebalance", b"rebalance", "rollback", b"rollback", "schedule", b"schedule", "singleton_strict", b"singleton_strict", "standalone_state", b"standalone_state", "task", b"task", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "idle_after_ms", b"idle_after_ms", "mode", b"mode", "rollback", b"rollback", "schedule", b"schedule", "standalone_state", b"standalone_state", "task", b"task", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

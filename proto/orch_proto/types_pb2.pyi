@@ -710,6 +710,7 @@ class TaskStatus(_message.Message):
     OOM_KILLS_FIELD_NUMBER: _builtins.int
     OUTPUT_FIELD_NUMBER: _builtins.int
     IMAGE_ID_FIELD_NUMBER: _builtins.int
+    HAS_ANONYMOUS_VOLUME_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     timestamp_unix_ms: _builtins.int
     """When the state was observed."""
@@ -737,6 +738,8 @@ class TaskStatus(_message.Message):
     """The last output of a FAILED task. Only in its node's report: the manager keeps it with the event."""
     image_id: _builtins.str
     """The image of a standalone container, once it is prepared. Its tag may have moved since."""
+    has_anonymous_volume: _builtins.bool
+    """Whether the prepared task has an anonymous volume, which its image may have declared."""
     @_builtins.property
     def container(self) -> Global___ContainerStatus: ...
     @_builtins.property
@@ -766,10 +769,11 @@ class TaskStatus(_message.Message):
         oom_kills: _builtins.int = ...,
         output: _builtins.str = ...,
         image_id: _builtins.str = ...,
+        has_anonymous_volume: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "container", b"container", "health", b"health", "limits", b"limits", "unschedulable", b"unschedulable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "applied_by", b"applied_by", "blocked_by_old_task", b"blocked_by_old_task", "container", b"container", "error", b"error", "health", b"health", "image_id", b"image_id", "limits", b"limits", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "output", b"output", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "term", b"term", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "applied_by", b"applied_by", "blocked_by_old_task", b"blocked_by_old_task", "container", b"container", "error", b"error", "has_anonymous_volume", b"has_anonymous_volume", "health", b"health", "image_id", b"image_id", "limits", b"limits", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "output", b"output", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "term", b"term", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unschedulable: _TypeAlias = _typing.Literal["unschedulable"]  # noqa: Y015
     _WhichOneofArgType__unschedulable: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable"]  # noqa: Y015

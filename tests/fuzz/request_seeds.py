@@ -119,6 +119,7 @@ def _simple(method: str, first_field: str) -> dict[str, Any]:
         "Control/Remove": named,
         "Control/List": {"kind": "OBJECT_KIND_TASK"},
         "Control/ScaleServices": {"scales": [{"service": "shop_web", "replicas": 2}]},
+        "Control/Rebalance": {"targets": ["shop"], "dry_run": True},
         "Control/PlanScale": {"scales": [{"service": "shop_web", "replicas": 2}]},
         "Control/PlanUpdate": {"kind": "OBJECT_KIND_SERVICE", "id": "shop_web", "restart": True},
         "Control/ShareNetwork": {"network": "shop_net", "stack_prefix": "blog"},

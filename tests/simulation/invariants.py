@@ -11,6 +11,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.watch import Resync, Watch
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.modes import slot_of
+from orch_model.services.moves import is_moving
 from orch_model.services.task_counts import is_on_node
 from orch_proto.objects_pb2 import Network, Node, Service, Task
 from orch_proto.types_pb2 import UpdateOrder
@@ -23,6 +24,7 @@ class Invariants:
         self.broken: list[str] = []
         #: A fault hides an exception, so a test must say that it expects one.
         self.allows_faults = False
+        self._moved: list[Task] = []
 
     def follow(self, watch: Watch, reader: StoreReader) -> None:
         """Checks the current state and every change since the last call."""
@@ -30,6 +32,7 @@ class Invariants:
             if isinstance(event, Resync):
                 continue
             self._change(event)
+        self._moves(reader)
         self._slots(reader)
         self._addresses(reader)
         self._ports(reader)
@@ -51,17 +54,29 @@ class Invariants:
         is_kept = (old.desired_state, new.desired_state) == (task_states.SHUTDOWN, task_states.RUNNING)
         if new.desired_state < old.desired_state and not (is_kept and not task_states.is_terminal(new)):
             self.broken.append(f"task {new.id}: desired state fell from {old.desired_state} to {new.desired_state}")
+        is_moved = new.status.message.startswith("moved to") and task_states.should_run(old)
+        if is_moved and not task_states.should_run(new):
+            self._moved.append(new)
         if old.node_id and old.node_id != new.node_id:
             self.broken.append(f"task {new.id}: moved from {old.node_id} to {new.node_id}")
         if task_states.is_terminal(old) and new.status.state != old.status.state:
             self.broken.append(f"task {new.id}: ended twice, {old.status.state} and {new.status.state}")
 
+    def _moves(self, reader: StoreReader) -> None:
+        """A rebalance stops a task only after its replacement has run on the planned node."""
+        while self._moved:
+            old = self._moved.pop()
+            slot = reader.find(Task, slot=(old.service_id, old.slot))
+            if slot and not any(task.node_id == old.move.node_id and task.running_since_unix_ms for task in slot):
+                self.broken.append(f"task {old.id}: stopped before its replacement ran")
+
     def _slots(self, reader: StoreReader) -> None:
         live = Counter((task.service_id, slot_of(task)) for task in reader.all(Task) if task_states.should_run(task))
+        moving = {(task.service_id, slot_of(task)) for task in reader.all(Task) if is_moving(task)}
         for (service_id, slot), count in live.items():
             service = reader.get(Service, service_id)
             orders = (service.spec.update.order, service.spec.rollback.order) if service else ()
-            start_first = UpdateOrder.UPDATE_ORDER_START_FIRST in orders
+            start_first = UpdateOrder.UPDATE_ORDER_START_FIRST in orders or (service_id, slot) in moving
             has_canary = service and (service.spec.HasField("canary") or service.previous_spec.HasField("canary"))
             if count > (2 if start_first else 1) * (2 if has_canary else 1):
                 self.broken.append(f"service {service_id}: {count} live tasks in slot {slot}")

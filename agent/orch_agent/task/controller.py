@@ -35,6 +35,7 @@ from orch_agent.task.stopping import send_signal, terminate, thaw
 from orch_model.services.modes import is_standalone
 from orch_model.services.stop_delay import fixed_stop_delay_ms, longest_stop_delay_ms
 from orch_model.templates.placeholders import container_key
+from orch_model.volumes.anonymous import creator_key
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -283,6 +284,7 @@ class TaskController:
         prepared = await self._context.preparer.prepare(self.task, self._dependencies)
         if is_standalone(self.task):
             self.status.image_id = prepared.image_id
+        self.status.has_anonymous_volume = any(map(creator_key, prepared.volumes.values()))
         return prepared
 
     async def _start(self) -> None:

@@ -27,7 +27,15 @@ from orch_playground import (
     status,
     tools,
 )
-from orch_playground.layout import DEFAULT_NAME, DEFAULT_SUBNET, NAME_VARIABLE, Layout, NodeLayout, selected_name
+from orch_playground.layout import (
+    DEFAULT_NAME,
+    DEFAULT_SUBNET,
+    NAME_VARIABLE,
+    Layout,
+    NodeLayout,
+    check_room,
+    selected_name,
+)
 from orch_playground.record import PlaygroundRecord
 
 _NODE_HELP: Final = "node-1, or 1; etcd1 for a member of etcd"
@@ -84,6 +92,10 @@ def _configure_up(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--etcd", action="store_true", help="start the members of etcd even if the cluster does not use them"
     )
+
+
+def _configure_add(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--no-cluster", action="store_true", help="start the daemon without joining the cluster")
 
 
 def _configure_kill(parser: argparse.ArgumentParser) -> None:
@@ -164,10 +176,7 @@ def _layout(options: argparse.Namespace) -> Layout:
             "omit both options for a single manager",
         )
     count = options.managers + options.workers
-    if count > subnet.num_addresses // 4:
-        raise InvalidArgument(
-            f"cannot start {count} nodes", f"{subnet} has room for {subnet.num_addresses // 4}", "use --subnet"
-        )
+    check_room(subnet, count)
     return Layout(options.name, subnet, count, has_etcd=options.etcd or options.datastore == "etcd")
 
 
@@ -193,6 +202,12 @@ def _welcome(playground: PlaygroundRecord, *, in_cluster: bool, on_etcd: bool) -
     return "\n".join([*lines, f"  Remove it all:                   orch playground down{option}"])
 
 
+def _add(options: argparse.Namespace) -> int:
+    node = lifecycle.add(options.name, join=not options.no_cluster)
+    print(f"{node.hostname} is up at {node.address}{'' if options.no_cluster else ', and has joined the cluster'}.")
+    return 0
+
+
 def _down(options: argparse.Namespace) -> int:
     existed = lifecycle.down(options.name)
     print(f"Playground {options.name} removed." if existed else f"There is no playground {options.name}.")
@@ -216,11 +231,7 @@ def _env(options: argparse.Namespace) -> int:
     for name, value in variables.items():
         print(f"export {name}={value}")
     if response is None:
-        raise FailedPrecondition(
-            f"cannot find a manager in playground {options.name}",
-            "no manager responds",
-            f"check it with: orch playground status{record.name_option(options.name)}",
-        )
+        raise cluster.no_manager_error(options.name)
     return 0
 
 
@@ -339,6 +350,7 @@ def _heal(options: argparse.Namespace) -> int:
 
 
 UP: Final = _handler(_up, _configure_up)
+ADD: Final = _handler(_add, _configure_add)
 DOWN: Final = _handler(_down)
 STATUS: Final = _handler(_status)
 ENV: Final = _handler(_env)

@@ -177,7 +177,14 @@ class Waiter:
         return await self.wait(cluster, updates, f"the change of {', '.join(names)}", command)
 
     async def wait(
-        self, cluster: orch.Client, updates: AsyncGenerator[orch.Progress], subject: str, command: str, stack: str = ""
+        self,
+        cluster: orch.Client,
+        updates: AsyncGenerator[orch.Progress],
+        subject: str,
+        command: str,
+        stack: str = "",
+        *,
+        advice: str = "",
     ) -> int:
         """Shows a wait unless detached, explains a failure, and returns a deploy's exit status.
 
@@ -187,6 +194,7 @@ class Waiter:
             subject: what is awaited, such as "the drain of node-2".
             command: the command that lists the tasks concerned.
             stack: the prefix to omit from the names of services.
+            advice: what to do after a failure, if not the usual.
         """
         if self._arguments.detach:
             return EXIT_OK
@@ -201,7 +209,7 @@ class Waiter:
                 EXIT_UNPLACEABLE: f"{subject} has left tasks that cannot be placed",
                 EXIT_UNREACHABLE: f"cannot confirm {subject}",
             }.get(status, f"{subject} did not converge")
-            advice = (
+            advice = advice or (
                 UNREACHABLE_ADVICE
                 if status == EXIT_UNREACHABLE
                 else f"`orch status` shows what is wrong, and `{command}` every task"

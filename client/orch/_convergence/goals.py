@@ -10,15 +10,18 @@ from orch._convergence.evaluation import (
     ServiceConvergence,
     ServiceProgress,
     evaluate_removal,
+    short_name,
     waiting_to_stop,
 )
 from orch._convergence.monitor import TaskMonitor
 from orch._convergence.watch import StackState
 from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_standalone, monitor_ms, slot_of
+from orch_model.services.moves import ARRIVING, QUEUED, describe, is_moving
 from orch_model.services.slots import is_current
 from orch_model.services.task_counts import is_on_node
 from orch_proto import defaults
+from orch_proto.control_pb2 import PlannedMove
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import (
     TASK_STATE_REMOVE,
@@ -142,6 +145,33 @@ class DrainGoal(Goal):
         return service, [
             _as_current(task, service) if _is_live(task) and not is_current(task, service) else task for task in tasks
         ]
+
+
+class RebalanceGoal(Goal):
+    """Moves that are to finish, and their services, which are to converge. An abandoned move is a failure."""
+
+    def __init__(self, moves: Sequence[PlannedMove], since_unix_ms: int) -> None:
+        super().__init__({move.service_name for move in moves}, since_unix_ms)
+        self._task_ids = {move.task_id for move in moves}
+
+    def evaluate(self, state: StackState, now_s: float, now_unix_s: float) -> list[ServiceProgress]:
+        """Returns the progress of each service that has moves, ordered by name."""
+        found = {each.name: each for each in super().evaluate(state, now_s, now_unix_s)}
+        for service in (each for each in state.services.values() if _name(each) in found and not each.fault):
+            name, tasks = _name(service), sorted(state.tasks_of(service.id), key=_created)
+            planned = [task for task in tasks if task.id in self._task_ids and _is_live(task)]
+            if left := sorted(filter(is_moving, planned), key=lambda task: (task.move.state == QUEUED, task.slot)):
+                reason = f"moving {short_name(left[0])} to {left[0].move.node_name} ({len(left)} left)"
+                found[name] = replace(found[name], verdict=ServiceConvergence.WORKING, reason=reason, failing_task="")
+            elif planned:
+                slots = {task.slot for task in planned}
+                reason = "; ".join(f"{short_name(task)} keeps running: {describe(task.move)}" for task in planned[:3])
+                new = [task for task in tasks if task.slot in slots and task.move.state == ARRIVING]
+                failing = next((task.id for task in reversed(new) if task.status.error), "")
+                found[name] = replace(
+                    found[name], verdict=ServiceConvergence.FAILED, reason=reason, failing_task=failing
+                )
+        return list(found.values())
 
 
 def moving_services(on_nodes: Collection[Task], tasks: Mapping[str, Sequence[Task]]) -> set[str]:

@@ -179,7 +179,7 @@ _SERVICES: Final[_Table] = {
     "ServiceSpec": {
         **_allowed("annotations mode update rollback endpoint depends_on standalone_state"),
         "task": Allowed.AS_SPEC,
-        **_allowed("ordered rebalance singleton_strict canary idle_after_ms"),
+        **_allowed("canary idle_after_ms"),
         **_allowed("schedule autoscale"),
     },
     "ScheduleConfig": _allowed("cron time_zone overlap timeout_ms"),
@@ -291,6 +291,7 @@ _REQUESTS: Final[_Table] = {
     "CreateRequest": _allowed("spec credentials"),
     "UpdateRequest": _allowed("kind id version_index spec rollback restart pause resume promote run credentials force"),
     "RemoveRequest": _allowed("kind reference force container_only volumes"),
+    "RebalanceRequest": _allowed("targets dry_run"),
     "ScaleServicesRequest": _allowed("scales"),
     "ServiceScale": _allowed("service replicas version_index"),
     "ClusterInfoRequest": _allowed("all_managers"),  # ignored unless the caller may see the datastore

@@ -63,6 +63,7 @@ _CONTROL: Final[Table] = {
     "DestinationRequest": {"name": PATH},
     "ListTrafficRequest": {"service": REFERENCE},
     "ShareNetworkRequest": {"network": REFERENCE, "stack_prefix": WORD},
+    "RebalanceRequest": {"targets": Many(1000, REFERENCE)},
     "ScaleServicesRequest": {"scales": Many(1000)},
     "ServiceScale": {"service": REFERENCE, "replicas": REPLICAS, "version_index": UINT64},
     "WatchRequest": {"kinds": Many(16), "filters": Many(64)},

@@ -10,6 +10,7 @@ from typing import Final, Literal
 from orch_model.enums import enum_word
 from orch_model.events import describe_event, failure_text
 from orch_model.nodes import node_availability, node_status
+from orch_model.services import moves
 from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots, is_active
 from orch_model.services.modes import desired_tasks, is_job, monitor_ms, progress_deadline_ms, slot_of
@@ -257,8 +258,9 @@ def _waits(snapshot: Snapshot, tasks: Sequence[Task]) -> Iterator[Step]:
         elif status.state != TASK_STATE_RUNNING:
             why = status.error or status.health.last_output.strip() or status.message
             yield Step(0, DETAIL, f"{name}{restart} {_state(snapshot, task)}: {why}")
-        elif task.restart_count:
-            yield Step(0, DETAIL, f"{name}{restart} {_state(snapshot, task)}")
+        elif task.restart_count or task.move.state:
+            move = f": {moves.describe(task.move)}" if task.move.state else ""
+            yield Step(0, DETAIL, f"{name}{restart} {_state(snapshot, task)}{move}")
     yield from (_stranded(snapshot, node_id, count) for node_id, count in stranded.items())
 
 

@@ -76,6 +76,7 @@ _FILTERED: Final = (
     "Control/Events",
     "Control/ObjectEvents",
     "Control/ListTraffic",
+    "Control/Rebalance",
 )
 #: These methods do not access objects that belong to a stack.
 _UNSCOPED: Final = (

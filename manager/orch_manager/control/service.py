@@ -18,6 +18,7 @@ from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.destinations import DestinationApi
 from orch_manager.control.listing import Lister
 from orch_manager.control.objects import ObjectApi
+from orch_manager.control.rebalance import rebalance
 from orch_manager.control.sharing import share_network
 from orch_manager.control.stacks.membership import current_author
 from orch_manager.control.stacks.rollback import diff
@@ -203,6 +204,11 @@ class ControlService(ControlServicer):
         """Returns what an update would change."""
         await self._barrier(stale=is_stale(context))
         return await self._objects.plan_update(request)
+
+    async def Rebalance(self, request: control.RebalanceRequest, context: _Context) -> control.RebalanceResponse:
+        """Evens out replicas."""
+        del context
+        return await rebalance(self._store, request)
 
     async def ShareNetwork(self, request: control.ShareNetworkRequest, context: _Context) -> control.UpdateResponse:
         """Shares or unshares a network."""

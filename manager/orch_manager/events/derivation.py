@@ -14,6 +14,7 @@ from orch_manager.store.schema import API_KINDS, SCHEMA, StoreObject
 from orch_model.bounds.kinds import as_duration
 from orch_model.events import event_labels, failure_text
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
+from orch_model.services import moves
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import is_job, is_standalone
@@ -274,6 +275,11 @@ def _node_facts(old: Node, new: Node) -> Iterator[_Fact]:
 
 def _task_facts(old: Task, new: Task) -> Iterator[_Fact]:
     before, after = old.status, new.status
+    if new.move.state != old.move.state and new.move.state in (moves.LEAVING, moves.ABANDONED):
+        is_leaving = new.move.state == moves.LEAVING
+        yield (
+            (CHANGE, "moving", moves.describe(new.move)) if is_leaving else (WARNING, "stays", moves.describe(new.move))
+        )
     if after.unschedulable and not before.unschedulable:
         yield WARNING, "pending", after.message
     elif before.state != after.state or not old.id:

@@ -93,6 +93,7 @@ _LEADER_WRITES: Final = (
     "Control/Update",
     "Control/Remove",
     "Control/ScaleServices",
+    "Control/Rebalance",
     "Control/ShareNetwork",
     "Control/UnlockKey",
     "Control/AddDestination",

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from orch_manager.state import task_states
 from orch_model.services.modes import Slot, slot_of
-from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.objects_pb2 import Node, Service, Task, TaskMove
 from orch_proto.types_pb2 import TaskState
 
 
@@ -24,6 +24,8 @@ class Create:
     stop_first_reason: str = ""
     #: The task gets the service's previous spec instead of its current one.
     is_stable: bool = False
+    #: The move that the task completes, which decides its node.
+    move: TaskMove | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +60,15 @@ class SetPlacement:
     task: Task
 
 
-Action = Create | SetDesired | SetHandover | SetLimits | SetPlacement
+@dataclass(frozen=True, slots=True)
+class SetMove:
+    """An action that changes a task's part in a rebalance."""
+
+    task: Task
+    move: TaskMove
+
+
+Action = Create | SetDesired | SetHandover | SetLimits | SetMove | SetPlacement
 
 
 def slot_of_action(action: Action) -> Slot:

@@ -25,6 +25,7 @@ from orch_manager.state import task_states
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, is_global, is_job, is_standalone, slot_of
+from orch_model.services.moves import is_moving
 from orch_proto.objects_pb2 import Service, Task
 
 #: The queued slots that the context has in addition to an update's next batch.
@@ -107,14 +108,14 @@ class Focus:
         occupied = resting + len({task.slot for task in tasks if task.desired_state < task_states.REMOVE})
         if not is_global(service) and occupied > desired_replicas(service):
             return False  # scaling down compares all slots
-        is_moving = any(task.spec.placement != service.spec.task.placement for task in live)
-        if is_moving and service.spec.task.placement.max_replicas_per_node:
+        is_misplaced = any(task.spec.placement != service.spec.task.placement for task in live)
+        if is_misplaced and service.spec.task.placement.max_replicas_per_node:
             return False  # so does a new limit on the replicas per node
         if has_canary(service):  # additional canaries split the service in two
             return stable_version.is_held(service) and len(self._queued) > max(1, service.spec.canary.replicas)
         if state in rolling_update.UNFINISHED:
             return bool(self._queued) or state in rolling_update.PAUSED  # otherwise the update may be complete
-        if is_moving or any(
+        if is_misplaced or any(
             task.spec_version != service.spec_version or task_states.limits_error(task) for task in live
         ):
             return False
@@ -202,5 +203,5 @@ def _can_rest(task: Task, context: ServiceContext) -> bool:
         task.status.state <= task_states.RUNNING == task.desired_state
         and not (task.handover_since_unix_ms or task_states.awaits_limits(task) or task_states.limits_error(task))
         and (not placement.max_replicas_per_node or task.spec.placement == placement)
-        and not any(eviction_reason(task, context))
+        and not (is_moving(task) or any(eviction_reason(task, context)))
     )

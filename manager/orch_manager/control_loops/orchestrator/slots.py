@@ -37,6 +37,7 @@ from orch_model.services import restart
 from orch_model.services.canary import has_canary
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import Slot, concurrent_tasks, is_global, slot_of
+from orch_model.services.moves import ARRIVING, LEAVING
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UPDATE_STATE_PAUSED
@@ -342,7 +343,7 @@ def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
 
     for live in slots.live.values():
         left = [task for task in live if task.id not in shut_down]
-        if len(left) < 2:
+        if len(left) < 2 or {task.move.state for task in left} == {LEAVING, ARRIVING}:  # see `moves`
             continue
         best, *others = sorted(left, key=rank, reverse=True)
         for other in others:
@@ -371,7 +372,7 @@ def _track_handovers(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
         has_successor = len(left) > 1 or slot in replaced
         for task in left:
             is_deferred = task.id in slots.deferred
-            is_active = is_deferred or (has_successor and task_states.is_serving(task))
+            is_active = is_deferred or (has_successor and task_states.is_serving(task) and task.move.state != ARRIVING)
             if is_active != bool(task.handover_since_unix_ms):
                 decisions.actions.append(SetHandover(task, is_active))
             if is_deferred and not has_successor and handover.drains_start_first(context):

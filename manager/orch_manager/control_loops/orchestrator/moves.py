@@ -1,0 +1,89 @@
+"""Carries out the moves that a rebalance has queued. See docs/decisions/0087-rebalance.md.
+
+A move is a start-first handover. Unlike in a drain, the old task may stay, so any obstacle abandons the move.
+"""
+
+from __future__ import annotations
+
+from orch_manager.control_loops.orchestrator import outcomes, rolling_update
+from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired, SetMove
+from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
+from orch_manager.state import task_states
+from orch_model.events import failure_text
+from orch_model.services.canary import has_canary
+from orch_model.services.modes import monitor_ms, progress_deadline_ms
+from orch_model.services.moves import ABANDONED, ARRIVING, LEAVING, QUEUED, describe, is_moving
+from orch_proto.objects_pb2 import MoveState, Service, Task, TaskMove
+
+
+def update_obstacle(service: Service, task: Task) -> str:
+    """Returns why a change to its service keeps a task from moving, or an empty string."""
+    if has_canary(service):
+        return "the service has a canary release"
+    is_outdated = task.spec_version != service.spec_version or task.spec.placement != service.spec.task.placement
+    is_updating = service.waits_for or service.update_status.state in rolling_update.UNFINISHED
+    return "the service has an unfinished update" if is_outdated or is_updating else ""
+
+
+def decide(context: ServiceContext) -> Decisions:
+    """Finishes or abandons the moves in flight, and starts as many queued ones as the update's parallelism allows."""
+    decisions, moving = Decisions(), sorted(filter(is_moving, context.tasks), key=lambda task: task.slot)
+    leaving, arriving, queued = ({t.slot: t for t in moving if t.move.state == s} for s in (LEAVING, ARRIVING, QUEUED))
+    failed = set()
+    for slot in sorted({*leaving, *arriving}):
+        old, new = leaving.get(slot), arriving.get(slot)
+        if old is not None and task_states.is_serving(old) and not eviction_reason(old, context)[0]:
+            if problem := update_obstacle(context.service, old) or _failure(new, context, decisions):
+                failed.add(old.move.node_id)
+                decisions.actions.append(_advance(old, ABANDONED, problem))
+                decisions.actions += [SetDesired(new, task_states.SHUTDOWN, "its move was abandoned")] if new else []
+            elif new and outcomes.has_lasted(new, context.service.spec.update, context.now_ms):
+                decisions.actions.append(SetDesired(old, task_states.SHUTDOWN, f"moved to {old.move.node_name}"))
+        elif new is not None:
+            _settle(new, context, decisions)
+    batch = rolling_update.batch_size(context.service.spec.update, outdated=len(queued), in_flight=len(arriving))
+    for slot, task in queued.items():
+        problem = "an earlier move to that node was abandoned" if task.move.node_id in failed else ""
+        if problem := update_obstacle(context.service, task) or problem:
+            decisions.actions.append(_advance(task, ABANDONED, problem))
+        elif batch and task_states.is_serving(task) and not eviction_reason(task, context)[0]:
+            create = Create(slot, describe(arrival := _advance(task, ARRIVING).move), move=arrival)
+            decisions.actions += [_advance(task, LEAVING), create]
+            batch -= 1
+    return decisions
+
+
+def _advance(task: Task, state: MoveState.ValueType, reason: str = "") -> SetMove:
+    move = TaskMove(state=state, node_id=task.move.node_id, node_name=task.move.node_name)
+    move.reason = reason or task.move.reason
+    return SetMove(task, move)
+
+
+def _failure(new: Task | None, context: ServiceContext, decisions: Decisions) -> str:
+    """Returns why a replacement will not take over, or an empty string. Adds the time to look again."""
+    if new is None or task_states.is_terminal(new):
+        return f"the new task ended: {failure_text(new)}" if new else "the new task was stopped"
+    if new.status.unschedulable or new.status.blocked_by_old_task:
+        return f"the new task cannot start: {new.status.message}"
+    config, (problem, grace_end_ms) = context.service.spec.update, eviction_reason(new, context)
+    if problem or grace_end_ms:
+        return problem or "that node is down"
+    if new.status.state == task_states.RUNNING:
+        if not outcomes.has_lasted(new, config, context.now_ms):
+            decisions.wake_at(new.running_since_unix_ms + monitor_ms(config))
+        return ""
+    due_ms = max(new.meta.created_at_unix_ms or context.now_ms, context.leader_since_ms) + progress_deadline_ms(config)
+    decisions.wake_at(due_ms)
+    return "the new task did not become healthy in time" if context.now_ms >= due_ms else ""
+
+
+def _settle(new: Task, context: ServiceContext, decisions: Decisions) -> None:
+    """Ends a move whose old task is gone, once the update's delay has passed."""
+    end_ms = new.running_since_unix_ms + context.service.spec.update.delay_ms
+    if new.status.state < task_states.ASSIGNED:
+        if problem := _failure(new, context, decisions):  # the slot then gets a task that may run anywhere
+            decisions.actions.append(SetDesired(new, task_states.SHUTDOWN, problem))
+    elif new.running_since_unix_ms and context.now_ms < end_ms:
+        decisions.wake_at(end_ms)
+    else:
+        decisions.actions.append(SetMove(new, TaskMove()))
