@@ -79,6 +79,7 @@ class Orchd:
             slirp_socket=options.slirp_socket,
             policies=tuple(options.allow),
             generic_resources=tuple(options.generic_resources),
+            cdi_dirs=tuple(options.cdi_dirs),
             page_port=options.page.address.port if options.page.address else 0,
             image_marks=options.image_gc,
         )

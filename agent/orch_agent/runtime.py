@@ -47,7 +47,7 @@ class ContainerView:
 class ContainerRequest:
     """The configuration of a container before it is compiled into a plan."""
 
-    config: Mapping[str, Any]
+    config: dict[str, Any]
     rootfs: OverlayRootfs
     netns_path: str | None
     log: LogOptions | None

@@ -143,6 +143,15 @@ class ProcessPlan(TypedDict):
     oom_score_adj: NotRequired[int]
 
 
+class HookPlan(TypedDict):
+    """A program of the host that prepares the container's root. `args` includes the program's name."""
+
+    path: str
+    args: list[str]
+    env: list[str]
+    timeout_s: int
+
+
 class LimitsPlan(TypedDict, total=False):
     """Resource limits. A missing key means no limit.
 
@@ -206,6 +215,7 @@ class Plan(TypedDict):
     #: Whether clients can attach to the output even if it is not logged.
     attachable: bool
     limits: LimitsPlan
+    hooks: NotRequired[list[HookPlan]]
     #: The quota group that holds the container's cgroup.
     group: NotRequired[str]
     log: LogPlan | None

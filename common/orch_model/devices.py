@@ -93,7 +93,9 @@ def claim(
                     picked[device.name] = device
         free = _distinct(devices.values(), busy | hardware_of(picked.values()))
         if len(free) < request.count:
-            return [], f"insufficient {kind} ({len(free)} of {len(_distinct(devices.values(), set()))} free)"
+            total = len(_distinct(devices.values(), set()))
+            amount = f"only {total}" if total < request.count else f"{len(free)} of {total} free"
+            return [], f"insufficient {kind} ({amount})"
         picked.update((device.name, device) for device in free[: request.count])
     return list(picked.values()), ""
 

@@ -22,6 +22,7 @@ from orch_agent.doctor.network_check import NetworkDoctor
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.gateway.activation import GatewayActivator
 from orch_agent.gateway.task_sockets import TaskSockets
+from orch_agent.host.cdi import CdiSpecifications
 from orch_agent.host.description import describe_node
 from orch_agent.host.health import NodeHealth
 from orch_agent.host.membership import NodeMembership
@@ -107,6 +108,8 @@ class NodePaths:
     policies: tuple[str, ...] = ()
     #: The resources that the node offers besides CPU and memory.
     generic_resources: tuple[GenericResource, ...] = ()
+    #: The directories with CDI specifications.
+    cdi_dirs: tuple[str, ...] = ()
     #: The disk usage thresholds for image garbage collection. None disables automatic collection.
     image_marks: Watermarks | None = None
     #: The port of the web page, or 0 if it is off.
@@ -233,6 +236,8 @@ class Agent:
             log_dir=paths.state_dir / "logs",
             host_gateway=membership.host,
             helper_cgroups=self._runtime.helper_cgroups,
+            # A rootless node cannot create devices, or tell root's files from those of other users.
+            cdi=CdiSpecifications(() if is_rootless else paths.cdi_dirs),
             policies=paths.policies,
             daemon_dirs=(str(paths.state_dir), str(paths.run_dir)),
         )
@@ -336,6 +341,7 @@ class Agent:
                 page_port=paths.page_port,
                 problems=self._health.problems,
                 route_problem=self._ingress.problem,
+                cdi=self._preparer.cdi.catalogue,
             ),
             reporter=self._reporter,
             worker=self._worker,
@@ -381,6 +387,7 @@ class Agent:
                 group.create_task(self._network.follow_interfaces())
                 group.create_task(self._network.reconcile())
                 group.create_task(watch_routes(self._session.resend_description))
+                group.create_task(self._preparer.cdi.watch(self._session.resend_description))
                 group.create_task(self._data_path.watch())
                 group.create_task(PeerMonitor(self._network.peers, self._network.set_unresponsive_peers).watch())
                 if self._paths.slirp_socket is not None:

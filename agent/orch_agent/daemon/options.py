@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from orch_agent.gateway.page_socket import PageOptions
+from orch_agent.host.cdi import DEFAULT_DIRECTORIES
 from orch_agent.host.systemd_scope import ContainerScope
 from orch_agent.image_jobs.gc import Watermarks
 from orch_agent.rootless import directories
@@ -25,6 +26,7 @@ from orch_rpc.errors import InvalidArgument
 from orch_runtime.names import SCOPE_VARIABLE
 
 GENERIC_RESOURCES_VARIABLE = "ORCHD_GENERIC_RESOURCES"
+CDI_DIRS_VARIABLE = "ORCHD_CDI_DIRS"
 ALLOW_VARIABLE = "ORCHD_ALLOW"
 DOCKER_TLS_VARIABLE = "ORCHD_DOCKER_TLS"
 DOCKER_TLS_NAMES_VARIABLE = "ORCHD_DOCKER_TLS_NAMES"
@@ -47,6 +49,7 @@ class DaemonOptions:
     slirp_socket: Path | None = None
     allow: tuple[str, ...] = ()
     generic_resources: tuple[GenericResource, ...] = ()
+    cdi_dirs: tuple[str, ...] = ()
     image_gc: Watermarks | None = None
     scope: ContainerScope | None = None
     docker_tls: Address | None = None
@@ -198,6 +201,13 @@ def read_options(arguments: list[str]) -> DaemonOptions:
         metavar="KIND=VALUE",
         help="offer a resource that tasks can reserve: a count (licence=4) or a named item (gpu=GPU-45cb); may be "
         f"repeated; adds to the space-separated list in {GENERIC_RESOURCES_VARIABLE}",
+    )
+    parser.add_argument(
+        "--cdi-dirs",
+        type=lambda text: tuple(filter(None, text.split(":"))),
+        default=os.environ.get(CDI_DIRS_VARIABLE, ":".join(DEFAULT_DIRECTORIES)),
+        metavar="DIR:DIR",
+        help=f"where GPUs and other devices are described (default %(default)s); also set by {CDI_DIRS_VARIABLE}",
     )
     parser.add_argument(
         "--image-gc",

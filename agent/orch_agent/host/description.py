@@ -7,6 +7,7 @@ import platform
 from collections.abc import Iterable
 from pathlib import Path
 
+from orch_agent.host.cdi import Catalogue
 from orch_agent.host.routes import host_routes
 from orch_kernel import KernelError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
@@ -57,6 +58,7 @@ def describe_node(
     problems: Iterable[str] = (),
     page_port: int = 0,
     route_problem: str = "",
+    cdi: Catalogue | None = None,
 ) -> objects.NodeDescription:
     """Returns the node's current description.
 
@@ -69,6 +71,7 @@ def describe_node(
         problems: the reasons why the node currently cannot start tasks.
         page_port: where the node serves the web page if it is a manager.
         route_problem: the reason why the node cannot serve routes.
+        cdi: what its CDI specifications describe.
     """
     features = _features(data_path_address)
     return objects.NodeDescription(
@@ -94,4 +97,6 @@ def describe_node(
         routes=host_routes(),
         page_port=page_port,
         route_problem=route_problem,
+        devices=cdi.devices if cdi else (),
+        device_problems=cdi.problems if cdi else (),
     )

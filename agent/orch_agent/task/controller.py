@@ -290,7 +290,7 @@ class TaskController:
     async def _start(self) -> None:
         if is_standalone(self.task):
             await self._context.preparer.networks.check_host_ports(self.task)
-            if self._prepared_version != self.task.limits_version:
+            if self._prepared_version != self.task.limits_version or self.task.spec.container.device_requests:
                 await self._prepare_again()
         self.status.ports.extend(ports_in_host_mode(self.task))
         self.tracker.advance(types.TASK_STATE_STARTING, "starting")
@@ -299,7 +299,7 @@ class TaskController:
         await self._start_container()
 
     async def _prepare_again(self) -> None:
-        """Applies what has changed while a standalone container waited: its limits, or its fixed addresses."""
+        """Applies what has changed while a standalone container waited: its limits, fixed addresses or devices."""
         if error := await self._change_networks(self.task):
             raise TaskFailure(error, types.FAILURE_REASON_NETWORK)
         self.prepared = await self._prepare()

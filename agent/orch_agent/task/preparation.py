@@ -16,6 +16,7 @@ from pathlib import Path
 from orch_agent.assignments import AssignedObjects
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.gateway.task_sockets import TaskSockets
+from orch_agent.host.cdi import CdiSpecifications
 from orch_agent.id_ranges import IdShift
 from orch_agent.runtime import ContainerRequest
 from orch_agent.task.dependencies import TaskDependencies, select_dependencies
@@ -30,6 +31,7 @@ from orch_agent.task.setup import files, mounts, process, userns
 from orch_agent.task.setup.apparmor import AppArmor
 from orch_agent.task.setup.binds import BindSource
 from orch_agent.task.setup.container_config import container_config, log_options, stop_signal, user_of
+from orch_agent.task.setup.devices import apply_devices
 from orch_agent.task.setup.files import write_init_files
 from orch_agent.task.setup.privileges import apply_privileges, check_policy
 from orch_agent.volumes.mount_points import MountPoints
@@ -94,6 +96,7 @@ class TaskPreparer:
         log_dir: the directory for container logs.
         host_gateway: the address that replaces ``host-gateway``.
         helper_cgroups: returns the cgroups in which a process's memory is charged to a quota group.
+        cdi: describes the node's devices.
         policies: the privileges that this node allows.
         daemon_dirs: the directories that hold the daemon's state, keys and sockets.
     """
@@ -115,6 +118,7 @@ class TaskPreparer:
         log_dir: Path,
         host_gateway: str,
         helper_cgroups: Callable[[str], Awaitable[list[str]]],
+        cdi: CdiSpecifications | None = None,
         policies: Collection[str] = (),
         daemon_dirs: Collection[str] = (),
     ) -> None:
@@ -133,6 +137,7 @@ class TaskPreparer:
         self._host_gateway = host_gateway
         self._helper_cgroups = helper_cgroups
         self._apparmor = AppArmor()
+        self.cdi = cdi or CdiSpecifications(())
         self._policies = policies
         self._daemon_dirs = daemon_dirs
 
@@ -170,7 +175,10 @@ class TaskPreparer:
         except BaseException:
             attaching.cancel()
             raise
-        return self._assemble(task, prepared_files, netns_path)
+        prepared = self._assemble(task, prepared_files, netns_path)
+        if task.spec.container.device_requests and not files_only:
+            apply_devices(prepared.request.config, task, await asyncio.to_thread(self.cdi.read))
+        return prepared
 
     async def adopt(self, task: objects.Task) -> PreparedTask:
         """Rebuilds the settings needed to monitor and stop a container that is already running."""

@@ -18,7 +18,7 @@ import socket
 
 from orch_kernel import KernelError
 from orch_kernel import process as kernel
-from orch_runtime.child import apparmor, execute, identity, rootfs, stage, terminal, userns
+from orch_runtime.child import apparmor, execute, hooks, identity, rootfs, stage, terminal, userns
 from orch_runtime.child.init import run_init
 from orch_runtime.child.reaper import rename_process
 from orch_runtime.child.steps import (
@@ -161,7 +161,7 @@ def _enter_network(prepared: PreparedChild, plan: Plan, netns_fd: int) -> None:
         loopback_up()
 
 
-def _enter_root(prepared: PreparedChild, plan: Plan, idmap_fd: int) -> None:
+def _enter_root(prepared: PreparedChild, plan: Plan, userns_fd: int, idmap_fd: int) -> None:
     """Opens mount sources in the host's mount namespace, then assembles the container's root and switches to it."""
     ids = plan["process"].get("userns")
     trees = rootfs.open_bind_sources(plan)
@@ -174,7 +174,10 @@ def _enter_root(prepared: PreparedChild, plan: Plan, idmap_fd: int) -> None:
     set_names(plan["hostname"], plan["domainname"])
     if ids:
         userns.map_mounts(plan, ids, trees, idmap_fd)
-    rootfs.build_root(plan, root_tree, trees)
+    root_fd = rootfs.build_root(plan, root_tree, trees)
+    if "hooks" in plan:
+        root_fd = hooks.run_hooks(plan, root_fd, prepared.host_mounts_fd, userns_fd)
+    rootfs.switch_root(plan, root_fd)
 
 
 def _start_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> None:
@@ -187,8 +190,9 @@ def _start_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> Non
     if plan["oom_score_adj"]:
         set_oom_score(plan["oom_score_adj"], warnings)
     _enter_network(prepared, plan, netns_fd)  # before mounting sysfs, which is tied to the network namespace
-    apparmor.request_profile(process.get("apparmor"))
-    _enter_root(prepared, plan, idmap_fd)
+    if "hooks" not in plan:
+        apparmor.request_profile(process.get("apparmor"))
+    _enter_root(prepared, plan, userns_fd, idmap_fd)
     uid, gid, groups, home = identity.resolve_user(process["user"])
     host_uid, host_gid = userns.host_owner(process, uid, gid)
     execute.enter_working_directory(process["cwd"], create=True)

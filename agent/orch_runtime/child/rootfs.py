@@ -208,8 +208,8 @@ def _create_device(root_fd: int, device: list[object]) -> None:
         os.close(parent)
 
 
-def build_root(plan: Plan, rootfs_tree: int, trees: list[int]) -> None:
-    """Assembles the container's root in the staging mount namespace and switches to it."""
+def build_root(plan: Plan, rootfs_tree: int, trees: list[int]) -> int:
+    """Assembles the container's root in the staging mount namespace, and returns it."""
     mount_point = os.open(ROOT_MOUNT_POINT, os.O_PATH | os.O_DIRECTORY)
     mounts.move_mount_fd(rootfs_tree, mount_point, "rootfs")
     os.close(mount_point)
@@ -235,6 +235,11 @@ def build_root(plan: Plan, rootfs_tree: int, trees: list[int]) -> None:
         _mask(root_fd, path)
     for path in plan["readonly"]:
         _make_readonly(root_fd, path)
+    return root_fd
+
+
+def switch_root(plan: Plan, root_fd: int) -> None:
+    """Makes the assembled root that of the mount namespace, and closes it."""
     if plan["rootfs"]["readonly"]:
         # Create the working directory before the root becomes read-only.
         _make_working_directory(root_fd, plan["process"]["cwd"])

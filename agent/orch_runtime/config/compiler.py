@@ -1,6 +1,6 @@
 """Compiles an OCI config.json into a plan.
 
-Unsupported features such as hooks, SELinux labels and shared mount propagation are rejected, never silently ignored.
+Unsupported features such as most hooks, SELinux labels and shared propagation are rejected, never silently ignored.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from orch_runtime.config.parts import (
     normal_path,
     read_capabilities,
     read_devices,
+    read_hook,
     read_id_maps,
     read_rlimits,
     read_sysctls,
@@ -268,6 +269,10 @@ def compile_config(
             "journal": log.journal,
         },
     }
+    if top.has("hooks"):
+        hooks = top.reader("hooks")
+        plan["hooks"] = list(map(read_hook, hooks.readers("createContainer")))
+        hooks.finish()
     linux.finish()
     top.finish()
     if len(plan["hostname"]) > 64 or len(plan["domainname"]) > 64:

@@ -9,7 +9,7 @@ from orch_runtime.capabilities import NUMBERS, capability_mask, last_capability
 from orch_runtime.config.reader import ConfigReader
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.id_maps import IdMap
-from orch_runtime.plan import UserPlan
+from orch_runtime.plan import HookPlan, UserPlan
 
 # include/uapi/asm-generic/resource.h
 RLIMITS = {
@@ -118,6 +118,14 @@ def read_devices(linux: ConfigReader) -> list[list[Any]]:
         device.finish()
         devices.append([path, mode, major, minor, *owner])
     return devices
+
+
+def read_hook(hook: ConfigReader) -> HookPlan:
+    """Reads one entry of `hooks.createContainer`. Unlike in the OCI specification, it needs a timeout."""
+    path = normal_path(hook.text("path"), hook.where("path"))
+    args, env, timeout_s = hook.texts("args") or [path], hook.texts("env"), hook.integer("timeout", 1, 3600)
+    hook.finish()
+    return {"path": path, "args": args, "env": env, "timeout_s": timeout_s}
 
 
 def read_sysctls(linux: ConfigReader, network: str) -> list[list[str]]:

@@ -61,6 +61,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *route_problems(snapshot),
         *_deploys(snapshot, services),
         *_faults(snapshot),
+        *_ignored_devices(snapshot),
         *_volumes(snapshot),
     ]
     unique = {each.key: each for each in found}.values()
@@ -208,6 +209,14 @@ def _faults(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             command = "orch cluster info" if kind == "cluster" else f"orch {kind} inspect {quote(name)}"
             key, stack = f"{kind}/{name}/fault", name if kind == "stack" else ""
             yield ClusterProblem(key, _WARNING, kind, name, "is faulted", fault, FAULT_ADVICE, command, stack=stack)
+
+
+def _ignored_devices(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    for key, node in snapshot.nodes.items():
+        if node.description.device_problems and key not in snapshot.down:
+            name, cause = snapshot.node_name(key), "; ".join(node.description.device_problems[:3])
+            advice, command = "Correct or remove the specification.", f"orch node inspect {quote(name)}"
+            yield ClusterProblem(f"node/{key}/cdi", _WARNING, "node", name, "ignores devices", cause, advice, command)
 
 
 def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:

@@ -152,7 +152,8 @@ class Scheduler:
         started = time.perf_counter()
         admitted, over_quota = self._quotas.admit(transaction, chosen, self._nodes.volumes)
         outcome = place(admitted, self._nodes, transaction.now_unix_ms)
-        for placement in [*outcome.placements, *over_quota]:
+        # Those with devices go first, so that `take_devices` sees them.
+        for placement in [*sorted(outcome.placements, key=lambda each: not each.devices), *over_quota]:
             attempt(placement.task, self._apply, transaction, placement)
         self._skip_identical(outcome, before)
         self._on_round(time.perf_counter() - started, outcome.filtered)
@@ -184,7 +185,7 @@ class Scheduler:
                 edited.expected_volumes.update(volumes)
             edited.assigned_resources.extend(placement.resources)
             edited.assigned_devices.extend(placement.devices)
-            take_devices(transaction, edited)
+            take_devices(transaction, edited)  # for a container that was started before it had a node
             task_states.set_status(
                 edited,
                 task_states.ASSIGNED,

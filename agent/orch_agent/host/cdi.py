@@ -1,0 +1,232 @@
+"""Reads the node's specifications of the Container Device Interface (CDI), and finds the hardware behind each name."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import stat
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+import yaml
+
+from orch_model.devices import ALL, KIND, NAME
+from orch_proto import defaults
+from orch_proto.types_pb2 import Device
+from orch_runtime.config.mounts import read_mount
+from orch_runtime.config.parts import normal_path, read_hook
+from orch_runtime.config.reader import ConfigReader
+from orch_runtime.config.unconfined import device_at
+from orch_runtime.errors import InvalidConfig
+from orch_support import loggers
+from orch_support.units import MAX_UINT32
+from orch_support.waiting import until_tick_s
+
+log = loggers.get("node")
+#: A device in a later directory replaces one with the same name in an earlier one.
+DEFAULT_DIRECTORIES: Final = ("/etc/cdi", "/var/run/cdi")
+_Json = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Edits:
+    """A ``containerEdits`` object. Mounts and hooks are in OCI form."""
+
+    env: list[str]
+    nodes: list[_Json]
+    mounts: list[_Json]
+    hooks: list[_Json]
+    gids: list[int]
+
+
+@dataclass(frozen=True, slots=True)
+class Catalogue:
+    """What the specifications describe at one moment."""
+
+    devices: list[Device] = field(default_factory=list)
+    #: The edits of each device's whole specification, and its own, by qualified name.
+    edits: Mapping[str, tuple[Edits, Edits]] = field(default_factory=dict)
+    problems: list[str] = field(default_factory=list)
+
+
+class CdiSpecifications:
+    """Keeps the `catalogue` of some directories up to date."""
+
+    def __init__(self, directories: Sequence[str]) -> None:
+        self._directories = [Path(each).absolute() for each in directories]
+        #: The content of each file and its devices, or why it is not valid.
+        self._parsed: dict[Path, tuple[bytes, dict[str, tuple[Edits, Edits]] | str]] = {}
+        self.catalogue = Catalogue()
+        self._replace(self.read())
+
+    async def watch(self, on_change: Callable[[], None]) -> None:
+        """Polls until cancelled. Directories and device nodes may appear at any time, which inotify would miss."""
+        while True:
+            await asyncio.sleep(until_tick_s(defaults.NODE_CHECK_INTERVAL_MS / 1000))
+            if (found := await asyncio.to_thread(self.read)) != self.catalogue:
+                self._replace(found)
+                on_change()
+
+    def _replace(self, found: Catalogue) -> None:
+        for problem in set(found.problems) - set(self.catalogue.problems):
+            log.warning("node.device_ignored", why=problem)
+        self.catalogue = found
+
+    def read(self) -> Catalogue:
+        """Reads all specifications. Those that are not valid or not trusted become problems."""
+        edits: dict[str, tuple[Edits, Edits]] = {}
+        problems = []
+        for directory in self._directories:
+            try:
+                paths = sorted(path for path in directory.iterdir() if path.suffix in (".json", ".yaml"))
+            except OSError as error:
+                problems += [] if isinstance(error, FileNotFoundError) else [f"{directory}: {error.strerror}"]
+                continue
+            for path in paths:
+                found = self._read_file(path)
+                if isinstance(found, str):
+                    problems.append(f"{path}: {found}")
+                else:
+                    edits |= found
+        nodes = {}
+        for name, (common, own) in edits.items():
+            try:
+                nodes[name] = _numbers(own) - _numbers(common)
+            except LookupError as error:
+                problems.append(f"{name.partition('=')[0]}: {error}")
+        if len(nodes) > defaults.NODE_DEVICES:
+            problems.append(f"only the first {defaults.NODE_DEVICES} of {len(nodes)} CDI devices are offered")
+        devices = identify(dict(list(nodes.items())[: defaults.NODE_DEVICES]))
+        problems = [each.encode(errors="replace").decode() for each in dict.fromkeys(problems)]  # file names are bytes
+        return Catalogue(devices, edits, problems[: defaults.NODE_DEVICES])
+
+    def _read_file(self, path: Path) -> dict[str, tuple[Edits, Edits]] | str:
+        try:
+            if reason := _distrust(path):
+                return reason
+            data = path.read_bytes()
+        except OSError as error:
+            return str(error.strerror)
+        if path not in self._parsed or self._parsed[path][0] != data:
+            try:
+                self._parsed[path] = data, _parse(json.loads(data) if path.suffix == ".json" else yaml.safe_load(data))
+            except (InvalidConfig, ValueError, RecursionError, yaml.YAMLError) as error:
+                self._parsed[path] = data, f"not a valid CDI specification: {' '.join(str(error).split())[:300]}"
+        return self._parsed[path][1]
+
+
+def _distrust(path: Path) -> str:
+    """Returns why someone other than root could have written a file. Its hooks would make that user root."""
+    if not path.is_file():
+        return "not a regular file"
+    real = [part.resolve() for part in (path, *path.parents)]
+    for each in dict.fromkeys(step for part in real for step in (part, *part.parents)):
+        status = each.stat()
+        # Nobody can replace root's entries in a sticky directory, but anybody can add links to the one that is read.
+        is_sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX and each != real[1]
+        if status.st_uid != 0 or (status.st_mode & 0o022 and not is_sticky):
+            return f"only root may own and write {each}; run `chown root {each}` and `chmod go-w {each}`"
+    return ""
+
+
+def _parse(document: object) -> dict[str, tuple[Edits, Edits]]:
+    top = ConfigReader(document, "")
+    top.text("cdiVersion")
+    if not KIND.fullmatch(kind := top.text("kind")):
+        raise top.fail("kind", "must have the form vendor.com/class")
+    common, devices = _edits(top.reader("containerEdits")), {}
+    for device in top.readers("devices"):
+        name = str(device.raw["name"]) if isinstance(device.raw.get("name"), int) else device.text("name")
+        if not NAME.fullmatch(name) or f"{kind}={name}" in devices:
+            raise device.fail("name", "must be unique, and consist of letters, digits and _.:-")
+        devices[f"{kind}={name}"] = common, _edits(device.reader("containerEdits"))
+    if not devices:
+        raise top.fail("devices", "must list a device")
+    return devices
+
+
+def _edits(reader: ConfigReader) -> Edits:
+    edits = Edits(
+        env=reader.texts("env"),
+        nodes=list(map(_node, reader.readers("deviceNodes"))),
+        mounts=list(map(_mount, reader.readers("mounts"))),
+        hooks=list(map(_hook, reader.readers("hooks"))),
+        gids=[gid for gid in reader.integers("additionalGids", 0, MAX_UINT32 - 1) if gid],  # CDI ignores 0
+    )
+    if any(entry.find("=") < 1 for entry in edits.env):
+        raise reader.fail("env", "must have entries of the form NAME=value")
+    reader.finish()
+    return edits
+
+
+def _node(reader: ConfigReader) -> _Json:
+    path, access = normal_path(reader.text("path"), reader.where("path")), reader.text("permissions", "") or "rwm"
+    if access != "none" and set(access) - set("rwm"):
+        raise reader.fail("permissions", "must be a combination of r, w and m")
+    if (kind := reader.text("type", "")) not in ("", "b", "c", "u"):
+        raise reader.fail("type", "must be b, c or u")
+    numbers = {key: reader.integer(key, 0, MAX_UINT32) for key in ("fileMode", "uid", "gid") if reader.has(key)}
+    if major := reader.integer("major", 0, MAX_UINT32, 0):  # a minor number of 0 is left out
+        numbers |= {"major": major, "minor": reader.integer("minor", 0, MAX_UINT32, 0)}
+    node = {"path": path, "source": reader.text("hostPath", "") or path, "access": access, **numbers}
+    return node | {"type": kind.replace("u", "c")} if kind else node
+
+
+def _mount(reader: ConfigReader) -> _Json:
+    mount: _Json = {"destination": reader.text("containerPath"), "source": reader.text("hostPath")}
+    mount |= {"type": reader.text("type", "") or "bind", "options": reader.texts("options")}
+    read_mount(ConfigReader(mount, reader.where("").rstrip(".")))
+    return mount
+
+
+def _hook(reader: ConfigReader) -> _Json:
+    if (name := reader.text("hookName")) != "createContainer":
+        raise reader.fail("hookName", f"is {name}, but orch runs only createContainer hooks")
+    hook = {"timeout": defaults.DEVICE_HOOK_TIMEOUT_MS // 1000, **reader.raw}
+    del hook["hookName"]
+    read_hook(ConfigReader(hook, reader.where("").rstrip(".")))
+    return hook
+
+
+def device_nodes(edits: Edits) -> list[_Json]:
+    """Returns the OCI devices, each with its ``access``. The host's nodes supply what the specification leaves out.
+
+    Raises:
+        LookupError: such a node does not exist.
+    """
+    found = []
+    for node in edits.nodes:
+        device = {"fileMode": 0o666} | (device_at(Path(node["source"]), node["path"]) or {}) | node
+        if "major" not in device or "type" not in device:
+            raise LookupError(f"{node['source']} is not a device; load its driver, or generate the specification again")
+        del device["source"]
+        found.append(device | {"fileMode": device["fileMode"] & 0o777})
+    return found
+
+
+def _numbers(edits: Edits) -> frozenset[str]:
+    return frozenset(f"{each['type']} {each['major']}:{each['minor']}" for each in device_nodes(edits))
+
+
+def identify(nodes: Mapping[str, frozenset[str]]) -> list[Device]:
+    """Returns the hardware behind each qualified name, given its own device nodes.
+
+    Names with the same nodes are one device. A name whose nodes include those of another is a group, and ``all`` is the
+    group of its kind. A node that different devices have, such as /dev/kfd, is nobody's. A device without a node of its
+    own is known by its name.
+    """
+    distinct = set(filter(None, nodes.values()))
+    singles = {each for each in distinct if not any(other < each for other in distinct)}
+    shared = {node for node, count in Counter(node for each in singles for node in each).items() if count > 1}
+    hardware = {name: own - shared or {name} for name, own in nodes.items()}
+    devices = []
+    for name, own in nodes.items():
+        kind, _, short = name.partition("=")
+        others = [other for other in nodes if other.startswith(f"{kind}=") and other != name]
+        parts = [other for other in others if short == ALL or frozenset() < nodes[other] < own]
+        held = set(hardware[name]).union(*(hardware[part] for part in parts))
+        devices.append(Device(name=name, hardware=sorted(held), is_group=bool(parts)))
+    return devices

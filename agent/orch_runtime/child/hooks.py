@@ -1,0 +1,99 @@
+"""Runs a container's `createContainer` hooks (OCI runtime specification, "POSIX-platform Hooks").
+
+A hook runs in the container's namespaces, but sees the host's files. The staging mount namespace has none of them, so
+a container with hooks moves to a copy of the host's.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import signal
+
+from orch_kernel import descriptors, mounts
+from orch_kernel import process as kernel
+from orch_runtime.child import apparmor, execute, userns
+from orch_runtime.errors import CANNOT_EXECUTE, SetupFailed
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from orch_runtime.plan import HookPlan, Plan
+
+# Every host has this directory, every user can reach it, and no hook needs what is in it.
+_BUNDLE = "/dev/shm"  # noqa: S108 -- covered by a private tmpfs
+_ROOT, _STATE, _OUTPUT = (f"{_BUNDLE}/{name}" for name in ("rootfs", "state.json", "output"))
+_OCI_VERSION = "1.2.0"
+_SHOWN_BYTES = 500
+_HOOK_FAILED = 125  # what docker run exits with if the fault is not the command's
+
+
+def run_hooks(plan: Plan, root_fd: int, host_mounts_fd: int, userns_fd: int) -> int:
+    """Runs the hooks on the assembled root, and then requests the AppArmor profile, which must not apply to them.
+
+    Returns:
+        The root in the container's new mount namespace. It replaces `root_fd`.
+
+    Raises:
+        SetupFailed: A hook failed or took too long.
+    """
+    tree = mounts.open_tree(root_fd, "", mounts.AT_EMPTY_PATH | mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
+    os.close(root_fd)
+    kernel.setns(host_mounts_fd, kernel.CLONE_NEWNS, "the host's mount namespace")
+    kernel.unshare(kernel.CLONE_NEWNS)
+    # A link in the image, such as /etc -> /etc, must not make a hook write to the host.
+    host = os.open("/", os.O_PATH)
+    mounts.set_mount_attributes(host, mounts.MOUNT_ATTR_RDONLY, propagation=mounts.MS_PRIVATE, recursive=True)
+    os.close(host)
+    mounts.mount("bundle", _BUNDLE, "tmpfs", mounts.MS_NOSUID | mounts.MS_NODEV, "mode=700,size=1m")
+    os.mkdir(_ROOT)
+    mount_point = os.open(_ROOT, os.O_PATH)
+    mounts.move_mount_fd(tree, mount_point, "rootfs")
+    os.close(mount_point)
+    # Hooks learn nothing that the container's author has chosen: no variables, arguments or annotations.
+    state = {"id": plan["id"], "status": "creating", "pid": os.getpid(), "bundle": _BUNDLE}
+    for path, document in ((_STATE, state), (f"{_BUNDLE}/config.json", {"root": {"path": _ROOT}})):
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT, 0o400)
+        os.write(fd, json.dumps({"ociVersion": _OCI_VERSION, **document}).encode())
+        os.close(fd)
+    for hook in plan["hooks"]:
+        _run(hook, plan, userns_fd)
+    mounts.mount("proc", "/proc", "proc", 0)  # the host's is read-only here
+    apparmor.request_profile(plan["process"].get("apparmor"))
+    return tree
+
+
+def _run(hook: HookPlan, plan: Plan, userns_fd: int) -> None:
+    output = os.open(_OUTPUT, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600)
+    if (pid := os.fork()) == 0:
+        _execute(hook, plan, userns_fd, output)
+    pidfd, poller = descriptors.pidfd_open(pid), select.poll()
+    poller.register(pidfd, select.POLLIN)
+    has_ended = poller.poll(hook["timeout_s"] * 1000)
+    os.close(pidfd)
+    os.killpg(pid, signal.SIGKILL)  # also what it has left running, which the container could otherwise reach
+    code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    said = os.pread(output, _SHOWN_BYTES, max(os.fstat(output).st_size - _SHOWN_BYTES, 0)).decode(errors="replace")
+    os.close(output)
+    if code:
+        outcome = f"exited with {code}" if has_ended else f"took more than {hook['timeout_s']} s"
+        name = " ".join([hook["path"], *hook["args"][1:2]])
+        raise SetupFailed(f"the hook {name} {outcome}: {said.strip() or 'no output'}", _HOOK_FAILED)
+
+
+def _execute(hook: HookPlan, plan: Plan, userns_fd: int, output: int) -> None:
+    try:
+        os.setsid()
+        for number, fd in enumerate((os.open(_STATE, os.O_RDONLY), output, output)):
+            os.dup2(fd, number)
+        os.chdir(_BUNDLE)
+        os.umask(0o022)
+        userns.enter(userns_fd, plan["process"].get("userns"), [])
+        execute.reset_signals()
+        kernel.close_range(3)
+        environment = execute.environment([f"PATH={execute.DEFAULT_PATH}", *hook["env"]], "/")
+        os.execve(hook["path"], hook["args"], environment)
+    except OSError as error:
+        os.write(2, str(error.strerror).encode())
+    finally:
+        os._exit(CANNOT_EXECUTE)

@@ -1,0 +1,70 @@
+"""Requests for GPUs and other CDI devices in stack files."""
+
+from __future__ import annotations
+
+import pytest
+
+from orch_compose.export import export_stack
+from orch_model.access.granted_settings import without_granted
+from orch_model.access.node_policy import Rules
+from orch_model.access.privileges import required_by_container
+from orch_proto.specs_pb2 import TaskSpec
+from orch_proto.types_pb2 import DeviceRequest
+from unit.compose.loading import container, load, service_problems
+
+NVIDIA = "nvidia.com/gpu"
+
+
+def reserving(entry: str) -> str:
+    return f"deploy: {{resources: {{reservations: {{devices: [{entry}]}}}}}}"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected", "privilege"),
+    [
+        ("gpus: all", DeviceRequest(names=["all"]), "gpus"),
+        ("gpus: [{count: 2}]", DeviceRequest(count=2), "gpus"),
+        (reserving("{capabilities: [gpu]}"), DeviceRequest(names=["all"]), "gpus"),
+        (reserving("{driver: nvidia, count: all}"), DeviceRequest(kind=NVIDIA, names=["all"]), "gpus"),
+        (reserving("{driver: nvidia, device_ids: [0, '3']}"), DeviceRequest(kind=NVIDIA, names=["0", "3"]), "gpus"),
+        (
+            reserving(f"{{driver: cdi, device_ids: ['{NVIDIA}=0:1']}}"),
+            DeviceRequest(kind=NVIDIA, names=["0:1"]),
+            "gpus",
+        ),
+        ("gpus: [{driver: a.com/tpu, count: 1}]", DeviceRequest(kind="a.com/tpu", count=1), "cdi:a.com/tpu"),
+        ("devices: [a.com/tpu=x]", DeviceRequest(kind="a.com/tpu", names=["x"]), "cdi:a.com/tpu"),
+    ],
+)
+def test_each_form_becomes_a_request(text: str, expected: DeviceRequest, privilege: str) -> None:
+    """It needs a privilege, and survives being written to a file again."""
+    spec = container(text)
+    assert (list(spec.device_requests), list(spec.devices)) == ([expected], [])
+    assert required_by_container(spec) == (privilege,)
+    exported = export_stack(load(f"services:\n  web:\n    image: x\n    {text}\n").spec)
+    assert list(load(exported).spec.services[0].task.container.device_requests) == [expected]
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("gpus: some", "some"),
+        ("gpus: [{count: 1, device_ids: ['0']}]", "cannot be combined"),
+        ("gpus: [{device_ids: ['a b']}]", "not a valid device ID"),
+        ("gpus: [{driver: intel}]", "is unknown"),
+        (reserving("{capabilities: [tpu]}"), "is unknown"),
+        (reserving("{driver: cdi, device_ids: ['0']}"), "vendor.com/class=name"),
+        ("pre_start: [{command: x}]", "as a job"),
+    ],
+)
+def test_wrong_values_are_refused_with_their_line(text: str, reason: str) -> None:
+    """The message names the file, the line and what is wrong."""
+    (found,) = service_problems(text)
+    assert found.startswith("a.yml:4: services.web.")
+    assert reason in found
+
+
+def test_a_grant_lifts_only_its_own_restriction() -> None:
+    """A limited user whose stack may use GPUs is still refused other devices."""
+    task = TaskSpec(container=container("devices: [nvidia.com/gpu=0, a.com/tpu=0]"))
+    assert [each.kind for each in without_granted(task, Rules(("gpus",))).container.device_requests] == ["a.com/tpu"]
