@@ -152,3 +152,21 @@ def test_forwarding_has_the_rights_of_exec(clean: Playground, tmp_path: Path) ->
         assert exchange(dial(echo), b"hello") == b"hello"
     audit = ("events", "--audit", "--no-follow")
     wait_for(lambda: "connect to port 7 of shop_db.1" in clean.orch(*audit).stdout, "the audit record")
+
+
+def test_forwarding_outlives_its_manager(healthy_cluster: Playground, tmp_path: Path) -> None:
+    """After the loss of the manager that it uses, new connections go through another one."""
+    env = {"ORCH_CONFIG": str(tmp_path / "config")}
+    healthy_cluster.deploy("shop", f"{SERVERS}    deploy: {{placement: {{constraints: [node.role==worker]}}}}")
+    healthy_cluster.orch("cluster", "user", "add", "ann", "--role", "deploy", "-o", str(tmp_path / "ann"))
+    healthy_cluster.orch("context", "import", "ann", str(tmp_path / "ann"), env=env)
+
+    def echoes() -> bool:
+        with suppress(OSError):
+            return exchange(dial(echo), b"hello") == b"hello"
+        return False
+
+    with forwarding(healthy_cluster, "shop_db", "0:7", env=env | {"ORCH_HOST": "ann"}) as (echo,):
+        assert echoes()
+        healthy_cluster.power_off(healthy_cluster.leader())  # the context lists it first
+        wait_for(echoes, "another manager", 60)

@@ -10,11 +10,12 @@ from orch_agent.client_stream import ClientStream
 from orch_agent.errors import RelayFailed
 from orch_agent.task.connections import describe_failure
 from orch_agent.task.port_probes import Connector
-from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_support.sockets import reset_on_close
 
 _CONNECT_WAIT_S = 10.0
+#: The leader buffers a number of frames for each connection that is not being read.
+_READ_BYTES = 65536
 
 
 async def forward_connection(connect: Connector, port: int, client: ClientStream) -> None:
@@ -62,7 +63,7 @@ async def _copy_output(
 ) -> calls.RelayOutput:
     """Returns the call's last message."""
     try:
-        while data := await asyncio.get_running_loop().sock_recv(connection, defaults.RELAY_CHUNK_BYTES):
+        while data := await asyncio.get_running_loop().sock_recv(connection, _READ_BYTES):
             await client.send(calls.RelayOutput(data=data))
     except OSError as error:
         return calls.RelayOutput(error=calls.CallError(code="CANCELLED", message=describe_failure(error, port)))

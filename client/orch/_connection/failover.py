@@ -114,6 +114,8 @@ class _Watchdog:
         self._limit = _MISSES_SUSPECT if can_resume else _MISSES_LOST
         #: Messages sent or received so far. Traffic is a sign of life, and may delay probes on a slow link.
         self.messages = 0
+        #: When each manager last answered a probe. Calls that share it, such as forwarded connections, share probes.
+        self.answered_s: dict[str, float] = {}
 
     @contextmanager
     def guarding(self, call: Any) -> Iterator[None]:
@@ -151,6 +153,13 @@ class _Watchdog:
     def _symptom(self) -> str:
         return "is not responding" if self._stale else "is not responding or has no leader"
 
+    async def _answers(self) -> bool:
+        if time.monotonic() - self.answered_s.get(self._manager, -PROBE_INTERVAL_S) >= PROBE_INTERVAL_S:
+            if not await _probe(self._channel, stale=self._stale):
+                return False
+            self.answered_s[self._manager] = time.monotonic()
+        return True
+
     async def _cancel_when_silent(self, call: Any) -> None:
         misses = 0
         while misses < self._limit:
@@ -160,7 +169,7 @@ class _Watchdog:
             elif misses == _MISSES_SUSPECT:
                 self._on_notice(Notice(f"the manager at {self._manager} {self._symptom}; waiting"))
             due_s = time.monotonic() + PROBE_TIMEOUT_S
-            if self.messages != seen or await _probe(self._channel, stale=self._stale):
+            if self.messages != seen or await self._answers():
                 misses = 0
                 continue
             await asyncio.sleep(due_s - time.monotonic())  # probes can fail at once during an election
@@ -188,6 +197,7 @@ class FailoverChannel:
         self._stale = stale
         self._current = next(iter(channels))
         self._failed = ""
+        self._answered_s: dict[str, float] = {}
 
     async def select(self) -> bool:
         """Selects a manager with a quorum, falling back to any that responds. Returns whether one was found."""
@@ -271,18 +281,28 @@ class FailoverChannel:
         """Returns a callable for a bidirectional method. Without a request iterator, the call has no watchdog."""
 
         def invoke(requests: AsyncIterator[Any] | None = None, **options: Any) -> Any:
-            manager, channel = self._current, self._channels[self._current]
             if requests is None:
-                return channel.stream_stream(path, **codecs)(**options)
-            watchdog = _Watchdog(manager, channel, self._on_notice, stale=self._stale, can_resume=False)
+                return self._channels[self._current].stream_stream(path, **codecs)(**options)
+            return guarded(requests, options)
 
-            async def counted() -> AsyncIterator[Any]:
-                async for request in requests:
+        async def guarded(requests: AsyncIterator[Any], options: dict[str, Any]) -> AsyncGenerator[Any, None]:
+            if self._failed:
+                await self.select()
+            manager, channel = self._current, self._channels[self._current]
+            watchdog = _Watchdog(manager, channel, self._on_notice, stale=self._stale, can_resume=False)
+            watchdog.answered_s = self._answered_s
+
+            async def counted(source: AsyncIterator[Any]) -> AsyncIterator[Any]:
+                async for request in source:
                     # Keystrokes fit into the socket buffer of a frozen manager, so only bulk data counts.
                     watchdog.messages += request.ByteSize() >= _BULK_BYTES
                     yield request
 
-            return self._responses(manager, channel.stream_stream(path, **codecs)(counted(), **options), watchdog)
+            call = channel.stream_stream(path, **codecs)(counted(requests), **options)
+            del requests  # the caller learns of a failed write when gRPC drops the last reference
+            async with aclosing(self._responses(manager, call, watchdog)) as responses:
+                async for response in responses:
+                    yield response
 
         return invoke
 

@@ -10,7 +10,6 @@ from contextlib import asynccontextmanager
 
 from orch._connection.notices import Notice, NoticeHandler
 from orch._node_stream import NodeStream
-from orch_proto import defaults
 from orch_rpc.errors import FailedPrecondition, OrchError
 from orch_support.sockets import reset_on_close
 
@@ -60,7 +59,7 @@ async def forwarding(
 
 async def _copy(stream: NodeStream, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     async def chunks() -> AsyncIterator[bytes]:
-        while data := await reader.read(defaults.RELAY_CHUNK_BYTES):
+        while data := await reader.read(65536):
             yield data
 
     writer.transport.set_write_buffer_limits(0)  # nothing is left to send when the stream ends
