@@ -93,6 +93,14 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "rm": Subcommand("service:RM", "Remove services", aliases=("remove",)),
         },
     ),
+    "job": CommandGroup(
+        "Manage jobs and their schedules",
+        {
+            "ls": Subcommand("job:LS", "List jobs with their next and last runs", aliases=("list",)),
+            "run": Subcommand("job:RUN", "Run a job now and print its output"),
+            "history": Subcommand("job:HISTORY", "List the runs of a job, or print the output of one"),
+        },
+    ),
     "task": CommandGroup(
         "Manage tasks: the containers of services",
         {

@@ -25,6 +25,7 @@ from orch._examination import Examination
 from orch._images.delivery import DeliveryResult
 from orch._images.handle import BuildStatus, Images
 from orch._images.transfer import TransferProgress
+from orch._jobs import Job, Jobs
 from orch._local_sockets import LocalSockets
 from orch._networks import Networks
 from orch._node_calls import NodeResult
@@ -101,6 +102,8 @@ __all__ = [
     "Images",
     "Internal",
     "InvalidArgument",
+    "Job",
+    "Jobs",
     "LoadedStack",
     "LocalSockets",
     "NameSource",

@@ -22,6 +22,7 @@ from orch._connection.targets import MANAGER_SOCKET, find_target
 from orch._containers.handle import Containers
 from orch._daemon import connect_daemon
 from orch._images.handle import Images
+from orch._jobs import Jobs
 from orch._networks import Networks
 from orch._nodes import Nodes
 from orch._notifications import Notifications
@@ -53,7 +54,7 @@ _MANAGER_ADVICE: Final = (
 class Client:
     """A cluster, as one user may see and change it. Get one from `connect`.
 
-    It has a handle for each kind of object: `stacks`, `services`, `tasks`, `containers`, `nodes`, `networks`,
+    It has a handle for each kind of object: `stacks`, `services`, `jobs`, `tasks`, `containers`, `nodes`, `networks`,
     `routes`, `volumes`, `images`, `registries`, `secrets`, `configs`, `notifications`, `cluster` and `page`. Several
     asyncio tasks may share a client.
     """
@@ -62,6 +63,7 @@ class Client:
         self._connection = connection
         self.stacks: Stacks = Stacks(connection)
         self.services: Services = Services(connection)
+        self.jobs: Jobs = Jobs(connection)
         self.tasks: Tasks = Tasks(connection)
         self.containers: Containers = Containers(connection)
         self.nodes: Nodes = Nodes(connection)

@@ -225,6 +225,17 @@ class Services(Objects[Service]):
         """Replaces all tasks of a service in a rolling update. `service` is as in `rollback`."""
         return await self._act(service, UpdateRequest(restart=True))
 
+    async def run(self, service: str | Service) -> WriteResult[Service]:
+        """Starts a run of a job, whose number is the ``spec_version`` of the result. `Jobs.follow` waits for it.
+
+        Raises:
+            FailedPrecondition: it is not a job, has no replicas, or has a run in progress.
+            OutOfDate: it has changed since it was read. That also keeps a retry from starting a second run.
+        """
+        return await self._act(
+            await self.get(service) if isinstance(service, str) else service, UpdateRequest(run=True)
+        )
+
     async def _act(self, service: str | Service, request: UpdateRequest) -> WriteResult[Service]:
         if isinstance(service, str):
             request.id = service

@@ -51,6 +51,8 @@ _PLATITUDES: Final = ("ready to start", "started", "finished")
 def describe_event(event: ClusterEvent) -> str:
     """Returns the rest of a sentence that starts with `event.object_name`, such as "version 4 deployed by eve"."""
     text, version = _PHRASES.get(event.action, event.action), event.attributes.get("version")
+    if event.kind == types.OBJECT_KIND_SERVICE and event.action.startswith("run "):
+        return " ".join(event.reason.split())  # it names the run and its outcome
     if event.kind == types.OBJECT_KIND_STACK and event.action not in ("removed", "faulted", "fault cleared"):
         text = f"version {version} {text}"
     if event.kind == types.OBJECT_KIND_TASK and (node := event.attributes.get("node_name")):

@@ -195,7 +195,7 @@ def _update(request: control.UpdateRequest, find: Finder) -> AuditAction:
     item = find(request.kind, request.id)
     verb = "restart" if request.restart else "roll back" if request.rollback else "update"
     verb = "pause the update of" if request.pause else "resume the update of" if request.resume else verb
-    verb = "promote the canary of" if request.promote else verb
+    verb = "promote the canary of" if request.promote else "run" if request.run else verb
     plain = _on_object(verb, request.kind, request.id, item)
     text = ""
     if isinstance(item, Node) and request.spec.HasField("node"):

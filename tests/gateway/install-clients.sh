@@ -22,6 +22,11 @@ if [ ! -x "$prefix/bin/docker-compose" ] && command -v micromamba >/dev/null; th
   micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge docker-compose=5 docker-buildx
 fi
 
+prefix=/var/cache/orch-tests/restic-0
+if [ ! -x "$prefix/bin/restic" ] && command -v micromamba >/dev/null; then
+  micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge restic=0
+fi
+
 # fetch_tests NAME REPOSITORY COMMIT: integration tests are only in a client's repository.
 fetch_tests() {
   local prefix=/var/cache/orch-tests/$1

@@ -30,6 +30,8 @@ def test_journey(name: str, tmp_path: Path, busybox: str) -> None:
         pytest.skip("the page has nothing to run")
     if any("docker " in step.command for step in page.steps):
         installed_client("docker-29")
+    if any("/restic-0/" in step.command for step in page.steps):
+        installed_client("restic-0")
     if any("$OFFICIAL_IMAGES" in step.command for step in page.steps):
         subprocess.run(
             [ROOT / "tests/cluster/official_images/fetch-packages.sh", OFFICIAL_IMAGES, "debian"], check=True

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import Any
 
+from orch_consensus.engine import StateMachine
 from orch_manager.ca.rotation import CertificateRotation
 from orch_manager.clock import IdSource
 from orch_manager.control.stacks.deploy import Deployment, DeploymentPlanner
@@ -49,15 +50,18 @@ class BareLoops:
 
     def __init__(self) -> None:
         self.clock, self.ids = LoopClock(asyncio.get_running_loop()), IdSource(random.Random(1))
-        self.store = Store(
-            lambda machine: MemoryEngine(SharedLog(), machine, random.Random(1)), clock_unix_ms=self.clock.unix_ms
-        )
+        self.store = Store(self._make_engine, clock_unix_ms=self.clock.unix_ms)
         #: Called with the duration of each step.
         self.on_step: Callable[[float], None] = lambda _seconds: None
 
-    async def lead(self) -> None:
+    def _make_engine(self, machine: StateMachine) -> MemoryEngine:
+        self.engine = MemoryEngine(SharedLog(), machine, random.Random(1))
+        return self.engine
+
+    async def lead(self, leader_for_ms: Callable[[], int] = lambda: 0) -> None:
         """Runs new control loops until cancelled."""
-        loops = (TimestampCorrector(self.clock), Orchestrator(ids=self.ids), StackOutcomeRecorder(), Allocator())
+        orchestrator = Orchestrator(ids=self.ids, leader_for_ms=leader_for_ms)
+        loops = (TimestampCorrector(self.clock), orchestrator, StackOutcomeRecorder(), Allocator())
         later = (Scheduler(), OrphanMarker(), TaskReaper(), RemovalLoop(), CertificateRotation())
         faults = Faults(self.store, self.clock)
         await LoopRunner(self.store, loops + later, clock=self.clock, faults=faults, on_step=self.on_step).run()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import selectors
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
@@ -24,6 +25,8 @@ class _JumpingSelector(selectors.DefaultSelector):  # type: ignore[misc,valid-ty
             if timeout is None:
                 raise RuntimeError("nothing is left to wait for: the simulation is stuck")
             self.now_s += max(0.0, timeout)
+            if self.now_s > 2**24:  # after half a year, asyncio's tolerance for timers is lost in rounding
+                self.now_s = math.nextafter(self.now_s, math.inf)
         return list(ready)
 
 

@@ -10,6 +10,7 @@ from orch_cli.output.listing import Listing, natural_key, short_id
 from orch_cli.output.tasks import format_ports
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import SlotState
+from orch_model.services.job_runs import describe_schedule, is_between_runs
 from orch_model.services.modes import desired_tasks, is_job
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import Service
@@ -49,6 +50,8 @@ def replicas_text(service: Service, counted: TaskCounts) -> str:
     suffix += f" (max {limit} per node)" if limit else ""
     suffix += f" ({service.waits_for})" if service.waits_for else ""
     suffix += f" (faulted: {service.fault})" if service.fault else ""
+    if is_between_runs(service):
+        return f"{running}/0 ({describe_schedule(service)}){suffix}"
     if is_job(service):
         counts = {state: counted.job_slots.get(state.value, 0) for state in SlotState}
         failed = f", {counts[SlotState.FAILED]} failed" if counts[SlotState.FAILED] else ""

@@ -15,7 +15,8 @@ from orch_model.enums import enum_word
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.canary import PROMOTION_WAIT, awaits_promotion, canary_count, has_canary, promotion_wait
 from orch_model.services.job_completions import SlotState, current_run
-from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, slot_of
+from orch_model.services.job_runs import describe_schedule
+from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_suspended, slot_of
 from orch_model.services.slots import is_current, is_unplaced, not_restarted
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
@@ -152,6 +153,10 @@ def may_be_one_shot(service: Service) -> bool:
 
 def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str, Node] = NONE_DOWN) -> ServiceProgress:
     """Returns the progress of a service, given all its tasks, including old ones, and the nodes that are down."""
+    if is_scheduled(service) and not service.fault:  # no change waits for its runs
+        is_known = service.job_status.next_due_unix_ms or is_suspended(service)
+        verdict = ServiceConvergence.CONVERGED if is_known else ServiceConvergence.WORKING
+        return ServiceProgress(service.spec.annotations.name, 0, 0, 0, verdict, describe_schedule(service))
     progress = _evaluate_job(service, tasks) if is_job(service) else _evaluate_replicas(service, tasks, down)
     progress = _with_counts(progress, service, tasks, down)
     if service.fault:

@@ -134,6 +134,7 @@ class DrainGoal(Goal):
         service = Service(id=stored.id, spec=stored.spec, spec_version=stored.spec_version, fault=stored.fault)
         service.idle_since_unix_ms = stored.idle_since_unix_ms
         service.spec.ClearField("depends_on")
+        service.spec.ClearField("schedule")
         service.spec.update.monitor_ms = min(monitor_ms(stored.spec.update), defaults.UPDATE_MONITOR_MS)
         if has_canary(stored) and not is_global(stored) and canary_count(stored, desired_tasks(stored) or 0)[1]:
             service.spec.mode.replicated.replicas *= 2

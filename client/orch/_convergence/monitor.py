@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import filterfalse
 
 from orch._convergence.evaluation import (
     MAY_COMPLETE,
@@ -21,7 +22,7 @@ from orch._convergence.evaluation import (
     may_be_one_shot,
     short_name,
 )
-from orch_model.services.modes import Slot, is_job, monitor_ms, slot_of
+from orch_model.services.modes import Slot, is_job, is_scheduled, monitor_ms, slot_of
 from orch_model.services.restart import was_lost
 from orch_model.services.slots import is_current
 from orch_proto import defaults
@@ -115,7 +116,7 @@ class TaskMonitor:
         found = evaluate_services(services, tasks, down)
         restarting: list[tuple[Service, list[_Restart]]] = []
         others_starting = False
-        for service in services:
+        for service in filterfalse(is_scheduled, services):
             name = service.spec.annotations.name
             own = [task for task in tasks.get(service.id, ()) if is_current(task, service)]
             self._note_running(own, now_s, now_unix_s)

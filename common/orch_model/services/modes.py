@@ -38,6 +38,16 @@ def is_job(service: Service) -> bool:
     return service.spec.mode.WhichOneof("mode") in JOB_MODES
 
 
+def is_scheduled(service: Service) -> bool:
+    """Returns whether the service is a job that runs on a schedule, instead of after each change."""
+    return service.spec.HasField("schedule")
+
+
+def is_suspended(job: Service) -> bool:
+    """Returns whether a job has been scaled to 0, which also stops its schedule."""
+    return not is_global(job) and not job.spec.mode.replicated_job.total_completions
+
+
 def concurrent_tasks(spec: ServiceSpec) -> int:
     """Returns how many tasks of a replicated service or replicated job run at the same time."""
     if not spec.mode.HasField("replicated_job"):

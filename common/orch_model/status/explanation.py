@@ -13,7 +13,8 @@ from orch_model.nodes import node_availability, node_status
 from orch_model.services import moves
 from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots, is_active
-from orch_model.services.modes import desired_tasks, is_job, monitor_ms, progress_deadline_ms, slot_of
+from orch_model.services.job_runs import active_run, describe_run, describe_schedule
+from orch_model.services.modes import desired_tasks, is_job, is_scheduled, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.status.findings import refusal_text
 from orch_model.status.problem import ClusterProblem, with_causes
@@ -187,6 +188,9 @@ def _service_state(snapshot: Snapshot, service: Service) -> str:
         return "is being removed"
     if service.idle_since_unix_ms:
         return "is idle: the next request to one of its routes starts it"
+    if is_scheduled(service):
+        run = active_run(service)
+        return f"is a scheduled job: {f'{describe_run(run)}; ' if run else ''}{describe_schedule(service)}"
     if is_job(service):
         done = count_slots(service, snapshot.tasks_by_service[service.id])[SlotState.COMPLETED]
         return f"has completed {done} of {counted(desired_tasks(service) or 0, 'task')}"

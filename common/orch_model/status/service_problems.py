@@ -10,11 +10,13 @@ from typing import Final
 
 from orch_model.bounds.kinds import as_size
 from orch_model.services.job_completions import SlotState, current_run
-from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_standalone, slot_of
+from orch_model.services.job_runs import active_run
+from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_standalone, slot_of
 from orch_model.services.restart import uptime_ms
 from orch_model.services.slots import has_finished_its_work, is_unplaced, not_restarted
 from orch_model.status import findings
 from orch_model.status.findings import Finding
+from orch_model.status.job_problems import run_finding
 from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, duration
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
@@ -104,7 +106,8 @@ class _Check:
     def is_steady(self) -> bool:
         """Returns whether nothing is under way that time alone could turn into a problem."""
         is_complete = is_job(self.service) or len(self._live) >= max(self._desired, is_global(self.service))
-        return is_complete and len(self._running) == len(self._live) and not (self._unsteady or self.service.waits_for)
+        is_waiting = self._unsteady or self.service.waits_for or active_run(self.service)
+        return is_complete and len(self._running) == len(self._live) and not is_waiting
 
     def _problem(self, finding: Finding) -> ClusterProblem:
         kind: ProblemKind = "container" if is_standalone(self.service) else "service"
@@ -166,6 +169,8 @@ class _Check:
 
     def _given_up(self) -> Finding | None:
         """Finds slots that have failed for good."""
+        if is_scheduled(self.service):
+            return run_finding(self._snapshot, self.service)
         if is_job(self.service):
             run = current_run(self.service, self._tasks).values()
             failed = [slot.task for slot in run if slot.state is SlotState.FAILED]

@@ -100,12 +100,18 @@ groups:
           summary: "Service {{ $labels.service }} is missing {{ $value }} replicas"
           action: "Find the cause with orch service ps {{ $labels.service }}"
       - alert: OrchJobFailed
-        expr: max by (stack, service) (orch_job_slots{state="failed"}) > 0
+        expr: max by (stack, service) (orch_job_slots{state="failed"}) > 0 unless on (stack, service) orch_job_run_failed
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "Job {{ $labels.service }} has failed permanently"
           action: "Read orch logs {{ $labels.service }}, then run it again: orch service restart {{ $labels.service }}"
+      - alert: OrchScheduledRunFailed
+        expr: max by (stack, service) (orch_job_run_failed) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "A run of {{ $labels.service }} has failed or was missed"
+          action: "Read orch job history {{ $labels.service }}, then run it again: orch job run {{ $labels.service }}"
       - alert: OrchServiceCrashLoop
         expr: orch:service_task_failures:rate10m > 5
         labels: {severity: page}

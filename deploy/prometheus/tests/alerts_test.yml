@@ -40,6 +40,24 @@ tests:
             exp_annotations:
               summary: "Job s_a has failed permanently"
               action: "Read orch logs s_a, then run it again: orch service restart s_a"
+  - name: a failed run of a scheduled job raises one alert
+    interval: 30s
+    input_series:
+      - series: 'orch_job_slots{stack="s", service="s_a", state="failed", instance="m1"}'
+        values: "1x10"
+      - series: 'orch_job_run_failed{stack="s", service="s_a", instance="m1"}'
+        values: "1x10"
+      - series: 'orch_job_run_failed{stack="s", service="s_b", instance="m1"}'
+        values: "0x10"
+    alert_rule_test:
+      - {eval_time: 3m, alertname: OrchJobFailed, exp_alerts: []}
+      - eval_time: 3m
+        alertname: OrchScheduledRunFailed
+        exp_alerts:
+          - exp_labels: {severity: page, stack: s, service: s_a}
+            exp_annotations:
+              summary: "A run of s_a has failed or was missed"
+              action: "Read orch job history s_a, then run it again: orch job run s_a"
   - name: a failing route alerts once for all nodes, and a quiet or mostly good one does not
     interval: 30s
     input_series:

@@ -15,7 +15,8 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots
-from orch_model.services.modes import desired_tasks, is_job, is_standalone
+from orch_model.services.job_runs import describe_schedule
+from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_standalone
 from orch_model.services.releases import can_roll_back, version_has_run
 from orch_model.services.runs import awaits_start
 from orch_model.services.task_counts import count_tasks, is_up_to_date
@@ -198,6 +199,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "update": "canary" if awaits_promotion(service) else state,
         "updateMessage": update.message,
         "waitsFor": service.waits_for,
+        "schedule": describe_schedule(service) if is_scheduled(service) else "",
         "canRollBack": can_roll_back(service),
         "removing": service.pending_delete,
         "cpuLimit": resources.limits.nano_cpus / 1e9,

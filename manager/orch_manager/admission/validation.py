@@ -30,6 +30,7 @@ from orch_model.network.routes import Subnet
 from orch_model.nodes import NODE_ATTRIBUTES
 from orch_model.services.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_problems
+from orch_model.services.cron import schedule_problems
 from orch_model.services.modes import JOB_MODES, most_tasks
 from orch_model.services.pods import partner_of, sharer_problems
 from orch_model.templates.files import template_problem
@@ -144,6 +145,7 @@ def service(spec: ServiceSpec) -> Problems:
     yield from (f"{name} is routed twice" for name in _duplicates(map(route_name, spec.endpoint.routes)))
     yield from (problem for _, problem in mismatches(spec))
     yield from (problem for _, problem in sharer_problems(spec))
+    yield from (problem for _, problem in schedule_problems(spec))
     yield from _task(spec.task)
     if inserted_label_bytes(spec) > defaults.TEMPLATE_INSERTED_BYTES:
         yield f"templates may insert more than {defaults.TEMPLATE_INSERTED_BYTES} bytes: shorten the longest label"
@@ -155,10 +157,6 @@ def service(spec: ServiceSpec) -> Problems:
             if "o" in driver.options:  # `restore_passwords` decides whether a hidden password can be kept
                 driver.options["o"] = driver.options["o"].replace(REDACTED, "")
         yield from path_problems(task, SAMPLE_NODE)
-    unsupported = {
-        "schedule": spec.HasField("schedule"),
-    }
-    yield from (f"{key} is not supported yet" for key, used in unsupported.items() if used)
 
 
 def _task_totals(services: Iterable[ServiceSpec]) -> Problems:

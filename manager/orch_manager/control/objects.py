@@ -30,7 +30,7 @@ from orch_manager.control.object_checks import (
 )
 from orch_manager.control.plans import plan_write
 from orch_manager.control.references import check_not_removed, removal_obstacle, users_of
-from orch_manager.control.service_changes import restart_or_rollback_spec, write_scales
+from orch_manager.control.service_changes import restart_or_rollback_spec, with_requested_run, write_scales
 from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.history import Request
 from orch_manager.control.stacks.images import apply_pins, check_restorable, pins_of, resolve_images
@@ -47,6 +47,7 @@ from orch_manager.control.threads import in_thread
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
+from orch_manager.control_loops.orchestrator.schedules import start_run
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state import task_states
@@ -58,7 +59,7 @@ from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.images.image_mounts import all_images
-from orch_model.services.modes import is_job, is_standalone
+from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_suspended
 from orch_proto.control_pb2 import (
     CreateRequest,
     PlanStackResponse,
@@ -260,7 +261,7 @@ class ObjectApi:
         """
         kind = kind_of(request.kind)
         current = resolve(self._store, kind, request.id)
-        if request.pause or request.resume or request.promote:
+        if request.pause or request.resume or request.promote or request.run:
             return await self._steer_update(request, current), []
         what = _cannot_update(request, current)
         owner = request.spec.service if request.spec.HasField("service") else getattr(current, "spec", None)
@@ -304,14 +305,18 @@ class ObjectApi:
 
     async def _steer_update(self, request: UpdateRequest, current: StoreObject) -> StoreObject:
         verb, author = "promote" if request.promote else "pause" if request.pause else "resume", current_author()
+        verb = "run" if request.run else verb
         what = f"cannot {verb} {label_of(type(current))} {name_of(current)}"
         if not isinstance(current, Service):
-            raise InvalidArgument(what, "only the updates of services can be paused, resumed and promoted")
+            raise InvalidArgument(what, "only services can be paused, resumed, promoted and run")
 
         def write(transaction: Transaction) -> Service:
             service = transaction.edit(Service, current.id)
             check_version(service, request.version_index, what)
-            if request.promote:
+            if request.run:
+                tasks = transaction.find(Task, service_id=service.id)
+                edited = with_requested_run(service, author, self._clock.unix_ms(), tasks, what)
+            elif request.promote:
                 edited = with_canary_promoted(service, self._clock.unix_ms(), what)
             elif request.pause:
                 edited = with_update_paused(service, author, what)
@@ -385,6 +390,9 @@ class ObjectApi:
         edited, _ = with_new_spec(service, spec, self._clock.unix_ms(), is_rollback=rollback)
         self._membership.assign(transaction, edited, what)
         check_quotas(transaction, [edited], what)
+        is_restart = spec.task.force_update > service.spec.task.force_update and not rollback
+        if is_restart and is_scheduled(edited) and not is_suspended(edited):
+            start_run(edited, self._clock.unix_ms(), "the job was restarted")
         if rollback and not is_job(service):
             edited.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_STARTED
             edited.update_status.started_at_unix_ms = self._clock.unix_ms()

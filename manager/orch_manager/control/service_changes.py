@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from orch_manager.admission.autoscale import check_count
 from orch_manager.admission.quotas import check_quotas
 from orch_manager.admission.routes import RequestContext
@@ -12,10 +14,12 @@ from orch_manager.control.stacks.versions import (
     rollback_spec,
     with_replicas,
 )
+from orch_manager.control_loops.orchestrator import jobs, schedules
 from orch_manager.state.objects import copy_spec
-from orch_manager.store.schema import StoreObject
+from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.transaction import Transaction
-from orch_model.services.modes import is_global
+from orch_model.services.job_runs import active_run
+from orch_model.services.modes import is_global, is_job, is_scheduled, is_suspended
 from orch_model.services.releases import ROLLBACK_STATES
 from orch_proto.control_pb2 import (
     ScaleServicesRequest,
@@ -23,6 +27,7 @@ from orch_proto.control_pb2 import (
 )
 from orch_proto.objects_pb2 import (
     Service,
+    Task,
 )
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
@@ -44,6 +49,26 @@ def restart_or_rollback_spec(current: StoreObject, request: UpdateRequest, what:
     if current.previous_never_ran:
         raise FailedPrecondition(what, "its previous version never ran", "deploy the version that you want")
     return rollback_spec(current)
+
+
+def with_requested_run(job: Service, author: str, now_ms: int, tasks: Iterable[Task], what: str) -> Service:
+    """Returns a copy of a job with a new run and the same spec.
+
+    Raises:
+        FailedPrecondition: it is not a job, has no replicas, or has a run in progress.
+    """
+    name = job.spec.annotations.name
+    if not is_job(job) or job.pending_delete:
+        raise FailedPrecondition(what, "it is not a job", "`orch job ls` lists the jobs")
+    if is_suspended(job):
+        raise FailedPrecondition(what, "it has no replicas", f"scale it first: orch service scale {name}=1")
+    if active_run(job) if is_scheduled(job) else jobs.is_in_progress(job, tasks):
+        advice = f"wait for it, or replace it: orch service restart {name}"
+        raise FailedPrecondition(what, f"run {job.spec_version} has not ended", advice)
+    if not is_scheduled(job):
+        return jobs.with_new_run(job, now_ms)
+    schedules.start_run(edited := copy_of(job), now_ms, f"{author} started it")
+    return edited
 
 
 def write_scales(transaction: Transaction, request: ScaleServicesRequest, what: str, now_ms: int) -> list[str]:

@@ -17,7 +17,8 @@ from orch_model.nodes import node_availability, node_problems, node_role, node_s
 from orch_model.services import moves
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.canary import awaits_promotion, has_canary
-from orch_model.services.modes import is_job, is_standalone
+from orch_model.services.job_runs import describe_run, outcome_word
+from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.status.route_problems import failure_summary
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -217,7 +218,9 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
     elif new.outcome != old.outcome and new.outcome == objects.RELEASE_OUTCOME_FAILED:
         yield DETAIL if new.stack_id else FAILURE, "failed", _failure_of(new)
     elif new.outcome != old.outcome and new.outcome == objects.RELEASE_OUTCOME_SUCCEEDED:
-        yield DETAIL if new.stack_id else SUCCESS, "complete" if is_job(new) else "converged", ""
+        has_completed = is_job(new) and not is_scheduled(new)
+        yield DETAIL if new.stack_id else SUCCESS, "complete" if has_completed else "converged", ""
+    yield from _run_facts(old, new, by_user=by_user)
     if new.idle_since_unix_ms and not old.idle_since_unix_ms:
         yield DETAIL, "idle", f"no requests for {as_duration(after.idle_after_ms)}"
     elif old.idle_since_unix_ms and not new.idle_since_unix_ms:
@@ -227,6 +230,13 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
     known = {status.host: status for status in old.certificates}
     for status in new.certificates:
         yield from _certificate_facts(known.get(status.host, CertificateStatus()), status, new.meta.updated_at_unix_ms)
+
+
+def _run_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fact]:
+    levels = {"running": CHANGE if by_user else DETAIL, "succeeded": SUCCESS, "replaced": WARNING, "skipped": WARNING}
+    for run in (run for run in new.job_status.runs if run not in old.job_status.runs):
+        word = outcome_word(run)
+        yield levels.get(word, FAILURE), f"run {word.replace('running', 'started')}", describe_run(run)
 
 
 def _certificate_facts(old: CertificateStatus, new: CertificateStatus, now_ms: int) -> Iterator[_Fact]:

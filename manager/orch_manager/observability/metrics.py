@@ -27,7 +27,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.enums import enum_word
 from orch_model.nodes import NODE_STATUSES, node_status
 from orch_model.services.job_completions import SlotState
-from orch_model.services.modes import desired_tasks, is_job
+from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_suspended
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import CertificateSource, HostCertificate, Node, Service, Stack, Task
 from orch_proto.types_pb2 import FailureReason, TaskState, UpdateState
@@ -378,6 +378,23 @@ class ObjectCollector:
         yield updating
         yield required
         yield slots
+        yield from self._schedules()
+
+    def _schedules(self) -> Iterator[Metric]:
+        due, success, trouble = families = [
+            GaugeMetricFamily(f"orch_job_{name}", text, labels=["stack", "service"])
+            for name, text in (
+                ("next_run_timestamp_seconds", "When a scheduled job is due next; 0 while it is suspended."),
+                ("last_success_timestamp_seconds", "When a run of a scheduled job last succeeded, or 0."),
+                ("run_failed", "1 from a run that did not succeed or was missed, until a later one succeeds."),
+            )
+        ]
+        for service in filter(is_scheduled, self._store.all(Service)):
+            named, status = _labels_of(self._store, service), service.job_status
+            due.add_metric(named, status.next_due_unix_ms / 1000)
+            success.add_metric(named, status.last_success_unix_ms / 1000)
+            trouble.add_metric(named, status.HasField("trouble") and not is_suspended(service))
+        yield from families
 
     def _certificates(self) -> Iterator[Metric]:
         start, expiry, failing = (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from orch_model.services.modes import Slot, is_job
+from orch_model.services.modes import Slot, is_job, is_scheduled
 from orch_model.services.runs import node_pin
 from orch_proto.objects_pb2 import (
     NODE_STATE_DOWN,
@@ -22,7 +22,7 @@ from orch_proto.specs_pb2 import (
     ServiceSpec,
     TaskSpec,
 )
-from orch_proto.types_pb2 import TaskState
+from orch_proto.types_pb2 import RESTART_CONDITION_NONE, TaskState
 
 State = TaskState
 
@@ -204,11 +204,21 @@ def pin_to_files(task: Task, earlier: Iterable[Task]) -> None:
         constraints.append(constraint)
 
 
+def task_spec(service: Service) -> TaskSpec:
+    """Returns the spec of a new task. Endless retries would hide the failure of a scheduled job, so it gets none."""
+    if not is_scheduled(service) or service.spec.task.restart.max_attempts:
+        return service.spec.task
+    spec = TaskSpec()
+    spec.CopyFrom(service.spec.task)
+    spec.restart.condition = RESTART_CONDITION_NONE
+    return spec
+
+
 def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int, term: int) -> Task:
     """Returns a NEW task for a slot, with the service's current spec and desired state RUNNING."""
     task = Task(
         id=task_id,
-        spec=service.spec.task,
+        spec=task_spec(service),
         spec_version=service.spec_version,
         service_id=service.id,
         slot=slot if isinstance(slot, int) else 0,

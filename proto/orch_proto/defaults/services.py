@@ -168,6 +168,15 @@ LOG_BATCH_BYTES: Final = _group.add(
     "log batch", MIB, "bytes", "limit", "output is sent in batches of about this size; a line may span several"
 )
 
+_group = SettingGroup("Schedules")
+JOB_RUN_HISTORY: Final = _group.add("runs kept for each job", 10, "count", "limit", "with their tasks and logs")
+SCHEDULE_MAKE_UP_DELAY_MS: Final = _group.add(
+    "wait of a new leader before it makes up a run", 30_000, "ms", "default", "nodes and services return first"
+)
+SCHEDULE_CLOCK_RESET_MS: Final = _group.add(
+    "longest step back that a schedule waits out", 10_800_000, "ms", "limit", "as in Debian's cron"
+)
+
 _group = SettingGroup("Deploys")
 DEPLOY_TIMEOUT_MS: Final = _group.add("--timeout", 600_000, "ms", "default", "the progress deadline of an update")
 DEPLOY_PRUNE_WAIT_MS: Final = _group.add(

@@ -27,6 +27,7 @@ export function serviceNote(service) {
   if (service.removing) return "being removed";
   if (service.idleReplicas) return "idle until the next request";
   if (service.waitsFor) return service.waitsFor;
+  if (service.schedule) return service.schedule;
   if (isUpdating(service)) {
     const activity = service.update === "updating" ? "updating" : "rolling back";
     return `${activity}: ${service.upToDate} of ${service.desired} up to date`;

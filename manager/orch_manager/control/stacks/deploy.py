@@ -47,7 +47,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
 from orch_model.labels import SUPERSEDED_LABEL
 from orch_model.limits import stack_size_problems
-from orch_model.services.modes import is_job, is_standalone
+from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange, Grant, ObjectChange
 from orch_proto.objects_pb2 import (
@@ -461,7 +461,7 @@ class DeploymentPlanner:
         self._result.updates.append(edited)
         fields = field_changes(current.spec, spec, self._network_names)
         in_place = edited.spec_version == current.spec_version or task_states.only_limits_differ(current.spec, spec)
-        replaces = is_job(current) or not in_place
+        replaces = (is_job(current) and not is_scheduled(edited)) or not in_place
         placement = [change for change in fields if change.path.startswith(("deploy.placement", "platform"))]
         if placement and Slots(service_context(self._reader, edited, self._nodes, self._now_ms)).misplaced:
             replaces = True
@@ -487,6 +487,8 @@ class DeploymentPlanner:
 
     def _needs_new_run(self, service: Service) -> bool:
         """Returns whether an unchanged service is an idle job that no earlier attempt of this request has run."""
+        if is_scheduled(service):
+            return False
         if self._request.request_id and self._request.request_id == service.deploy_request_id:
             return False
         return is_job(service) and not jobs.is_in_progress(service, self._reader.find(Task, service_id=service.id))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from orch_manager.control_loops.orchestrator import jobs
+from orch_manager.control_loops.orchestrator import schedules
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, ROLLING, UNFINISHED
 from orch_manager.state import task_states
@@ -32,7 +32,7 @@ def with_new_spec(
     service: Service, spec: ServiceSpec, now_ms: int, *, is_rollback: bool = False
 ) -> tuple[Service, bool]:
     """Returns a copy of a service with another spec, and whether a rolling update begins."""
-    edited = jobs.with_new_run(service, now_ms) if is_job(service) else copy_of(service)
+    edited = copy_of(service)
     spec = _without_canary_restarts(spec, service)
     edited.spec.CopyFrom(spec)
     note_last_route(edited, service, now_ms)
@@ -42,7 +42,7 @@ def with_new_spec(
         return edited, False
     _set_rollback_target(edited, service)
     if is_job(service):
-        start_waiting(edited, now_ms)  # the dependencies may have changed
+        schedules.note_new_spec(edited, service, now_ms)
         return edited, True
     state = service.update_status.state
     has_previous = service.HasField("previous_spec")
@@ -174,7 +174,7 @@ def _carry_over(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None
             getattr(target, name).CopyFrom(getattr(new, name))
     if old.idle_after_ms != new.idle_after_ms:
         target.idle_after_ms = new.idle_after_ms
-    for optional in ("canary", "autoscale"):
+    for optional in ("canary", "autoscale", "schedule"):
         if getattr(old, optional) != getattr(new, optional):
             target.ClearField(optional)
             if new.HasField(optional):

@@ -109,6 +109,8 @@ def _trim(transaction: Transaction, service: Service, tasks: list[Task]) -> None
         return
     if attempts := service.spec.task.restart.max_attempts:
         limit = max(limit, min(attempts + 1, 100))  # the restart policy counts attempts in the history
+    kept = {run.number for run in service.job_status.runs}  # their logs are part of a scheduled job's history
+    limit = max(limit, min(sum(task.spec_version in kept for task in ended), 100))
     ended.sort(key=lambda task: (task.meta.created_at_unix_ms or transaction.now_unix_ms, task.id))
     # A job's completion may be reported after the task was replaced. It must outlive the replacement.
     ended.sort(key=lambda task: (task.job_iteration, task_states.is_completed_job(task)))

@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterable
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
 from orch_manager.state import task_states
 from orch_model.services.canary import PROMOTION_WAIT, has_canary, promotion_wait
-from orch_model.services.modes import Slot, desired_tasks, is_global
+from orch_model.services.job_runs import is_between_runs
+from orch_model.services.modes import Slot, desired_tasks, is_global, is_scheduled
 from orch_model.services.releases import ROLLBACK_STATES
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import Dependency, DependencyCondition, UpdateState
@@ -55,8 +56,8 @@ def waiting_reason(service: Service, find: ServiceLookup) -> str:
     """Returns a message such as "waits for shop_db to be healthy (1 of 3)", or an empty string if all is ready."""
     for dependency in service.spec.depends_on:
         found = find(dependency.service)
-        if found is None:
-            continue  # a removed dependency no longer blocks
+        if found is None or is_scheduled(found[0]):
+            continue  # a removed dependency no longer blocks, and a scheduled one may not run for a year
         (other, slots), condition = found, dependency.condition
         if other.update_status.state in (*PAUSED, *ROLLBACK_STATES) and _updated_since_deploy(other, service):
             if not dependency.required:
@@ -124,7 +125,8 @@ def _meets_condition(task: Task, condition: DependencyCondition.ValueType) -> bo
 def start_waiting(service: Service, now_ms: int) -> None:
     """Holds back the service's new tasks until the orchestrator has checked its dependencies."""
     service.waits_since_unix_ms = now_ms
-    service.waits_for = "waits for its dependencies" if service.spec.depends_on else ""
+    must_wait = service.spec.depends_on and not is_between_runs(service)
+    service.waits_for = "waits for its dependencies" if must_wait else ""
 
 
 def restarts_with(dependencies: Iterable[Dependency], replaced: Iterable[str]) -> bool:

@@ -6,6 +6,8 @@ The rules are Swarm's (SwarmKit: manager/orchestrator/jobs):
 - A global job needs one completed task on every eligible node, including nodes that become eligible later.
 - A task that fails or loses its node is retried as the restart policy allows.
 - A job has no rolling update. An update stops the current run and starts a new one.
+
+A job with a schedule has tasks only during the runs that `schedules.py` starts.
 """
 
 from __future__ import annotations
@@ -21,7 +23,8 @@ from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_model.services.job_completions import JobSlot, SlotState, current_run, is_active, retry_decision
-from orch_model.services.modes import Slot, concurrent_tasks, is_global, slot_of
+from orch_model.services.job_runs import describe_run, is_between_runs
+from orch_model.services.modes import Slot, concurrent_tasks, is_global, is_scheduled, slot_of
 from orch_proto.objects_pb2 import Service, Task
 
 
@@ -54,6 +57,8 @@ def counted_nodes(context: ServiceContext) -> set[str]:
 def due_slots(context: ServiceContext, run: Mapping[Slot, JobSlot]) -> Iterator[Slot]:
     """Returns the slots that need a first attempt or a retry, in start order."""
     service = context.service
+    if is_between_runs(service):
+        return iter(())
     desired: Sequence[Slot] = range(1, service.spec.mode.replicated_job.total_completions + 1)
     if is_global(service):
         desired = slots.eligible_nodes(service, context.nodes)
@@ -85,8 +90,8 @@ def decide(context: ServiceContext) -> Decisions:
 
 def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], context: ServiceContext, decisions: Decisions) -> str:
     """Returns why a live task must be shut down, or an empty string."""
-    if task.spec_version != context.service.spec_version:
-        return "a new run of the job has started"
+    if reason := _outdated_reason(task, context.service):
+        return reason
     if not is_active(task):
         if task.desired_state < task_states.RUNNING and task.not_before_unix_ms > context.now_ms:
             # It was rejected during its restart delay. The delay still applies, or retries would spin.
@@ -99,6 +104,17 @@ def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], context: ServiceContex
     if recheck_ms:
         decisions.wake_at(recheck_ms)
     return reason
+
+
+def _outdated_reason(task: Task, service: Service) -> str:
+    if task.spec_version != service.spec_version:
+        return "a new run of the job has started"
+    if is_between_runs(service):
+        runs = (run for run in service.job_status.runs if run.number == task.spec_version)
+        return next(map(describe_run, runs), "the job has a schedule now")
+    # It may be waiting for a node that only its old spec needs.
+    is_waiting = is_scheduled(service) and task.status.state < task_states.ASSIGNED
+    return "the job has changed" if is_waiting and task.spec != task_states.task_spec(service) else ""
 
 
 def _next_attempt(slot: Slot, previous: JobSlot | None, by_slot: Slots) -> Create:

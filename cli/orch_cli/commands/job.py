@@ -1,0 +1,139 @@
+"""``orch job``: lists jobs, runs them and shows their history."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from contextlib import aclosing
+from typing import Final
+
+import orch
+from orch_cli.commands.logs import LineWriter
+from orch_cli.connection import connect
+from orch_cli.errors import EXIT_OK, CliError, note
+from orch_cli.handler import CommandHandler
+from orch_cli.output.listing import Listing, add_list_options, print_listing
+from orch_cli.output.units import format_ago, format_elapsed, format_time
+from orch_model.services.job_runs import describe_run, describe_schedule, outcome_word
+from orch_model.services.modes import is_scheduled
+from orch_model.services.slots import is_unplaced
+from orch_proto.objects_pb2 import RUN_OUTCOME_RUNNING, RUN_OUTCOME_SUCCEEDED, JobRun, Task
+from orch_proto.types_pb2 import TASK_STATE_RUNNING
+from orch_support.clock import now_unix_ms
+
+
+def _listing(*headers: str) -> Listing:
+    columns = tuple((header.title().replace(" ", ""), header) for header in headers)
+    return Listing(columns, quiet=columns[0][0])
+
+
+_JOBS: Final = _listing("NAME", "SCHEDULE", "NEXT RUN", "LAST RUN", "OUTCOME")
+_RUNS: Final = _listing("RUN", "STARTED", "DURATION", "OUTCOME", "EXIT CODE", "TASK", "REASON")
+
+
+def _job_row(job: orch.Job) -> dict[str, str]:
+    service, schedule = job.service, job.service.spec.schedule
+    last = next((run for run in reversed(job.runs) if run.number), None)
+    return {
+        "Name": service.spec.annotations.name,
+        "Schedule": f"{schedule.cron} ({schedule.time_zone or 'UTC'})" if is_scheduled(service) else "",
+        "NextRun": describe_schedule(service).removeprefix("next run ").removeprefix("at ") * is_scheduled(service),
+        "LastRun": format_ago(last.started_at_unix_ms) if last else "",
+        "Outcome": outcome_word(last) if last else "",
+    }
+
+
+async def _run_ls(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+        rows = map(_job_row, await cluster.jobs.list())
+    print_listing(_JOBS, sorted(rows, key=lambda row: row["Name"]), arguments)
+    return EXIT_OK
+
+
+def _tasks_of(job: orch.Job, run: JobRun) -> list[Task]:
+    """Returns the tasks of a run whose programs have started."""
+    started = (task for task in job.tasks if task.status.container.started_at_unix_ms)
+    return [task for task in started if task.job_iteration == run.number]
+
+
+def _run_row(job: orch.Job, run: JobRun) -> dict[str, str]:
+    is_running = run.outcome == RUN_OUTCOME_RUNNING and run.started_at_unix_ms
+    duration_ms = now_unix_ms() - run.started_at_unix_ms if is_running else run.duration_ms
+    return {
+        "Run": str(run.number or ""),
+        "Started": format_time(run.started_at_unix_ms),
+        "Duration": format_elapsed(duration_ms / 1000) if run.number else "",
+        "Outcome": outcome_word(run),
+        "ExitCode": str(run.exit_code) if run.HasField("exit_code") else "",
+        "Task": (run.task_id or next((task.id for task in _tasks_of(job, run)), ""))[:12],
+        "Reason": run.reason if run.number else describe_run(run),
+    }
+
+
+def _configure_history(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("reference", metavar="SERVICE", help="name, ID or ID prefix of a job")
+    parser.add_argument("--logs", type=int, metavar="RUN", help="print the output of this run instead")
+    add_list_options(parser)
+
+
+async def _run_history(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+        job = await cluster.jobs.get(arguments.reference)
+        name = job.service.spec.annotations.name
+        if arguments.logs is not None:
+            if not (tasks := _tasks_of(job, JobRun(number=arguments.logs))):
+                why = "it has started no program, or is no longer kept"
+                raise CliError(f"run {arguments.logs} of {name} has no logs", why, f"see `orch job history {name}`")
+            for task in tasks:
+                await _print_logs(cluster, job, task)
+            return EXIT_OK
+    print_listing(_RUNS, [_run_row(job, run) for run in reversed(job.runs)], arguments)
+    if is_scheduled(job.service) and arguments.format == "table" and not arguments.quiet:
+        sys.stdout.flush()
+        note(f"{name}: {describe_schedule(job.service)}")
+    return EXIT_OK
+
+
+async def _print_logs(cluster: orch.Client, job: orch.Job, task: Task, *, follow: bool = False) -> None:
+    """Prints a task's output, with a prefix unless the job has only one replica."""
+    is_alone = job.service.spec.mode.replicated_job.total_completions == 1
+    style = argparse.Namespace(raw=is_alone, timestamps=False, no_task_ids=True)
+    out, err = (LineWriter(stream.buffer, style, colour=stream.isatty()) for stream in (sys.stdout, sys.stderr))
+    async with aclosing(cluster.tasks.log_batches(task.id, follow=follow)) as batches:
+        async for batch in batches:
+            for line in batch:
+                (out if line.stream == "stdout" else err).write(line)
+            sys.stdout.flush()
+            sys.stderr.flush()
+    out.end_line()
+    err.end_line()
+
+
+def _configure_run(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("reference", metavar="SERVICE", help="name, ID or ID prefix of a job")
+    parser.add_argument("-d", "--detach", action="store_true", help="do not wait for the run or print its output")
+
+
+async def _run_run(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+        service = (await cluster.services.run(arguments.reference)).value
+        name, shown = service.spec.annotations.name, set[str]()
+        note(f"{name}: run {service.spec_version} has started")
+        if arguments.detach:
+            return EXIT_OK
+        async for run, job in cluster.jobs.follow(service):
+            for wait in {task.status.message for task in job.tasks if is_unplaced(task)} - shown:
+                shown.add(wait)
+                note(f"{name}: {wait}")
+            for task in (task for task in _tasks_of(job, run) if task.id not in shown):
+                shown.add(task.id)
+                await _print_logs(cluster, job, task, follow=task.status.state <= TASK_STATE_RUNNING)
+    if run.outcome != RUN_OUTCOME_SUCCEEDED:
+        raise CliError(f"{name}: {describe_run(run)}", "", f"see `orch explain {name}`")
+    note(f"{name}: {describe_run(run)} in {format_elapsed(run.duration_ms / 1000)}")
+    return EXIT_OK
+
+
+LS: Final = CommandHandler(add_list_options, _run_ls)
+RUN: Final = CommandHandler(_configure_run, _run_run)
+HISTORY: Final = CommandHandler(_configure_history, _run_history)

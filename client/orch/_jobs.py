@@ -1,0 +1,73 @@
+"""Jobs and their runs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from typing import Final, NamedTuple
+
+from orch._connection.connection import Connection
+from orch._services import Services
+from orch._tasks.handle import Tasks
+from orch_model.services.job_runs import job_runs
+from orch_model.services.modes import is_job
+from orch_proto.objects_pb2 import RUN_OUTCOME_RUNNING, JobRun, Service, Task
+from orch_rpc.errors import InvalidArgument, NotFound
+
+_POLL_S: Final = 0.25
+
+
+class Job(NamedTuple):
+    """A job and its history."""
+
+    service: Service
+    #: The latest runs, oldest first.
+    runs: list[JobRun]
+    #: The tasks that still exist, oldest first. Their ``job_iteration`` is the ``number`` of their run.
+    tasks: list[Task]
+
+
+class Jobs:
+    """The services whose tasks run to completion. `Services.run` starts a run."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._services, self._tasks = Services(connection), Tasks(connection)
+
+    async def get(self, reference: str) -> Job:
+        """Returns a job by its name, ID or ID prefix.
+
+        Raises:
+            NotFound: there is no such service.
+            InvalidArgument: it is not a job.
+        """
+        service = await self._services.get(reference)
+        if not is_job(service):
+            raise InvalidArgument(f"cannot read the runs of {reference}", "it is not a job", "`orch job ls` lists them")
+        return _job(service, await self._tasks.list(service=service.id))
+
+    async def list(self) -> list[Job]:
+        """Returns all jobs."""
+        services = [service for service in await self._services.list() if is_job(service)]
+        tasks = await self._tasks.list(service=[service.id for service in services]) if services else []
+        return [_job(service, tasks) for service in services]
+
+    async def follow(self, service: Service) -> AsyncGenerator[tuple[JobRun, Job]]:
+        """Yields the state of the run that `Services.run` has started, until it has ended.
+
+        Raises:
+            NotFound: the job was removed, or the run is no longer in its history.
+        """
+        while True:
+            job = await self.get(service.id)
+            run = next((each for each in job.runs if each.number == service.spec_version), None)
+            if run is None:
+                raise NotFound(f"cannot follow run {service.spec_version}", "it has no tasks, or has been replaced")
+            yield run, job
+            if run.outcome != RUN_OUTCOME_RUNNING:
+                return
+            await asyncio.sleep(_POLL_S)
+
+
+def _job(service: Service, tasks: list[Task]) -> Job:
+    own = sorted((task for task in tasks if task.service_id == service.id), key=lambda t: t.meta.created_at_unix_ms)
+    return Job(service, job_runs(service, own), own)

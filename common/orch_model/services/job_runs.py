@@ -1,0 +1,106 @@
+"""The runs of a job: which one is in progress, how each has ended, and the words for that."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from orch_model.enums import enum_word
+from orch_model.events import failure_text
+from orch_model.services.job_completions import JobSlot, SlotState, current_run
+from orch_model.services.modes import desired_tasks, is_scheduled, is_suspended
+from orch_proto import objects_pb2 as objects
+from orch_proto.objects_pb2 import JobRun, RunOutcome, Service, Task
+from orch_proto.types_pb2 import TASK_STATE_COMPLETE, TASK_STATE_FAILED, TASK_STATE_REJECTED
+
+#: A node chooses the error of a task, and the service stores one for each run.
+_REASON_LENGTH: Final = 300
+
+
+def active_run(service: Service) -> JobRun | None:
+    """Returns the run of a scheduled job that is in progress."""
+    return next((run for run in service.job_status.runs if run.outcome == objects.RUN_OUTCOME_RUNNING), None)
+
+
+def is_between_runs(service: Service) -> bool:
+    """Returns whether a service is a scheduled job that should have no task at present."""
+    return is_scheduled(service) and active_run(service) is None
+
+
+def set_result(run: JobRun, slots: Iterable[JobSlot]) -> None:
+    """Records how a run has ended, given its slots. The first task that did not complete decides."""
+    slots = sorted(slots, key=lambda slot: slot.task.status.timestamp_unix_ms)
+    failed = [slot for slot in slots if slot.state is not SlotState.COMPLETED]
+    if not slots:
+        run.outcome, run.reason = objects.RUN_OUTCOME_FAILED, "no node is eligible"
+        return
+    attempts = (failed[0] if failed else slots[-1]).attempts
+    task = next((each for each in reversed(attempts) if _has_ended_itself(each)), attempts[-1])
+    run.outcome = objects.RUN_OUTCOME_FAILED if failed else objects.RUN_OUTCOME_SUCCEEDED
+    run.task_id, run.reason = task.id, failure_text(task)[:_REASON_LENGTH] if failed else ""
+    if failed and len(slots) > 1:
+        run.reason = f"{len(failed)} of {len(slots)} tasks failed: {run.reason}"
+    if task.status.container.finished_at_unix_ms or not failed:
+        run.exit_code = task.status.container.exit_code
+
+
+def _has_ended_itself(task: Task) -> bool:
+    return task.status.state in (TASK_STATE_COMPLETE, TASK_STATE_FAILED, TASK_STATE_REJECTED)
+
+
+def job_runs(service: Service, tasks: Sequence[Task]) -> list[JobRun]:
+    """Returns the known runs of a job, oldest first. Without a schedule, they are derived from its tasks."""
+    if is_scheduled(service):
+        return list(service.job_status.runs)
+    runs = []
+    for number in sorted({service.spec_version, *(task.spec_version for task in tasks)}):
+        own, is_current = [task for task in tasks if task.spec_version == number], number == service.spec_version
+        slots = current_run(Service(spec_version=number), own).values()
+        started_ms = min((task.meta.created_at_unix_ms for task in own), default=0)
+        run = JobRun(number=number, started_at_unix_ms=started_ms, reason=service.waits_for if is_current else "")
+        is_failing = service.outcome == objects.RELEASE_OUTCOME_FAILED
+        is_over = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED or (is_failing and not _is_working(slots))
+        if slots and (is_over or not is_current):
+            set_result(run, slots)
+            run.duration_ms = max(0, max(task.status.timestamp_unix_ms for task in own) - started_ms)
+            if not all(any(map(_has_ended_itself, slot.attempts)) for slot in slots) and not is_current:
+                run.outcome, run.reason = objects.RUN_OUTCOME_REPLACED, "a new run has started"
+        if slots or (is_current and desired_tasks(service) != 0):
+            runs.append(run)
+    return runs
+
+
+def _is_working(slots: Iterable[JobSlot]) -> bool:
+    """Returns whether a slot has yet to end or to show that it keeps failing."""
+    return any(slot.state in (SlotState.ACTIVE, SlotState.RETRY) and slot.task.restart_count <= 1 for slot in slots)
+
+
+def outcome_word(run: JobRun) -> str:
+    """Returns a word such as "succeeded" or "timed out"."""
+    return enum_word(RunOutcome, run.outcome).replace("_", " ")
+
+
+def describe_run(run: JobRun) -> str:
+    """Returns a sentence such as "run 4 failed: exit code 1"."""
+    if run.number:
+        verb = {"running": "is running", "replaced": "was replaced"}.get(outcome_word(run), outcome_word(run))
+        return f"run {run.number} {verb}" + f": {run.reason}" * bool(run.reason)
+    first, last = utc_minute(run.due_unix_ms), utc_minute(run.last_due_unix_ms)
+    subject = f"run of {first} was" if first == last else f"runs from {first} to {last} were"
+    return f"{subject} {outcome_word(run)}: {run.reason}"
+
+
+def describe_schedule(service: Service) -> str:
+    """Says when a scheduled job runs next."""
+    status = service.job_status
+    if status.queued_due_unix_ms:
+        return "next run is queued"
+    if status.next_due_unix_ms:
+        return f"next run at {utc_minute(status.next_due_unix_ms)}"
+    return "suspended" if is_suspended(service) else "scheduled"
+
+
+def utc_minute(unix_ms: int) -> str:
+    """Formats a due time, such as ``2027-03-28 01:00 UTC``."""
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(unix_ms // 1000))

@@ -1,0 +1,35 @@
+"""Finds the scheduled jobs whose runs fail, are missed or are held up."""
+
+from __future__ import annotations
+
+from shlex import quote
+
+from orch_model.services.job_runs import active_run, describe_run
+from orch_model.services.modes import is_suspended
+from orch_model.status.findings import Finding
+from orch_model.status.snapshot import Snapshot
+from orch_proto import defaults
+from orch_proto.objects_pb2 import RUN_OUTCOME_MISSED, RUN_OUTCOME_SKIPPED, Service
+
+
+def run_finding(snapshot: Snapshot, service: Service) -> Finding | None:
+    """Describes the last trouble of a scheduled job, until a later run has succeeded."""
+    status, name, active = service.job_status, quote(service.spec.annotations.name), active_run(service)
+    command = f"orch job history {name}"
+    for run in status.runs if active else ():
+        is_held_up = active and run.outcome == RUN_OUTCOME_SKIPPED and run.due_unix_ms > active.started_at_unix_ms
+        if is_held_up and snapshot.now_unix_ms >= run.due_unix_ms + defaults.STATUS_STARTING_MS:
+            advice = f"If it hangs, replace it with `orch service restart {name}`, and give the schedule a timeout."
+            return Finding("run", "skips runs", describe_run(run), advice, command, since_unix_ms=run.due_unix_ms)
+    if not status.HasField("trouble") or is_suspended(service):
+        return None
+    run = status.trouble
+    return Finding(
+        "run",
+        "has missed a run" if run.outcome == RUN_OUTCOME_MISSED else "has a failed run",
+        describe_run(run),
+        f"This clears when another run succeeds. `orch job run {name}` starts one now.",
+        command,
+        task=snapshot.tasks.get(run.task_id),
+        since_unix_ms=run.started_at_unix_ms + run.duration_ms or run.due_unix_ms,
+    )

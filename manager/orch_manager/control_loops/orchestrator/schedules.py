@@ -1,0 +1,171 @@
+"""Decides when the runs of a scheduled job start and end. `jobs.py` creates their tasks.
+
+A run and the due time that it uses up are fields of the same service, so no leader can write one without the other.
+`Service.spec_version` is the number of the latest run. A change to the spec does not raise it, and so stops no task.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from typing import Final
+
+from orch_manager.control_loops.orchestrator import jobs
+from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
+from orch_manager.control_loops.orchestrator.dependencies import start_waiting
+from orch_manager.store.schema import copy_of
+from orch_model.bounds.kinds import as_duration
+from orch_model.services.cron import due_times
+from orch_model.services.job_completions import SlotState, current_run
+from orch_model.services.job_runs import active_run, set_result, utc_minute
+from orch_model.services.modes import is_scheduled, is_suspended
+from orch_proto import defaults
+from orch_proto import objects_pb2 as objects
+from orch_proto.objects_pb2 import JobRun, JobStatus, RunOutcome, Service
+from orch_proto.specs_pb2 import ScheduleConfig
+from orch_proto.types_pb2 import OVERLAP_QUEUE, OVERLAP_REPLACE
+
+_MINUTE_MS: Final = 60_000
+#: Stands for the next due time of an expression that has none in 50 years.
+_NEVER_MS: Final = 2**46
+
+
+def decide(context: ServiceContext, timers: Decisions) -> Service:
+    """Returns a copy of a scheduled job with its runs brought up to date, and adds its deadlines to `timers`."""
+    service, now_ms = copy_of(context.service), context.now_ms
+    status, schedule = service.job_status, service.spec.schedule
+    if not status.runs and jobs.is_in_progress(service, context.tasks):
+        started_ms, reason = status.last_execution_unix_ms, "it started before the job had a schedule"
+        status.runs.add(number=service.spec_version, started_at_unix_ms=started_ms, reason=reason)
+    if run := active_run(service):
+        _judge(service, run, context)
+    if is_suspended(service):
+        status.next_due_unix_ms = status.queued_due_unix_ms = 0
+        return service
+    if status.queued_due_unix_ms and not active_run(service):
+        start_run(service, now_ms, "the previous run has ended", status.queued_due_unix_ms)
+        status.queued_due_unix_ms = 0
+    if status.handled_until_unix_ms > now_ms + defaults.SCHEDULE_CLOCK_RESET_MS:
+        status.handled_until_unix_ms, status.next_due_unix_ms = now_ms, _next_due_ms(schedule, now_ms)
+    if not status.next_due_unix_ms:
+        changed_ms = min(service.meta.updated_at_unix_ms or now_ms, now_ms)
+        status.handled_until_unix_ms = max(changed_ms, status.handled_until_unix_ms)
+        status.next_due_unix_ms = _next_due_ms(schedule, status.handled_until_unix_ms)
+    if _after_outage(status.next_due_unix_ms, context) <= now_ms:
+        _handle_due_times(service, now_ms)
+    timers.wake_at(_after_outage(status.next_due_unix_ms, context))
+    if schedule.timeout_ms and active_run(service):
+        timers.wake_at(_after_outage(status.last_execution_unix_ms + schedule.timeout_ms, context))
+    return service
+
+
+def _after_outage(at_ms: int, context: ServiceContext) -> int:
+    """Postpones what was due before this leader's time, until the nodes have returned and reported their tasks."""
+    since_ms, delay_ms = context.leader_since_ms, defaults.SCHEDULE_MAKE_UP_DELAY_MS
+    return since_ms + delay_ms if at_ms < since_ms - delay_ms else at_ms
+
+
+def start_run(service: Service, now_ms: int, reason: str, due_ms: int = 0) -> None:
+    """Starts a run of an editable scheduled job. It replaces the one in progress."""
+    status = service.job_status
+    if previous := active_run(service):
+        _stop(service, previous, now_ms, objects.RUN_OUTCOME_REPLACED, f"run {previous.number + 1} has started")
+    service.spec_version = status.iteration = service.spec_version + bool(status.iteration)
+    status.last_execution_unix_ms = now_ms
+    status.runs.add(number=service.spec_version, reason=reason, due_unix_ms=due_ms, started_at_unix_ms=now_ms)
+    _trim(service)
+    start_waiting(service, now_ms)
+
+
+def note_new_spec(edited: Service, old: Service, now_ms: int) -> None:
+    """Follows a change to an editable job. Only one without a schedule runs because of it."""
+    if not is_scheduled(edited):
+        edited.CopyFrom(jobs.with_new_run(edited, now_ms))
+        edited.job_status.CopyFrom(JobStatus(iteration=old.job_status.iteration))
+        edited.job_status.last_execution_unix_ms = old.job_status.last_execution_unix_ms
+    elif edited.waits_for:
+        start_waiting(edited, now_ms)  # the dependencies may have changed
+    if edited.spec.schedule != old.spec.schedule and edited.job_status.next_due_unix_ms > now_ms:
+        edited.job_status.next_due_unix_ms = 0  # one that has already come is still owed
+
+
+def _judge(service: Service, run: JobRun, context: ServiceContext) -> None:
+    """Ends the run in progress if its tasks are done or its time is up."""
+    slots, now_ms = current_run(service, context.tasks), context.now_ms
+    is_working = any(slot.state is SlotState.ACTIVE for slot in slots.values()) or any(jobs.due_slots(context, slots))
+    timeout_ms = service.spec.schedule.timeout_ms
+    if is_suspended(service):
+        _stop(service, run, now_ms, objects.RUN_OUTCOME_REPLACED, "the job was scaled to 0")
+    elif not is_working and not service.waits_for:
+        set_result(run, slots.values())
+        _end(service, run, now_ms)
+        ended_ms = max((slot.task.status.timestamp_unix_ms for slot in slots.values()), default=now_ms)
+        run.duration_ms = max(0, run.duration_ms - max(0, now_ms - ended_ms))  # there may have been no leader
+    elif timeout_ms and now_ms >= _after_outage(service.job_status.last_execution_unix_ms + timeout_ms, context):
+        reason = f"its limit is {as_duration(timeout_ms)}" + f", and it {service.waits_for}" * bool(service.waits_for)
+        _stop(service, run, now_ms, objects.RUN_OUTCOME_TIMED_OUT, reason)
+
+
+def _stop(service: Service, run: JobRun, now_ms: int, outcome: RunOutcome.ValueType, reason: str) -> None:
+    run.outcome, run.reason = outcome, reason
+    _end(service, run, now_ms)
+
+
+def _end(service: Service, run: JobRun, now_ms: int) -> None:
+    status = service.job_status
+    run.duration_ms, service.waits_for = max(0, now_ms - status.last_execution_unix_ms), ""
+    if run.outcome != objects.RUN_OUTCOME_SUCCEEDED:
+        status.trouble.CopyFrom(run)
+        status.trouble_iteration = run.number
+        return
+    status.last_success_unix_ms = now_ms
+    if run.number > status.trouble_iteration:
+        status.ClearField("trouble")
+
+
+def _handle_due_times(service: Service, now_ms: int) -> None:
+    """Acts on the latest due time that has come, and reports the earlier ones as missed."""
+    status, schedule = service.job_status, service.spec.schedule
+    first_ms = status.next_due_unix_ms
+    due_ms = _last_due_ms(schedule, first_ms, now_ms)
+    status.handled_until_unix_ms, status.next_due_unix_ms = due_ms, _next_due_ms(schedule, now_ms)
+    if due_ms > first_ms:
+        last_ms, reason = _last_due_ms(schedule, first_ms, due_ms - 1), "the cluster had no leader, or its clock jumped"
+        status.trouble.CopyFrom(_pass_over(service, objects.RUN_OUTCOME_MISSED, first_ms, last_ms, reason))
+    previous = active_run(service)
+    if any(run.number and run.due_unix_ms == due_ms for run in status.runs):
+        _pass_over(service, objects.RUN_OUTCOME_SKIPPED, due_ms, due_ms, "it ran before the clock was set back")
+    elif previous is None or schedule.overlap == OVERLAP_REPLACE:
+        reason = "it is due" if now_ms < due_ms + _MINUTE_MS else f"it makes up for {utc_minute(due_ms)}"
+        start_run(service, now_ms, reason, due_ms)
+    elif schedule.overlap == OVERLAP_QUEUE and not status.queued_due_unix_ms:
+        status.queued_due_unix_ms = due_ms
+    else:
+        _pass_over(service, objects.RUN_OUTCOME_SKIPPED, due_ms, due_ms, f"run {previous.number} had not ended")
+    if due_ms > first_ms:
+        status.trouble_iteration = service.spec_version  # the run that makes up does not hide the gap
+
+
+def _pass_over(service: Service, outcome: RunOutcome.ValueType, first_ms: int, last_ms: int, reason: str) -> JobRun:
+    """Records due times that get no run. Consecutive ones with the same reason share an entry."""
+    runs = service.job_status.runs
+    if not runs or (runs[-1].outcome, runs[-1].reason) != (outcome, reason):
+        runs.add(outcome=outcome, reason=reason, due_unix_ms=first_ms)
+        _trim(service)
+    runs[-1].last_due_unix_ms = last_ms
+    return runs[-1]
+
+
+def _trim(service: Service) -> None:
+    runs = service.job_status.runs
+    if len(runs) > defaults.JOB_RUN_HISTORY:
+        del runs[1 if runs[0].outcome == objects.RUN_OUTCOME_RUNNING else 0]
+
+
+def _next_due_ms(schedule: ScheduleConfig, after_ms: int) -> int:
+    return next(due_times(schedule, after_ms), _NEVER_MS)
+
+
+def _last_due_ms(schedule: ScheduleConfig, first_ms: int, until_ms: int) -> int:
+    """Returns the latest due time from `first_ms` to `until_ms`. Bisection makes a gap of a year cost 20 look-ups."""
+    minutes = range(first_ms, until_ms + 1, _MINUTE_MS)
+    return minutes[bisect_right(minutes, until_ms, key=lambda at_ms: _next_due_ms(schedule, at_ms))]
