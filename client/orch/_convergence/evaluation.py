@@ -104,6 +104,8 @@ class ServiceProgress:
     is_idle: bool = False
     #: The number of running canaries, or None unless its update is held at them.
     canaries: int | None = None
+    #: Whether it is a job with a schedule. Its runs are not counted or awaited.
+    is_scheduled: bool = False
 
     @property
     def up_to_date(self) -> int:
@@ -120,6 +122,8 @@ class ServiceProgress:
         """The state as shown to the user."""
         if self.unfinished and self.verdict is ServiceConvergence.CONVERGED:
             return "still running"
+        if self.is_scheduled and self.verdict is ServiceConvergence.CONVERGED:
+            return self.reason
         if self.is_idle and self.verdict is ServiceConvergence.CONVERGED:
             return "idle"
         return "completed" if self.completed and self.verdict is ServiceConvergence.CONVERGED else self.verdict.value
@@ -156,7 +160,9 @@ def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str,
     if is_scheduled(service) and not service.fault:  # no change waits for its runs
         is_known = service.job_status.next_due_unix_ms or is_suspended(service)
         verdict = ServiceConvergence.CONVERGED if is_known else ServiceConvergence.WORKING
-        return ServiceProgress(service.spec.annotations.name, 0, 0, 0, verdict, describe_schedule(service))
+        return ServiceProgress(
+            service.spec.annotations.name, 0, 0, 0, verdict, describe_schedule(service), is_scheduled=True
+        )
     progress = _evaluate_job(service, tasks) if is_job(service) else _evaluate_replicas(service, tasks, down)
     progress = _with_counts(progress, service, tasks, down)
     if service.fault:

@@ -9,7 +9,7 @@ fi
 if [[ ! -e $PGDATA/PG_VERSION ]]; then
     initdb --pwfile=<(echo "$POSTGRES_PASSWORD") # needs /dev/fd
     pg_ctl start --wait --options=--listen-addresses=
-    cat /docker-entrypoint-initdb.d/*.sql | psql --set ON_ERROR_STOP=1
+    find /docker-entrypoint-initdb.d -name '*.sql' -exec cat {} + | psql --set ON_ERROR_STOP=1
     pg_ctl stop --wait
     echo "listen_addresses = '*'" >>"$PGDATA/postgresql.conf"
     echo "host all all all scram-sha-256" >>"$PGDATA/pg_hba.conf"
