@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from orch._connection.connection import Connection
 from orch._services import Services
 from orch._tasks.handle import Tasks
-from orch_model.services.job_runs import job_runs
+from orch_model.job_runs import job_runs
 from orch_model.services.modes import is_job
 from orch_proto.objects_pb2 import RUN_OUTCOME_RUNNING, JobRun, Service, Task
 from orch_rpc.errors import InvalidArgument, NotFound

@@ -286,6 +286,25 @@ async def test_a_stack_grant_serves_its_deployers(cluster: GrantCluster) -> None
 
 
 @simulated
+async def test_a_run_needs_the_rights_of_a_restart(cluster: GrantCluster) -> None:
+    """A deployer runs a job only while the policy allows its privileges, and never an administrator's."""
+    jobs = [mounting("a", "/opt/shop/a"), mounting("b", "/opt/other")]
+    for spec in jobs:
+        spec.ClearField("update")
+        spec.mode.replicated_job.total_completions, spec.schedule.cron = 1, "@yearly"
+    await cluster.set_policy(stack_grants=[{"stack": "shop", "privileges": ["bind:/opt/shop"]}])
+    await cluster.deploy(DEPLOYER, stack(jobs[0]))
+    await cluster.deploy(LOCAL, stack(*jobs))
+    with pytest.raises((PolicyRefusal, PermissionDenied)):
+        await cluster.update(DEPLOYER, "shop_b", run=True)
+    await cluster.set_policy()
+    with pytest.raises((PolicyRefusal, PermissionDenied)):
+        await cluster.update(DEPLOYER, "shop_a", run=True)
+    await cluster.set_policy(stack_grants=[{"stack": "shop", "privileges": ["bind:/opt/shop"]}])
+    await cluster.update(LIMITED, "shop_a", run=True)
+
+
+@simulated
 async def test_a_deployer_cannot_restore_or_rerun_a_grant(cluster: GrantCluster) -> None:
     """A rollback does not bring back a grant, and a redeploy does not run a protected job again."""
     job = mounting("job", "/opt/job")

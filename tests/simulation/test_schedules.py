@@ -10,7 +10,7 @@ import pytest
 from orch._convergence.evaluation import ServiceConvergence, evaluate_service
 from orch_manager.state import task_states
 from orch_model.events import describe_event
-from orch_model.services.job_runs import job_runs, outcome_word
+from orch_model.job_runs import job_runs, outcome_word
 from orch_model.status.problems import find_problems
 from orch_proto import defaults
 from orch_proto.control_pb2 import UpdateRequest

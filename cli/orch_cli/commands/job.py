@@ -14,7 +14,7 @@ from orch_cli.errors import EXIT_OK, CliError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, print_listing
 from orch_cli.output.units import format_ago, format_elapsed, format_time
-from orch_model.services.job_runs import describe_run, describe_schedule, outcome_word
+from orch_model.job_runs import describe_run, describe_schedule, outcome_word
 from orch_model.services.modes import is_scheduled
 from orch_model.services.slots import is_unplaced
 from orch_proto.objects_pb2 import RUN_OUTCOME_RUNNING, RUN_OUTCOME_SUCCEEDED, JobRun, Task

@@ -8,9 +8,9 @@ from typing import Final
 from orch_cli.errors import note
 from orch_cli.output.listing import Listing, natural_key, short_id
 from orch_cli.output.tasks import format_ports
+from orch_model.job_runs import describe_schedule, is_between_runs
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import SlotState
-from orch_model.services.job_runs import describe_schedule, is_between_runs
 from orch_model.services.modes import desired_tasks, is_job
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import Service

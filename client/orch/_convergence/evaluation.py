@@ -12,10 +12,10 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from orch_model.enums import enum_word
+from orch_model.job_runs import describe_schedule
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.canary import PROMOTION_WAIT, awaits_promotion, canary_count, has_canary, promotion_wait
 from orch_model.services.job_completions import SlotState, current_run
-from orch_model.services.job_runs import describe_schedule
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_suspended, slot_of
 from orch_model.services.slots import is_current, is_unplaced, not_restarted
 from orch_model.services.stop_delay import fixed_stop_delay_ms

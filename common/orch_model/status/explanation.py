@@ -9,11 +9,11 @@ from typing import Final, Literal
 
 from orch_model.enums import enum_word
 from orch_model.events import describe_event, failure_text
+from orch_model.job_runs import active_run, describe_run, describe_schedule
 from orch_model.nodes import node_availability, node_status
 from orch_model.services import moves
 from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots, is_active
-from orch_model.services.job_runs import active_run, describe_run, describe_schedule
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.status.findings import refusal_text

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from shlex import quote
 
-from orch_model.services.job_runs import active_run, describe_run
+from orch_model.job_runs import active_run, describe_run
 from orch_model.services.modes import is_suspended
 from orch_model.status.findings import Finding
 from orch_model.status.snapshot import Snapshot

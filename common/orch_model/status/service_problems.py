@@ -9,8 +9,8 @@ from shlex import quote
 from typing import Final
 
 from orch_model.bounds.kinds import as_size
+from orch_model.job_runs import active_run
 from orch_model.services.job_completions import SlotState, current_run
-from orch_model.services.job_runs import active_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_standalone, slot_of
 from orch_model.services.restart import uptime_ms
 from orch_model.services.slots import has_finished_its_work, is_unplaced, not_restarted

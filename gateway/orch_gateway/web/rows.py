@@ -11,11 +11,11 @@ from orch_docker.documents import Json
 from orch_model.enums import enum_word
 from orch_model.events import describe_event, failure_text
 from orch_model.ingress.listing import service_routes
+from orch_model.job_runs import describe_schedule
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots
-from orch_model.services.job_runs import describe_schedule
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_standalone
 from orch_model.services.releases import can_roll_back, version_has_run
 from orch_model.services.runs import awaits_start

@@ -314,8 +314,7 @@ class ObjectApi:
             service = transaction.edit(Service, current.id)
             check_version(service, request.version_index, what)
             if request.run:
-                tasks = transaction.find(Task, service_id=service.id)
-                edited = with_requested_run(service, author, self._clock.unix_ms(), tasks, what)
+                edited = with_requested_run(transaction, service, author, self._clock.unix_ms(), what)
             elif request.promote:
                 edited = with_canary_promoted(service, self._clock.unix_ms(), what)
             elif request.pause:

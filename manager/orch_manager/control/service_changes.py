@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from orch_manager.admission.autoscale import check_count
 from orch_manager.admission.quotas import check_quotas
 from orch_manager.admission.routes import RequestContext
@@ -18,7 +16,7 @@ from orch_manager.control_loops.orchestrator import jobs, schedules
 from orch_manager.state.objects import copy_spec
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.transaction import Transaction
-from orch_model.services.job_runs import active_run
+from orch_model.job_runs import active_run
 from orch_model.services.modes import is_global, is_job, is_scheduled, is_suspended
 from orch_model.services.releases import ROLLBACK_STATES
 from orch_proto.control_pb2 import (
@@ -51,7 +49,7 @@ def restart_or_rollback_spec(current: StoreObject, request: UpdateRequest, what:
     return rollback_spec(current)
 
 
-def with_requested_run(job: Service, author: str, now_ms: int, tasks: Iterable[Task], what: str) -> Service:
+def with_requested_run(transaction: Transaction, job: Service, author: str, now_ms: int, what: str) -> Service:
     """Returns a copy of a job with a new run and the same spec.
 
     Raises:
@@ -62,9 +60,10 @@ def with_requested_run(job: Service, author: str, now_ms: int, tasks: Iterable[T
         raise FailedPrecondition(what, "it is not a job", "`orch job ls` lists the jobs")
     if is_suspended(job):
         raise FailedPrecondition(what, "it has no replicas", f"scale it first: orch service scale {name}=1")
-    if active_run(job) if is_scheduled(job) else jobs.is_in_progress(job, tasks):
+    if active_run(job) if is_scheduled(job) else jobs.is_in_progress(job, transaction.find(Task, service_id=job.id)):
         advice = f"wait for it, or replace it: orch service restart {name}"
         raise FailedPrecondition(what, f"run {job.spec_version} has not ended", advice)
+    admit_services(transaction, [ServiceWrite(copy_spec(job.spec), job)], what, RequestContext(now_ms))  # as a restart
     if not is_scheduled(job):
         return jobs.with_new_run(job, now_ms)
     schedules.start_run(edited := copy_of(job), now_ms, f"{author} started it")

@@ -13,11 +13,11 @@ from orch_manager.store.changes import Committed, Event
 from orch_manager.store.schema import API_KINDS, SCHEMA, StoreObject
 from orch_model.bounds.kinds import as_duration
 from orch_model.events import event_labels, failure_text
+from orch_model.job_runs import describe_run, outcome_word
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services import moves
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.canary import awaits_promotion, has_canary
-from orch_model.services.job_runs import describe_run, outcome_word
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.status.route_problems import failure_summary
 from orch_proto import control_pb2 as control

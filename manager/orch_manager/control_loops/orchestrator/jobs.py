@@ -22,8 +22,8 @@ from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
 from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
+from orch_model.job_runs import describe_run, is_between_runs
 from orch_model.services.job_completions import JobSlot, SlotState, current_run, is_active, retry_decision
-from orch_model.services.job_runs import describe_run, is_between_runs
 from orch_model.services.modes import Slot, concurrent_tasks, is_global, is_scheduled, slot_of
 from orch_proto.objects_pb2 import Service, Task
 

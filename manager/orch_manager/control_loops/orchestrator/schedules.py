@@ -14,9 +14,9 @@ from orch_manager.control_loops.orchestrator.decisions import Decisions, Service
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.store.schema import copy_of
 from orch_model.bounds.kinds import as_duration
+from orch_model.job_runs import active_run, set_result, utc_minute
 from orch_model.services.cron import due_times
 from orch_model.services.job_completions import SlotState, current_run
-from orch_model.services.job_runs import active_run, set_result, utc_minute
 from orch_model.services.modes import is_scheduled, is_suspended
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
