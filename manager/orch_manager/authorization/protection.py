@@ -276,7 +276,8 @@ def _full_name(reference: str) -> str:
 def _protected_part(item: Any) -> object:
     """Returns the part of an object that a write must not change. Clients rewrite unchanged objects."""
     if isinstance(item, Service):
-        return item.spec, item.spec_version, item.previous_spec, item.pending_delete, item.update_status
+        run = item.spec_version, item.job_status.iteration  # the first run of a scheduled job keeps the version
+        return item.spec, run, item.previous_spec, item.pending_delete, item.update_status
     if isinstance(item, Volume):
         # A volume without options is the same with or without a record.
         spec = item.spec
