@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import io
 import os
+import shutil
 import signal
 import socket
 import tarfile
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
 
@@ -281,3 +282,19 @@ def test_a_copy_stops_at_the_limit_of_the_layer(docker: DockerCli, api: ApiClien
     for path, reason in (("/", b"storage_opt.size"), ("/data", b"not a valid tar archive")):
         assert reason in api.request("PUT", f"/containers/files/archive?path={path}", info.tobuf() + bytes(9999)).body
     assert "huge" not in docker("start", "-a", "files").stdout
+
+
+@pytest.mark.long
+def test_simultaneous_copies_share_the_limit(docker: DockerCli, api: ApiClient, playground: Playground) -> None:
+    """Of two copies into a stopped container that fit one at a time, the second is refused."""
+    if shutil.disk_usage(playground.node.state_dir).free < 2 * defaults.STORAGE_SIZE_BYTES:
+        pytest.skip("the node's disk is too small")
+    filled_bytes = defaults.STORAGE_SIZE_BYTES - (1900 << 10)
+    docker("run", "--name=files", "test:1", "busybox", "fallocate", "-l", str(filled_bytes), "/big")
+    first, rest = begin_upload(api, playground)
+    with first, ThreadPoolExecutor() as pool:
+        second = pool.submit(api.request, "PUT", "/containers/files/archive?path=/", archive_of("late", bytes(1 << 20)))
+        wait([second], timeout=2)  # It has the time to overtake the first, unless it waits for its turn.
+        first.sendall(rest)
+        assert b" 200 " in first.recv(4096)
+        assert b"storage_opt.size" in second.result().body

@@ -6,7 +6,7 @@ import asyncio
 import json
 import os
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 
 from orch_agent.client_stream import ClientStream
 from orch_agent.containers.copying import Copy
@@ -18,6 +18,7 @@ from orch_agent.task.quota_groups import group_of
 from orch_agent.worker.worker import Worker
 from orch_images.files import require_space
 from orch_model.enums import enum_word
+from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
@@ -52,7 +53,9 @@ class FileCalls:
                 case "copy_in":
                     request = _fields(call.copy_in, "path source_name contents_only source_is_directory keep_owners")
                     request |= await self._cgroups(root) | await asyncio.to_thread(self._layer_limit, root.task)
-                    async with Copy({"work": "in", "root": root.directory, **request}) as copy:
+                    # Each copy measures the free room once, and nothing watches the layer of a stopped container.
+                    turn = root.copy_lock if "layer" in request and is_standalone(root.task) else nullcontext()
+                    async with turn, Copy({"work": "in", "root": root.directory, **request}) as copy:
                         await client.send(calls.RelayOutput(ready=True))
                         await copy.receive_archive(client)
                 case "export":

@@ -55,6 +55,8 @@ class ContainerRoot:
     run: TaskController | None = None
     #: Held while the root is being opened, and while a commit keeps the container paused.
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    #: Held by a copy into a standalone container, so that the next one sees how much room is left.
+    copy_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     users: int = 0
     cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
 
