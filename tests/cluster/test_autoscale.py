@@ -48,7 +48,7 @@ def test_cpu_usage_makes_a_service_grow_and_shrink(lab: Lab) -> None:
 
     playground.deploy("busy", BUSY)
     tasks = playground.wait_running("busy_worker", 4, limit_s=240)
-    assert "No changes" in playground.orch("plan", "--name", "busy", playground.file(BUSY)).stdout
+    assert "Nothing would change" in playground.orch("plan", "--name", "busy", playground.file(BUSY)).stdout
     playground.deploy("busy", BUSY)
     index = playground.info().raft_index
     wait_for(lambda: "of its CPU limit, and the target is 60%; fewer replicas would" in reason(), "a verdict", 120)

@@ -137,7 +137,7 @@ def test_the_count_follows_the_load(target: str, tmp_path: Path) -> None:
         lines = [line for line in await story(cluster) if "scaled" in line or "updated" in line]
         assert len(lines) == len(rising) + len(falling) - 2
         assert lines[0].startswith("shop_web autoscaled: from 1 to 2: each replica ")
-        assert lines[-1].endswith("no more were needed for 1m")
+        assert lines[-1].endswith("fewer were enough for 1m")
 
     simulate(scenario, scaled(target), state_dir=tmp_path)
 

@@ -57,7 +57,7 @@ def decide(spec: ServiceSpec, sample: Sample, last: Decision | None) -> Decision
     if not config.min_replicas <= count <= config.max_replicas:
         why = "the count was outside min and max"
     elif replicas != count:
-        why = "that is too much" if replicas > count else f"no more were needed for {as_duration(calm_ms)}"
+        why = "more replicas are needed" if replicas > count else f"fewer were enough for {as_duration(calm_ms)}"
     elif need > count:
         why = f"that needs {need} replicas, but max is {config.max_replicas}"
     elif doubt:
