@@ -15,7 +15,7 @@ from orch_model.status.problems import find_problems
 from orch_proto import defaults
 from orch_proto.control_pb2 import UpdateRequest
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, Service, Stack, Task
-from orch_proto.specs_pb2 import ScheduleConfig, ServiceSpec
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, ScheduleConfig, ServiceSpec
 from orch_proto.types_pb2 import (
     DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY,
     OBJECT_KIND_SERVICE,
@@ -26,6 +26,7 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from simulation.cluster import service
 from simulation.test_events import read
 from simulation.test_jobs import JobCluster, job
+from simulation.test_notifications import GOOD, Outside
 from simulation.test_status import snapshot
 from simulation.virtual_time import run
 
@@ -158,17 +159,32 @@ async def test_time_limit(cluster: ScheduleCluster) -> None:
 
 
 @simulated
+async def test_a_drain_fails_the_run(cluster: ScheduleCluster) -> None:
+    """The task is not started again elsewhere, and the entry says why and after how long."""
+    await cluster.deploy(scheduled("@yearly"))
+    await cluster.act(run=True)
+    await cluster.set_availability(cluster.running()[0].node_id, NODE_AVAILABILITY_DRAIN)
+    (entry,) = cluster.job.job_status.runs
+    assert (cluster.outcomes(), cluster.running()) == (["failed"], [])
+    assert "drained" in entry.reason
+    assert entry.duration_ms >= 2000
+
+
+@simulated
 async def test_an_outage(cluster: ScheduleCluster) -> None:
-    """The last due time is made up. The others stay reported until one more run has succeeded."""
-    await cluster.deploy(scheduled())
+    """The last due time is made up. The others are announced, and stay reported until one more run has succeeded."""
+    await cluster.deploy(scheduled("*/5 * * * *"))
     await cluster.stop()
-    await asyncio.sleep(300)
+    await asyncio.sleep(910 - asyncio.get_running_loop().time() % 300)
     await cluster.start()
+    outside = Outside(cluster)
+    await outside.add(GOOD)
     await asyncio.sleep(35)
     await cluster.end_programs()
     assert cluster.outcomes() == ["missed", "succeeded"]
-    assert "has missed a run" in cluster.problems()[0]
-    await cluster.next_minute()
+    await asyncio.sleep(60)
+    assert "has missed a run" in str(outside.received[GOOD][0])
+    await cluster.act(run=True)
     await cluster.end_programs()
     assert not cluster.problems()
 

@@ -12,6 +12,7 @@ from typing import Final
 from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
+from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_model.bounds.kinds import as_duration
 from orch_model.job_runs import active_run, set_result, utc_minute
@@ -98,8 +99,9 @@ def _judge(service: Service, run: JobRun, context: ServiceContext) -> None:
     elif not is_working and not service.waits_for:
         set_result(run, slots.values())
         _end(service, run, now_ms)
-        ended_ms = max((slot.task.status.timestamp_unix_ms for slot in slots.values()), default=now_ms)
-        run.duration_ms = max(0, run.duration_ms - max(0, now_ms - ended_ms))  # there may have been no leader
+        if slots and all(task_states.is_terminal(slot.task) for slot in slots.values()):
+            ended_ms = max(slot.task.status.timestamp_unix_ms for slot in slots.values())
+            run.duration_ms = max(0, run.duration_ms - max(0, now_ms - ended_ms))  # there may have been no leader
     elif timeout_ms and now_ms >= _after_outage(service.job_status.last_execution_unix_ms + timeout_ms, context):
         reason = f"its limit is {as_duration(timeout_ms)}" + f", and it {service.waits_for}" * bool(service.waits_for)
         _stop(service, run, now_ms, objects.RUN_OUTCOME_TIMED_OUT, reason)
