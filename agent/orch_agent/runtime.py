@@ -57,6 +57,8 @@ class ContainerRequest:
     stdin_closable: bool = False
     groups: tuple[str, ...] = ()
     quota_group: str = ""
+    #: The ID of the container whose network namespace it shares.
+    partner: str = ""
 
 
 #: Receives a task ID, and the action and attributes of a container event.
@@ -94,6 +96,8 @@ class Runtime:
         plan["stdin_closable"] = request.stdin_closable
         if request.quota_group:
             plan["group"] = request.quota_group
+        if request.partner:
+            plan["partner"] = request.partner
         plan["attachable"] = not start
         operation = protocol.OP_RUN if start else protocol.OP_CREATE
         return view_from_state(protocol.parse_state(await self.link.call(operation, {"plan": plan}, retry=True)))

@@ -218,4 +218,6 @@ class Plan(TypedDict):
     hooks: NotRequired[list[HookPlan]]
     #: The quota group that holds the container's cgroup.
     group: NotRequired[str]
+    #: The running container whose network namespace this one joins. When that exits, this one is killed.
+    partner: NotRequired[str]
     log: LogPlan | None

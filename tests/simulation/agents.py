@@ -8,6 +8,7 @@ import random
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from orch_agent.task.pods import PodLink, PodLinks
 from orch_agent.worker import offline_restarts
 from orch_consensus.errors import ProposalError
 from orch_manager.clock import IdSource
@@ -60,6 +61,7 @@ class _Local:
     ended_ms: int = 0
     work: asyncio.Task[None] | None = None
     reported: list[TaskStatusUpdate] = field(default_factory=list)
+    pod: PodLink | None = None
 
 
 class SimulatedAgent:
@@ -78,6 +80,7 @@ class SimulatedAgent:
         self.port_holders: dict[int, str] = {}
         self._rng = rng
         self._local: dict[str, _Local] = {}
+        self._pods = PodLinks()
         self._pending: dict[str, TaskStatus] = {}
         self._news = asyncio.Event()
         self._replacements: dict[str, Replacement] = {}
@@ -116,7 +119,7 @@ class SimulatedAgent:
                 continue
             current = [self._current_task(local) for local in self._local.values()]
             for task in offline_restarts.replacements(
-                current, self._acknowledged, now_ms=int(loop.time() * 1000), new_id=self._ids.new
+                current, self._acknowledged, now_ms=int(loop.time() * 1000), new_id=self._ids.new, partners=current
             ):
                 self._replacements[task.id] = offline_restarts.to_replacement(task)
                 self._drive(self._local.setdefault(task.id, _Local(task)))
@@ -252,17 +255,36 @@ class SimulatedAgent:
         self._pending.pop(task_id, None)
         if local is not None and local.work is not None:
             local.work.cancel()
+        if local is not None:
+            self._end_pod(local, task_states.SHUTDOWN)
+
+    def _end_pod(self, local: _Local, state: TaskState.ValueType) -> None:
+        """Kills the sharers of a task that has ended, as the supervisor does."""
+        assert local.pod is not None
+        local.pod.ended(state)
+        for sharer in filter(None, map(self._local.get, list(local.pod.running))):
+            if sharer.work is not None:
+                sharer.work.cancel()
+            self._set_status(sharer, task_states.SHUTDOWN)
 
     def _drive(self, local: _Local) -> None:
+        status = TaskStatus(state=local.state, container={"pid": 1})
+        local.pod = local.pod or PodLink.of(local.task, status, self._pods, has_container=False)
+        local.pod.update(local.task)
         if local.work is None or local.work.done():
             local.work = asyncio.create_task(self._run(local))
 
     async def _run(self, local: _Local) -> None:
         """Runs the task's state machine."""
         loop = asyncio.get_running_loop()
+        pod = local.pod
+        assert pod is not None
         while local.state <= task_states.RUNNING:
             await asyncio.sleep(self._rng.uniform(0.1, 1.0) * self.behaviour.step_s)
-            if local.task.desired_state > task_states.RUNNING:
+            if local.task.desired_state > task_states.RUNNING or pod.must_stop:
+                if local.state >= task_states.STARTING:
+                    await pod.wait_for_turn()
+                    await pod.stop_sharers()
                 if local.state == task_states.RUNNING and self.behaviour.stop_s:
                     await asyncio.sleep(self.behaviour.stop_s)
                 self._set_status(local, task_states.SHUTDOWN)
@@ -276,7 +298,8 @@ class SimulatedAgent:
                     return
                 await asyncio.sleep(self.behaviour.step_s)
                 continue
-            if local.state >= task_states.READY and local.task.desired_state < task_states.RUNNING:
+            is_held = local.task.desired_state < task_states.RUNNING or not pod.may_start
+            if local.state >= task_states.READY and is_held:
                 await asyncio.sleep(0.02)
                 continue
             broken = self.behaviour.broken_env in local.task.spec.container.env
@@ -284,7 +307,11 @@ class SimulatedAgent:
                 self._set_status(local, self._rng.choice((task_states.FAILED, task_states.REJECTED)), "did not start")
                 return
             following = next(step for step in STEPS if step > local.state)
+            if following == task_states.STARTING:
+                pod.started()
             if following == task_states.RUNNING:
+                if pod.up(1, pod.release_partner):
+                    continue
                 local.started_ms = int(loop.time() * 1000)
             self._set_status(local, following)
 
@@ -298,6 +325,7 @@ class SimulatedAgent:
         local.state = state
         if state > task_states.RUNNING:
             local.ended_ms = int(asyncio.get_running_loop().time() * 1000)
+            self._end_pod(local, state)
         status = self._status(local, "")
         status.error = error
         self._pending[local.task.id] = status

@@ -12,6 +12,7 @@ from orch_manager.store.watch import Resync, Watch
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.modes import slot_of
 from orch_model.services.moves import is_moving
+from orch_model.services.pods import partner_of
 from orch_model.services.task_counts import is_on_node
 from orch_proto.objects_pb2 import Network, Node, Service, Task
 from orch_proto.types_pb2 import UpdateOrder
@@ -37,6 +38,7 @@ class Invariants:
         self._addresses(reader)
         self._ports(reader)
         self._resources(reader)
+        self._pods(reader)
 
     def _change(self, event: Event) -> None:
         old, new = event.old, event.new
@@ -71,14 +73,15 @@ class Invariants:
                 self.broken.append(f"task {old.id}: stopped before its replacement ran")
 
     def _slots(self, reader: StoreReader) -> None:
-        live = Counter((task.service_id, slot_of(task)) for task in reader.all(Task) if task_states.should_run(task))
         moving = {(task.service_id, slot_of(task)) for task in reader.all(Task) if is_moving(task)}
-        for (service_id, slot), count in live.items():
+        tasks = filter(task_states.should_run, reader.all(Task))
+        live = Counter((task.service_id, slot_of(task), task.partner_task_id) for task in tasks)
+        for (service_id, slot, partner_id), count in live.items():
             service = reader.get(Service, service_id)
             orders = (service.spec.update.order, service.spec.rollback.order) if service else ()
             start_first = UpdateOrder.UPDATE_ORDER_START_FIRST in orders or (service_id, slot) in moving
             has_canary = service and (service.spec.HasField("canary") or service.previous_spec.HasField("canary"))
-            if count > (2 if start_first else 1) * (2 if has_canary else 1):
+            if count > (2 if start_first and not partner_id else 1) * (2 if has_canary else 1):
                 self.broken.append(f"service {service_id}: {count} live tasks in slot {slot}")
 
     def _addresses(self, reader: StoreReader) -> None:
@@ -116,6 +119,14 @@ class Invariants:
                 before = taken.setdefault((port.protocol, port.published_port), service.id)
                 if before != service.id:
                     self.broken.append(f"services {before} and {service.id} both publish {port.published_port}")
+
+    def _pods(self, reader: StoreReader) -> None:
+        for task in reader.all(Task):
+            partner = reader.get(Task, task.partner_task_id) if is_on_node(task) else None
+            if partner and (partner.node_id, partner.slot) != (task.node_id, task.slot):
+                self.broken.append(f"task {task.id} is not beside its partner {partner.id}")
+            if bool(partner_of(task.spec)) != bool(task.partner_task_id):
+                self.broken.append(f"task {task.id}: its partner {task.partner_task_id!r} does not match its spec")
 
     def _resources(self, reader: StoreReader) -> None:
         used: Counter[str] = Counter()

@@ -13,6 +13,7 @@ import socket
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeVar
 
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
@@ -27,8 +28,10 @@ from orch_agent.task.hooks import run_hooks
 from orch_agent.task.limits import set_limits
 from orch_agent.task.log_reader import last_output
 from orch_agent.task.open_layers import OpenLayers
+from orch_agent.task.pods import PodLink, PodLinks
 from orch_agent.task.preparation import PreparedTask, TaskPreparer
 from orch_agent.task.record import TaskRecord, TaskRecords
+from orch_agent.task.setup.files import copy_partner_files
 from orch_agent.task.start_gate import StartGate
 from orch_agent.task.status import OOM_NOTICE, StatusTracker, exit_failure
 from orch_agent.task.stopping import send_signal, terminate, thaw
@@ -59,6 +62,7 @@ class TaskContext:
     finished_jobs: FinishedJobs
     report: Callable[[str, types.TaskStatus], None]
     open_layers: OpenLayers = field(default_factory=OpenLayers)
+    pods: PodLinks = field(default_factory=PodLinks)
 
 
 class TaskController:
@@ -98,7 +102,8 @@ class TaskController:
         self._context = context
         self._existing = existing
         self._dependencies: TaskDependencies | None = record.dependencies if record is not None else None
-        self._desired_changed = asyncio.Event()
+        self._pod = PodLink.of(task, self.status, context.pods, has_container=existing is not None)
+        self._desired_changed = self._pod.changed
         self._started = existing is not None
         self._exit: asyncio.Future[ContainerExit] = asyncio.get_running_loop().create_future()
 
@@ -141,7 +146,7 @@ class TaskController:
         if task.desired_state < self.task.desired_state:
             return  # The desired state never moves backwards.
         self.task = task
-        self._desired_changed.set()
+        self._pod.update(task)
 
     def abandon(self) -> None:
         """Stops the task because it is no longer assigned."""
@@ -165,11 +170,12 @@ class TaskController:
         """Records the container's exit."""
         if not self._exit.done():
             self._exit.set_result(exit_status)
+            self._pod.ended()
 
     def container_vanished(self) -> None:
         """Records an unknown exit status for a started container that the runtime no longer has."""
         if self._started and not self._exit.done():
-            self._exit.set_result(ContainerExit(code=None, oom_killed=False, finished_at_unix_ms=now_unix_ms()))
+            self.container_exited(ContainerExit(code=None, oom_killed=False, finished_at_unix_ms=now_unix_ms()))
 
     # ---- life cycle --------------------------------------------------------------------------------
 
@@ -203,6 +209,7 @@ class TaskController:
         self._log.exception("task.controller_failed", error)
         self.output_closed.set()
         self.start_gate.open()
+        self._pod.ended()
         if not self.is_finished:
             self.status.error, self.status.reason = f"the agent failed: {error!r}", types.FAILURE_REASON_START
             self.tracker.advance(types.TASK_STATE_FAILED, "failed")
@@ -264,7 +271,9 @@ class TaskController:
             return False
         self.tracker.advance(types.TASK_STATE_READY, "ready to start")
         self._is_waiting = True
-        while self.task.desired_state < types.TASK_STATE_RUNNING:
+        while not self._should_stop() and (
+            self.task.desired_state < types.TASK_STATE_RUNNING or not self._pod.may_start
+        ):
             self._desired_changed.clear()
             await self._desired_changed.wait()
         while container_key(self.task) in self._context.open_layers and not self._should_stop():
@@ -313,6 +322,11 @@ class TaskController:
 
     async def _start_container(self) -> None:
         assert self.prepared is not None
+        self._pod.started()
+        if (partner := self._pod.partner) is not None and partner.pid:
+            await asyncio.to_thread(
+                copy_partner_files, self._context.records.directory(self.task.id), self.task, partner.pid
+            )
         try:
             if self.start_gate.has_clients:
                 await self._context.runtime.run(self.task.id, self.prepared.request, start=False)
@@ -364,6 +378,9 @@ class TaskController:
                 self._handle_exit(self._exit.result())
             elif probing in done:
                 failure = probing.result()
+                self._pod.close()
+                for sharer_id in list(self._pod.running):  # its tunnel may be down already
+                    await send_signal(self._context.runtime, sharer_id, signal.SIGKILL)
                 await self._stop()
                 raise failure
             else:
@@ -418,7 +435,7 @@ class TaskController:
     # ---- stopping ----------------------------------------------------------------------------------
 
     def _should_stop(self) -> bool:
-        return self.task.desired_state > types.TASK_STATE_RUNNING
+        return self.task.desired_state > types.TASK_STATE_RUNNING or self._pod.must_stop
 
     async def _wait_for_stop_request(self) -> None:
         while not self._should_stop():
@@ -444,12 +461,14 @@ class TaskController:
         if self._dependencies is not None and self._should_stop():
             # Lets a restarted agent recognise the exit as a requested stop.
             self._context.records.write_task(self.task, self._dependencies)
+        await self._pod.wait_for_turn()
         if await self._exited_while_draining():
             return
         self.tracker.record_exit(await self.terminate(self.prepared))
 
     async def terminate(self, settings: PreparedTask) -> ContainerExit:
         """Stops the container with the signal and grace period of `settings`. The desired state does not change."""
+        await self._pod.stop_sharers()
         if self.tracker.paused:
             await thaw(self._context.runtime, self.task.id)
         return await terminate(self._context.runtime, self.task, settings, self._exit, pid=self.status.container.pid)
@@ -483,13 +502,22 @@ class TaskController:
     # ---- states ------------------------------------------------------------------------------------
 
     def _mark_running(self, message: str) -> None:
+        awaited = self._pod.up(self.status.container.pid, partial(self._mark_pod_running, message))
+        if awaited and self.status.state < types.TASK_STATE_RUNNING:
+            self.tracker.set_message(f"starting: waiting for {', '.join(awaited)} in its pod", is_warning=True)
+            self.tracker.report()
+
+    def _mark_pod_running(self, message: str) -> None:
+        self._pod.release_partner()
         if self.status.state < types.TASK_STATE_RUNNING:
             self.tracker.advance(types.TASK_STATE_RUNNING, message, self.tracker.notice())
             self._context.records.try_write_status(self.task.id, self.status)
 
     def _handle_exit(self, exit_status: ContainerExit) -> None:
         self.tracker.record_exit(exit_status)
-        if failure := exit_failure(exit_status):
+        if self._pod.must_stop:
+            self._finish(types.TASK_STATE_SHUTDOWN, "stopped because its partner is down")
+        elif failure := exit_failure(exit_status):
             self._fail(self._kill_reason or failure)
         else:
             self._finish(types.TASK_STATE_COMPLETE, "finished", OOM_NOTICE if exit_status.oom_killed else "")
@@ -507,6 +535,7 @@ class TaskController:
         # Detach before reporting, so that the next task with this address attaches afterwards.
         self._context.preparer.networks.detach(self.task)
         self.tracker.advance(state, message, notice)
+        self._pod.ended(state)
         self._is_written = self._context.records.try_write_status(self.task.id, self.status)
 
     async def _clean_up(self) -> None:

@@ -47,9 +47,9 @@ class TaskNetworks:
         self._assigned_objects = assigned
 
     async def attach(self, task: objects.Task, dependencies: TaskDependencies) -> str | None:
-        """Returns the path of the task's network namespace, or None for the host's. Raises `TaskFailure`."""
+        """Returns the path of the task's network namespace, or None if it has none. Raises `TaskFailure`."""
         mode = task.spec.container.namespaces.network
-        if mode == "host":
+        if mode == "host" or task.partner_task_id:
             return None
         if not is_standalone(task):  # a container takes its ports when it starts
             await self.check_host_ports(task)
@@ -113,7 +113,7 @@ class TaskNetworks:
 
     def detach(self, task: objects.Task) -> None:
         """Schedules the task's detachment from its networks, ahead of later requests. Does not wait for it."""
-        if task.networks or task.spec.container.namespaces.network != "host":
+        if task.networks or not (task.spec.container.namespaces.network == "host" or task.partner_task_id):
             detaching = asyncio.get_running_loop().create_task(
                 self._network.call(network_protocol.OP_DETACH, {"task_id": task.id}, retry=True)
             )

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from orch_model.services import restart
 from orch_model.services.modes import is_standalone
+from orch_model.services.pods import partner_of
 from orch_model.services.runs import carry_over
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -19,6 +20,7 @@ from orch_proto import types_pb2 as types
 
 _Slot = tuple[str, int]
 _RESTARTABLE_STATES = (types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
+_WITH_PARTNER = restart.RestartDecision(restart=True, delay_ms=0, count=0, reason="its partner was replaced")
 
 
 def _by_slot(tasks: Iterable[objects.Task]) -> Mapping[_Slot, list[objects.Task]]:
@@ -39,7 +41,12 @@ def _should_run(task: objects.Task) -> bool:
 
 
 def replacements(
-    tasks: Sequence[objects.Task], acknowledged: Collection[str], *, now_ms: int, new_id: Callable[[], str]
+    tasks: Sequence[objects.Task],
+    acknowledged: Collection[str],
+    *,
+    now_ms: int,
+    new_id: Callable[[], str],
+    partners: Sequence[objects.Task] = (),
 ) -> list[objects.Task]:
     """Returns replacements for finished tasks.
 
@@ -48,11 +55,17 @@ def replacements(
         acknowledged: the IDs of the tasks whose final status a leader has acknowledged.
         now_ms: the current time in Unix milliseconds.
         new_id: generates task IDs.
+        partners: the tasks of the services whose networks these share.
     """
     created = []
     for history in _by_slot(tasks).values():
         last = history[-1]
         if not all(_has_ended(task) for task in history) or not _should_run(last) or last.id in acknowledged:
+            continue
+        if last.partner_task_id and (partner := _live_partner(last, partners)) != last.partner_task_id:
+            if partner:  # a new partner always gets its sharers
+                created.append(_replacement(last, _WITH_PARTNER, now_ms, new_id()))
+                created[-1].partner_task_id = partner
             continue
         if last.status.state not in _RESTARTABLE_STATES or last.spec.standalone.stays_stopped:
             continue
@@ -62,6 +75,14 @@ def replacements(
         if decision.restart:
             created.append(_replacement(last, decision, now_ms, new_id()))
     return created
+
+
+def _live_partner(sharer: objects.Task, tasks: Sequence[objects.Task]) -> str:
+    """Returns the ID of a sharer's partner if that is alive, or else of its replacement by this node, if any."""
+    place = (partner_of(sharer.spec), sharer.stack_id, sharer.slot)
+    live = [task for task in tasks if (task.service_name, task.stack_id, task.slot) == place and _should_run(task)]
+    ids = [task.id for task in live if not _has_ended(task) and (task.replaces or task.id == sharer.partner_task_id)]
+    return sharer.partner_task_id if sharer.partner_task_id in ids else next(iter(ids), "")
 
 
 def _replacement(old: objects.Task, decision: restart.RestartDecision, now_ms: int, task_id: str) -> objects.Task:
@@ -122,4 +143,5 @@ def to_replacement(task: objects.Task) -> dispatcher.Replacement:
         desired_state=task.desired_state,
         not_before_unix_ms=task.not_before_unix_ms,
         restart_count=task.restart_count,
+        partner_task_id=task.partner_task_id,
     )

@@ -23,6 +23,7 @@ from orch_agent.worker.reporter import StatusReporter
 from orch_builder.containers import step_containers
 from orch_model.ids import new_id
 from orch_model.services.modes import is_standalone
+from orch_model.services.pods import partner_of
 from orch_model.services.restart import stop_wait_ms
 from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto import defaults
@@ -292,7 +293,13 @@ class Worker:
 
     def _replace_finished(self, service_id: str) -> None:
         tasks = self._snapshots(service_id)
-        created = offline_restarts.replacements(tasks, self._acknowledged, now_ms=self._clock_ms(), new_id=new_id)
+        names = {partner_of(task.spec) for task in tasks if task.partner_task_id}
+        partners = [
+            each.snapshot() for name in names for each in self.controllers.values() if each.task.service_name == name
+        ]
+        created = offline_restarts.replacements(
+            tasks, self._acknowledged, now_ms=self._clock_ms(), new_id=new_id, partners=partners
+        )
         for task in created:
             old = self.controllers[task.replaces]
             log.info("task.replaced_offline", old=old.task.id, new=task.id, service=task.service_name, slot=task.slot)

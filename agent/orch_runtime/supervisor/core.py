@@ -31,6 +31,7 @@ from orch_runtime.supervisor.exits import ExitJournal
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
 from orch_runtime.supervisor.launch import assign_child, check_plan, restrict_mknod
 from orch_runtime.supervisor.log_writer import LogPump
+from orch_runtime.supervisor.pods import kill_sharers, with_partner
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -151,7 +152,7 @@ class Supervisor:
             self.loop.after(0, self._start_queued)
 
     def _create(self, container: Container, plan: Plan, request: bytes, descriptors: list[int], *, start: bool) -> None:
-        plan = {**plan, "process": restrict_mknod(plan["process"], self.cgroups)}
+        plan = {**with_partner(self, plan), "process": restrict_mknod(plan["process"], self.cgroups)}
         readers, stdin = assign_child(self.pool, container, plan, descriptors)
         child = container.child
         assert child is not None
@@ -328,6 +329,7 @@ class Supervisor:
         """Records the exit of a container. `status` is the exit code, -N for signal N, or None if unknown."""
         if container.status == names.STATUS_EXITED:
             return
+        kill_sharers(self, container.id)  # first of all: their traffic may have lost its tunnel
         if container.child is not None:
             container.child.read()
             self.on_child_update(container)
@@ -432,6 +434,8 @@ class Supervisor:
             raise WrongState(f"container {container.id} has exited")
         if not 1 <= number < signal.NSIG:
             raise InvalidConfig("signal", f"{number} is not a signal")
+        if number == 9:
+            kill_sharers(self, container.id)
         if all_processes and number == 9:
             self.cgroups.kill(container.cgroup)
             return

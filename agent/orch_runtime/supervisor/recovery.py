@@ -18,6 +18,7 @@ from orch_runtime.supervisor.core import Supervisor, unix_ms
 from orch_runtime.supervisor.failures import log_failure
 from orch_runtime.supervisor.files import close_all
 from orch_runtime.supervisor.log_writer import LogPump
+from orch_runtime.supervisor.pods import kill_sharers
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -49,6 +50,9 @@ def recover(supervisor: Supervisor, execs: Execs) -> None:
     # Entries read while adopting one container may concern another that was adopted earlier.
     for (pid, start), (status, when) in exits.items():
         supervisor.apply_exit(pid, start, status, when)
+    alive = supervisor.alive()
+    for partner_id in {each.partner for each in alive} - {"", *(each.id for each in alive)}:
+        kill_sharers(supervisor, partner_id)
     _drop_stale(supervisor)
     _remove_stale_cgroups(supervisor)
     # The keeper may have journaled exits during recovery without sending a notification.

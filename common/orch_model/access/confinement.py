@@ -82,7 +82,8 @@ def _only(name: str, pattern: re.Pattern[str], what: str) -> Within:
 
 def _namespace(name: str) -> Within:
     what = f"the {name} namespace of the node or of another task"
-    return _unless(lambda modes: getattr(modes, name) in ("private", "none"), what)
+    # The manager's scope check follows "service:" to the partner.
+    return _unless(lambda modes: getattr(modes, name).partition(":")[0] in ("private", "none", "service"), what)
 
 
 def _probe_period(name: str) -> Within:

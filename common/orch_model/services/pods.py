@@ -12,6 +12,7 @@ from typing import Final
 
 from orch_model.network.features import HOST
 from orch_model.services.modes import JOB_MODES
+from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 
 SERVICE_PREFIX: Final = "service:"
@@ -21,6 +22,11 @@ def partner_of(task: TaskSpec) -> str:
     """Returns the full name of the service whose network a task shares, or an empty string."""
     mode = task.container.namespaces.network
     return mode.removeprefix(SERVICE_PREFIX) if mode.startswith(SERVICE_PREFIX) else ""
+
+
+def keeps_partner(service: Service) -> bool:
+    """Returns whether the previous version of a service has the same partner, so that it can stand in for this one."""
+    return partner_of(service.spec.task) == partner_of(service.previous_spec.task)
 
 
 def partners_of(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> list[str]:

@@ -19,6 +19,7 @@ from typing import Any
 from orch_manager.admission.autoscale import keep_count
 from orch_manager.admission.equivalence import with_current_spelling
 from orch_manager.admission.hostnames import check_hostname
+from orch_manager.admission.pods import admit_pods
 from orch_manager.admission.policies import PolicyCheck
 from orch_manager.admission.ports import PortCheck
 from orch_manager.admission.reservations import ReservationCheck
@@ -140,6 +141,7 @@ def admit_services(
     """
     networks, ports, reservations = dict(new_networks or {}), PortCheck(reader), ReservationCheck(reader)
     kept = [(write, keep_count(write.spec, write.current)) for write in writes if not write.is_scale]
+    pod_warnings = admit_pods(reader, [(write.spec, write.current) for write in writes], what, request.pruned)
     models = [model_of(reader, write.spec, write.current) for write in writes]
     for write, model in zip(writes, models, strict=True):
         previous = write.current.spec if write.current else None
@@ -166,7 +168,7 @@ def admit_services(
     policies.check(((write.spec, write.current) for write in writes if not write.only_scales), what)
     warnings = admit_routes(reader, [(write.spec, write.current) for write in writes], what, request)
     warnings += [warning for write, warning in kept if warning and not (write.from_file or request.is_rollback)]
-    return [*warnings, *_idleness_warnings(writes)] + [
+    return [*warnings, *pod_warnings, *_idleness_warnings(writes)] + [
         f"service {write.name}: the placement preference {descriptor!r} has no effect: spread over node.labels.NAME"
         for write in writes
         for descriptor in (preference.spread_descriptor for preference in write.spec.task.placement.preferences)

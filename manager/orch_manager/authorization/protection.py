@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
 from orch_manager.state.objects import cluster_rules, referenced_ids
+from orch_manager.state.pods import pod_services, pod_tasks
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
@@ -131,6 +132,8 @@ class Protection:
         guarded = [(spec.task, name_of(service)) for service, spec, _ in self._protected]
         protected = {service.id for service, _, _ in self._protected}
         others = (service.spec.task for service in self._services if protected and service.id not in protected)
+        mates = ((mate, each) for each, _, _ in self._protected for mate in pod_services(self._reader, each))
+        guarded += [(mate.spec.task, name_of(each)) for mate, each in mates if mate.id != each.id]
         return guarded + [(task, shared[1]) for task in others if (shared := self._data.first_shared(task.container))]
 
     @cached_property
@@ -151,7 +154,10 @@ class Protection:
 
     def is_frozen(self, service: Service) -> bool:
         """Returns whether the caller may not even run a service again as it is."""
-        return self._is_protected(service.id) or self._data.first_shared(service.spec.task.container) is not None
+        return any(
+            self._is_protected(each.id) or self._data.first_shared(each.spec.task.container) is not None
+            for each in pod_services(self._reader, service)
+        )
 
     @property
     def image_names(self) -> set[str]:
@@ -180,6 +186,8 @@ class Protection:
                 raise self._denial(f"cannot {verb} {subject}", owner, _hint(old, new))
             elif isinstance(new, Service) and not new.pending_delete:
                 self._check_mounts(new.spec.task.container, f"cannot deploy {mention(new.spec)}")
+            for service in (item for item in (old, new) if isinstance(item, Service)):
+                self._check_pod(service, f"cannot change {mention(service.spec)}")
             for volume in (item for item in (old, new) if isinstance(item, Volume)):
                 self.check_volume(name_of(volume), "change")
 
@@ -188,6 +196,23 @@ class Protection:
         if not self._applies:
             return
         what = f"cannot access task {name_of(task)}"
+        self._check_task(task, what)
+        if service := self._before.get(task.service_id):
+            self._check_pod(service, what)
+        for mate in pod_tasks(self._reader, task):
+            if mate.id != task.id:
+                self._check_task(mate, f"{what}, which is in a pod with task {name_of(mate)}")
+
+    def _check_pod(self, service: Service, what: str) -> None:
+        """Checks the other members of a service's pod, whose loopback interface and packets are open to it."""
+        for mate in pod_services(self._reader, service):
+            if mate.id != service.id:
+                with_mate = f"{what}, which is in a pod with {mention(mate.spec)}"
+                if self._is_protected(mate.id):
+                    raise self._denial(with_mate, name_of(mate))
+                self._check_mounts(mate.spec.task.container, with_mate)
+
+    def _check_task(self, task: Task, what: str) -> None:
         if self._is_protected(task.service_id):
             raise self._denial(what, task.service_name)
         self._check_mounts(task.spec.container, what)

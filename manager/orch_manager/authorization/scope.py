@@ -23,6 +23,7 @@ from orch_manager.authorization.socket_access import check_socket_access
 from orch_manager.control_loops.allocator.planning import cluster_range_check
 from orch_manager.state import task_states
 from orch_manager.state.objects import cluster_rules
+from orch_manager.state.pods import pod_services, pod_tasks
 from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.state.quotas import all_quotas
 from orch_manager.state.volume_copies import volume_sources
@@ -40,6 +41,7 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import PortIndex, host_port_of
 from orch_model.services.modes import is_standalone, mention
+from orch_model.services.pods import partner_of
 from orch_model.services.secret_variables import secret_references
 from orch_model.volumes.anonymous import creator_key
 from orch_model.volumes.drivers import RESERVED_PREFIXES
@@ -243,6 +245,10 @@ class StackScope:
             if task_states.should_run(task) or task.id == request.start.target or is_standalone(task):
                 stack = task.service_labels.get(NAMESPACE_LABEL, "")
                 self._task(prefix, task.spec, f"cannot access task {name_of(task)}", stack, [task.spec])
+                for mate in (mate for mate in pod_tasks(self._reader, task) if mate.id != task.id):
+                    self._require_object(prefix, mate)
+                    failure = f"cannot access task {name_of(task)}, which is in a pod with task {name_of(mate)}"
+                    self._task(prefix, mate.spec, failure, stack, [mate.spec])
 
     # ---- objects -------------------------------------------------------------------------------------
 
@@ -362,7 +368,13 @@ class StackScope:
         tasks = [spec.task for spec in specs if spec.annotations.name not in protected]
         for spec in specs:
             self._require_names(prefix, Service, (item.service for item in spec.depends_on))
-            # A request can only leave a protected service as it is.
+            self._require_names(prefix, Service, filter(None, [partner_of(spec.task)]))
+            # A request can only leave a protected service as it is. The same goes for the rest of its pod.
+            for mate in pod_services(self._reader, Service(spec=spec)):
+                if name_of(mate) != spec.annotations.name and not policies.missing_grants(caller, name_of(mate)):
+                    self._require_object(prefix, mate)
+                    failure = f"cannot deploy {mention(spec)}, which is in a pod with {mention(mate.spec)}"
+                    self._task(prefix, mate.spec.task, failure, stack_label(spec), [*tasks, mate.spec.task])
             if spec.annotations.name not in protected:
                 self._task(prefix, spec.task, f"cannot deploy {mention(spec)}", stack_label(spec), tasks)
                 certificates = (route.certificate_id or route.certificate for route in spec.endpoint.routes)

@@ -14,6 +14,7 @@ from orch_manager.control.stacks.versions import (
 )
 from orch_manager.control_loops.orchestrator import jobs, schedules
 from orch_manager.state.objects import copy_spec
+from orch_manager.state.pods import pod_services
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.job_runs import active_run
@@ -88,7 +89,13 @@ def write_scales(transaction: Transaction, request: ScaleServicesRequest, what: 
         if edited.spec.mode != found.spec.mode or found.pending_delete:
             admit_services(transaction, [ServiceWrite(edited.spec, found, is_scale=True)], what, RequestContext(now_ms))
         scaled[found.id] = edited
-    check_quotas(transaction, scaled.values(), what)
+    sharers = [
+        with_replicas(sharer, owner.spec.mode.replicated.replicas, now_ms)
+        for owner in scaled.values()
+        for sharer in pod_services(transaction, owner)[1:]
+        if sharer.id not in scaled
+    ]
+    check_quotas(transaction, [*scaled.values(), *sharers], what)  # the orchestrator scales those
     for edited in scaled.values():
         if edited != transaction.get(Service, edited.id):
             transaction.update(edited)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from orch_manager.state import task_states
 from orch_manager.store.tables import StoreReader
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.network.features import HOST
+from orch_model.services.modes import slot_of
 from orch_model.services.pods import partner_of
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
@@ -39,3 +42,20 @@ def owner_task(reader: StoreReader, task: Task) -> Task:
     while task.partner_task_id not in seen and (partner := reader.get(Task, task.partner_task_id)):
         seen.add((task := partner).id)
     return task
+
+
+def pod_tasks(reader: StoreReader, task: Task) -> list[Task]:
+    """Returns the owner's task, and after it the unfinished tasks that share its network namespace."""
+    owner = owner_task(reader, task)
+    members, service = {owner.id: owner}, reader.get(Service, owner.service_id)
+    for sharer in pod_services(reader, service)[1:] if service else ():
+        for other in reader.find(Task, slot=(sharer.id, slot_of(owner))):
+            if other.partner_task_id in members and not task_states.is_terminal(other):
+                members[other.id] = other
+    return list(members.values())
+
+
+def is_open(task: Task) -> bool:
+    """Returns whether sharers may join a task. An earlier version of their partner may have used the node's network."""
+    is_live = task_states.should_run(task) and not task_states.is_terminal(task)
+    return is_live and task.spec.container.namespaces.network != HOST

@@ -63,7 +63,7 @@ def container_config(
         hostname=task_hostname(task, node),
         readonly_rootfs=spec.read_only_root,
         capabilities=capabilities(["ALL"] if spec.privileges.privileged else spec.cap_add, spec.cap_drop),
-        sysctls=_sysctls(spec, host_network=host_network),
+        sysctls=_sysctls(spec, shares_network=host_network or bool(task.partner_task_id)),
         pids_limit=pids_limit(limits),
         host_network=host_network,
     )
@@ -192,8 +192,8 @@ def user_of(spec: specs.ContainerSpec, image: ImageConfig) -> str | None:
     return f"0{user}" if user.startswith(":") else user or None
 
 
-def _sysctls(spec: specs.ContainerSpec, *, host_network: bool) -> dict[str, str]:
-    base = {} if host_network else dict(DEFAULT_SYSCTLS)
+def _sysctls(spec: specs.ContainerSpec, *, shares_network: bool) -> dict[str, str]:
+    base = {} if shares_network else dict(DEFAULT_SYSCTLS)
     return {**base, **spec.sysctls}
 
 

@@ -15,10 +15,13 @@ from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.control_loops.scheduler.filters import Requirements, explain, first_rejection
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, place
+from orch_manager.control_loops.scheduler.pods import place_pod
 from orch_manager.state import task_states
 from orch_manager.state.objects import cluster_rules
+from orch_manager.state.pods import pod_services
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import PendingState
 from orch_model.network import features
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import current_run
@@ -34,6 +37,16 @@ def service_context(reader: StoreReader, service: Service, nodes: Mapping[str, N
     ready = copy_of(service)
     ready.waits_for = ""
     return ServiceContext(ready, reader.find(Task, service_id=service.id), nodes, now_ms)
+
+
+def _new_task(service: Service, slot: Slot, networks: Mapping[str, Network], now_ms: int) -> Task:
+    """Returns a new task, including the allocated fields that the scheduler reads."""
+    task = task_states.new_task(service, slot, task_id=f"{service.id}-{slot}", now_ms=now_ms, term=0)
+    task.endpoint.ports.extend(service.spec.endpoint.ports)
+    for attachment in task.spec.networks:
+        if network := networks.get(attachment.target):
+            task.networks.add(network_id=network.id, needs=features.required_features(network.spec))
+    return task
 
 
 class _Rollout:
@@ -85,14 +98,7 @@ class _Rollout:
         self._plan.replaced = len(outdated)
 
     def _new_task(self, slot: Slot) -> Task:
-        """Returns a new task, including the allocated fields that the scheduler reads."""
-        service = self._context.service
-        task = task_states.new_task(service, slot, task_id=f"{service.id}-{slot}", now_ms=self._context.now_ms, term=0)
-        task.endpoint.ports.extend(service.spec.endpoint.ports)
-        for attachment in task.spec.networks:
-            if network := self._networks.get(attachment.target):
-                task.networks.add(network_id=network.id, needs=features.required_features(network.spec))
-        return task
+        return _new_task(self._context.service, slot, self._networks, self._context.now_ms)
 
     def _stop_old(self, slot: Slot) -> None:
         for task in self._old.pop(slot, ()):
@@ -195,6 +201,13 @@ class DryRun:
                 task
             ):  # a stopping task is about to free its resources
                 nodes.put_task(task, now_ms)
+        self._networks, after = networks, PendingState(reader)
+        for item in written:
+            after.set(type(item), item.id, item)
+        pods = ([mate for mate in pod_services(after, services[key]) if not mate.pending_delete] for key in service_ids)
+        #: The services of each simulated service's pod, if it has one, and their present tasks.
+        self._pods = {mate.id: pod for pod in pods if len(pod) > 1 for mate in pod}
+        self._pod_tasks = {key: reader.find(Task, service_id=key) for key in self._pods}
         self._rollouts: dict[str, _Rollout] = {}
         for service in (services[service_id] for service_id in service_ids):
             context = service_context(reader, service, nodes_by_id, now_ms)
@@ -209,12 +222,26 @@ class DryRun:
         active = list(self._rollouts)
         while True:
             pending = [task for service_id in active for task in self._rollouts[service_id].start_batch()]
-            placements = place(pending, self._nodes, self._now_ms).placements
+            placements = self._place_pods([task for task in pending if task.service_id in self._pods])
+            alone = [task for task in pending if task.service_id not in self._pods]
+            placements += place(alone, self._nodes, self._now_ms).placements
             moving = {each.task.service_id for each in placements if self._rollouts[each.task.service_id].record(each)}
             if not moving and len(active) == len(self._rollouts):
                 return
             # Retry stalled services after the others finish, because resources may have been freed.
             active = [service_id for service_id in active if service_id in moving] or list(self._rollouts)
+
+    def _place_pods(self, pending: Sequence[Task]) -> list[Placement]:
+        """Replaces the whole pod of each task, and returns the placements of these tasks."""
+        placed: dict[str, Placement] = {}
+        for task in (task for task in pending if task.id not in placed):
+            members, slot = self._pods[task.service_id], slot_of(task)
+            pod = [_new_task(member, slot, self._networks, self._now_ms) for member in members]
+            for old in (*pod, *(old for member in members for old in self._pod_tasks[member.id])):
+                if slot_of(old) == slot:
+                    self._nodes.drop_task(old.id)
+            placed |= {placement.task.id: placement for placement in place_pod(pod, self._nodes, self._now_ms)}
+        return [placed[task.id] for task in pending]
 
     def plans(self) -> list[PlacementPlan]:
         """Runs the simulation. Returns the outcome for each service whose tasks change or lack a node."""

@@ -26,6 +26,7 @@ class Create:
     is_stable: bool = False
     #: The move that the task completes, which decides its node.
     move: TaskMove | None = None
+    partner_task_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +69,15 @@ class SetMove:
     move: TaskMove
 
 
-Action = Create | SetDesired | SetHandover | SetLimits | SetMove | SetPlacement
+@dataclass(frozen=True, slots=True)
+class ReplacePod:
+    """An action that asks for a new pod on behalf of a sharer. Without a sharer, it withdraws that request."""
+
+    task: Task
+    sharer: str
+
+
+Action = Create | ReplacePod | SetDesired | SetHandover | SetLimits | SetMove | SetPlacement
 
 
 def slot_of_action(action: Action) -> Slot:

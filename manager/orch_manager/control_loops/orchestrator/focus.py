@@ -26,6 +26,7 @@ from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, is_global, is_job, is_scheduled, is_standalone, slot_of
 from orch_model.services.moves import is_moving
+from orch_model.services.pods import partner_of
 from orch_proto.objects_pb2 import Service, Task
 
 #: The queued slots that the context has in addition to an update's next batch.
@@ -36,7 +37,7 @@ _BASIS: Final = ("spec", "spec_version", "update_status", "idle_since_unix_ms", 
 
 def can_focus(service: Service) -> bool:
     """Returns whether a service's slots are independent of each other."""
-    return not (service.waits_for or is_standalone(service) or is_scheduled(service))
+    return not (service.waits_for or is_standalone(service) or is_scheduled(service) or partner_of(service.spec.task))
 
 
 def keeps_focus(old: Service, new: Service) -> bool:

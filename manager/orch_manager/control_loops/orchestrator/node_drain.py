@@ -21,8 +21,9 @@ from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 def eviction_reason(task: Task, context: ServiceContext) -> tuple[str, int]:
     """Returns why a task must leave its node (or ""), and when a running grace period expires (or 0)."""
     node = context.nodes.get(task.node_id)
-    if node is None:
-        return "its node was removed" if task.node_id else "", 0
+    if task.replaced_for or node is None:
+        gone = "its node was removed" if task.node_id else ""
+        return f"its pod is replaced for {task.replaced_for}" if task.replaced_for else gone, 0
     name = node.description.hostname or node.id
     if node.spec.availability == NODE_AVAILABILITY_DRAIN and not is_standalone(task):
         return f"node {name} is drained", 0

@@ -38,6 +38,7 @@ from orch_model.services.canary import has_canary
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import Slot, concurrent_tasks, is_global, slot_of
 from orch_model.services.moves import ARRIVING, LEAVING
+from orch_model.services.pods import keeps_partner
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UPDATE_STATE_PAUSED
@@ -160,7 +161,7 @@ class Slots:
 
 def effective_version(service: Service) -> tuple[ServiceSpec, int]:
     """Returns the spec and version that new tasks are created from."""
-    if service.waits_for and service.HasField("previous_spec") and not service.has_run:
+    if service.waits_for and service.HasField("previous_spec") and not service.has_run and keeps_partner(service):
         return service.previous_spec, service.previous_spec_version
     return service.spec, service.spec_version
 
@@ -287,7 +288,7 @@ def _replace_exited(slots: Slots, decisions: Decisions) -> set[str]:
         # Global tasks do not move. `_match_nodes` creates a new one when the node is eligible again.
         is_crowded = len(slots.live) + len(context.resting) > slots.desired_count
         surplus = is_crowded if slots.nodes is None else slot not in slots.nodes
-        create, reason = (None, "") if remaining or surplus else _replacement(slots, slot, *last)
+        create, reason = (None, "") if remaining or surplus else replacement(slots, slot, *last)
         for task, problem in leaving:
             decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, problem or reason or "ended"))
         if create is not None:
@@ -301,7 +302,7 @@ def _stand_ins(slots: Slots, slot: Slot, leaving: list[tuple[Task, str]]) -> lis
     new = [task for task in slots.live[slot] if not slots.is_outdated(task)]
     if not _is_paused(slots) or not new or any(map(task_states.is_serving, new)):
         return []
-    creates = (_replacement(slots, slot, task, why)[0] for task, why in leaving if slots.is_outdated(task))
+    creates = (replacement(slots, slot, task, why)[0] for task, why in leaving if slots.is_outdated(task))
     return [replace(create, is_stable=True) for create in creates if create]
 
 
@@ -313,7 +314,8 @@ def _is_early(task: Task, now_ms: int) -> bool:
     return task.desired_state < task_states.RUNNING and task.not_before_unix_ms > now_ms
 
 
-def _replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create | None, str]:
+def replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create | None, str]:
+    """Returns the successor of a task that has ended or is moved (`why`), if it gets one, and the reason."""
     context = slots.context
     policy = context.service.spec.task.restart
     decision = restart.decide_restart(task, slots.all[slot], policy, context.now_ms)

@@ -14,6 +14,7 @@ from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.modes import Slot
+from orch_model.services.pods import keeps_partner
 from orch_model.services.releases import can_roll_back
 from orch_model.services.task_counts import is_up_to_date
 from orch_proto.objects_pb2 import Service, Task
@@ -23,7 +24,9 @@ from orch_proto.types_pb2 import UPDATE_STATE_PAUSED
 def is_held(service: Service) -> bool:
     """Returns whether an update must not spread, and there is an earlier version to use instead."""
     is_stopped = has_canary(service) or service.update_status.state == UPDATE_STATE_PAUSED
-    return is_stopped and can_roll_back(service) and not service.has_run and not service.waits_for
+    return (
+        is_stopped and can_roll_back(service) and not (service.has_run or service.waits_for) and keeps_partner(service)
+    )
 
 
 def updated_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], replicas: int) -> set[Slot]:

@@ -167,6 +167,10 @@ def _max_replicas(requirements: Requirements, info: NodeInfo) -> str:
     return ""
 
 
+def _pod(_requirements: Requirements, info: NodeInfo) -> str:
+    return info.veto
+
+
 Filter = Callable[[Requirements, NodeInfo], str]
 #: The metric label and function of each filter, in evaluation order.
 FILTERS: Final[tuple[tuple[str, Filter], ...]] = (
@@ -181,6 +185,7 @@ FILTERS: Final[tuple[tuple[str, Filter], ...]] = (
     ("network", _networks),
     ("host-port", _host_ports),
     ("max-replicas", _max_replicas),
+    ("pod", _pod),
 )
 #: The filters whose result can change when a task of the same group is placed on the node.
 _CHANGED_BY_PLACING: Final = tuple(each for each in FILTERS if each[0] in ("resource", "host-port", "max-replicas"))

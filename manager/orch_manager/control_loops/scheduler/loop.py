@@ -11,6 +11,7 @@ from itertools import islice
 from orch_manager.control_loops.scheduler.filters import depends_only_on_nodes
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, PlacementResult, place
+from orch_manager.control_loops.scheduler.pods import place_pods, split_pods
 from orch_manager.control_loops.scheduler.quotas import QuotaLedger
 from orch_manager.state import task_states
 from orch_manager.state.containers import take_devices
@@ -21,6 +22,7 @@ from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
 from orch_model.services.constraints import first_violated
+from orch_model.services.pods import partner_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Node, Service, Task, VolumeCopy
 
@@ -81,6 +83,8 @@ class Scheduler:
             self._nodes.volumes.put_service(object_id, new if isinstance(new, Service) else None)
             if new is None:
                 self._nodes.forget_failures(object_id)
+            if any(partner_of(item.spec.task) for item in (old, new) if isinstance(item, Service)):
+                self._retry()  # its pod may have waited for it
         elif isinstance(new, VolumeCopy):
             self._nodes.volumes.put_copy(new)
             self._retry()
@@ -150,10 +154,15 @@ class Scheduler:
         if not chosen:
             return None
         started = time.perf_counter()
-        admitted, over_quota = self._quotas.admit(transaction, chosen, self._nodes.volumes)
-        outcome = place(admitted, self._nodes, transaction.now_unix_ms)
+        alone, in_pods = split_pods(transaction, chosen)
+        admitted, over_quota = self._quotas.admit(transaction, [*in_pods, *alone], self._nodes.volumes)
+        members = {task.id for task in in_pods}
+        for task_id in members:
+            self._pending.pop(task_id, None)
+        pods = place_pods(transaction, [task for task in admitted if task.id in members], self._nodes, self._now_ms)
+        outcome = place([task for task in admitted if task.id not in members], self._nodes, transaction.now_unix_ms)
         # Those with devices go first, so that `take_devices` sees them.
-        for placement in [*sorted(outcome.placements, key=lambda each: not each.devices), *over_quota]:
+        for placement in [*pods, *sorted(outcome.placements, key=lambda each: not each.devices), *over_quota]:
             attempt(placement.task, self._apply, transaction, placement)
         self._skip_identical(outcome, before)
         self._on_round(time.perf_counter() - started, outcome.filtered)

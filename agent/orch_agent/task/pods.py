@@ -1,0 +1,130 @@
+"""Orders the starts and stops of the tasks that share a network namespace. See docs/decisions/0089-pods.md.
+
+A sharer starts once its partner is up, and the partner counts as running once its sharers do. The partner leaves the
+load balancers first, and stops last. When it exits unasked, the supervisor kills its sharers, with or without an agent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+from weakref import WeakValueDictionary
+
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Task
+
+#: The links of a node by task ID. A sharer may be assigned before its partner, and then keeps that one's link alive.
+PodLinks = WeakValueDictionary[str, "PodLink"]
+
+
+class PodLink:
+    """What a task's partner and sharers know about it. Most tasks have neither."""
+
+    def __init__(self) -> None:
+        #: Set when the task's desired state changes, or its pod does.
+        self.changed = asyncio.Event()
+        self.partner: PodLink | None = None
+        #: The sharers whose containers run, by task ID.
+        self.running: dict[str, PodLink] = {}
+        #: The container's main process once it is started and healthy, otherwise 0.
+        self.pid = 0
+        self.task = Task()
+        self.is_closing = self.is_over = self._has_started = False
+        self.sharers: set[PodLink] = set()
+        #: The latest task of each sharer that has yet to run, by service name.
+        self.awaited: dict[str, PodLink] = {}
+        self._on_complete: Callable[[], None] | None = None
+
+    @staticmethod
+    def of(task: Task, status: types.TaskStatus, links: PodLinks, *, has_container: bool) -> PodLink:
+        """Returns the link of a new or adopted task, and introduces it to its partner."""
+        link = links.setdefault(task.id, PodLink())
+        if task.partner_task_id:
+            link.partner = links.setdefault(task.partner_task_id, PodLink())
+            link.partner.sharers.add(link)
+            link.partner.awaited[task.service_name] = link
+        link.update(task)
+        if has_container:
+            link.started()
+        if status.state == types.TASK_STATE_RUNNING:
+            link.up(status.container.pid, lambda: None)
+            link.release_partner()
+        elif status.state > types.TASK_STATE_RUNNING:
+            link.ended(status.state)
+        return link
+
+    @property
+    def may_start(self) -> bool:
+        """Whether the task has no partner, or one that is up."""
+        return self.partner is None or (bool(self.partner.pid) and not self.partner.is_closing)
+
+    @property
+    def must_stop(self) -> bool:
+        """Whether its partner has ended, or is waiting for it to stop."""
+        return self.partner is not None and (self.partner.is_over or (self.partner.is_closing and self._has_started))
+
+    def update(self, task: Task) -> None:
+        """Notes a new desired state."""
+        self.task = task
+        self.changed.set()
+        if task.desired_state == types.TASK_STATE_REMOVE:
+            self.release_partner()
+
+    def started(self) -> None:
+        """Notes that the task's container is being created."""
+        self._has_started = True
+        if self.partner is not None:
+            self.partner.running[self.task.id] = self
+
+    def up(self, pid: int, on_complete: Callable[[], None]) -> list[str]:
+        """Lets the sharers start, and calls `on_complete` once they have run. Returns the names of those awaited."""
+        self.pid, self._on_complete = pid, on_complete
+        self.notify()
+        return sorted(self.awaited)
+
+    def release_partner(self) -> None:
+        """Notes that the partner need not wait for this task to run."""
+        if self.partner is not None and self.partner.awaited.get(self.task.service_name) is self:
+            del self.partner.awaited[self.task.service_name]
+            self.partner.notify()
+
+    def close(self) -> None:
+        """Tells the sharers to stop."""
+        self.is_closing, self._on_complete = True, None
+        self.notify()
+
+    def ended(self, state: types.TaskState.ValueType = types.TASK_STATE_FAILED) -> None:
+        """Notes that the container is gone. The partner of a task that has failed waits for its replacement."""
+        self.is_over = True
+        self.close()
+        self.awaited.clear()
+        if self.partner is not None:
+            self.partner.sharers.discard(self)
+            self.partner.running.pop(self.task.id, None)
+            self.partner.changed.set()
+        if state in (types.TASK_STATE_COMPLETE, types.TASK_STATE_SHUTDOWN):
+            self.release_partner()
+
+    async def wait_for_turn(self) -> None:
+        """Keeps a sharer serving while its stopping partner drains the pod's connections."""
+        if (partner := self.partner) is not None and partner.task.desired_state > types.TASK_STATE_RUNNING:
+            await self._until(lambda: partner.is_closing)
+
+    async def stop_sharers(self) -> None:
+        """Returns once the sharers have stopped, each within its own grace period."""
+        self.close()
+        await self._until(lambda: not self.running)
+
+    async def _until(self, condition: Callable[[], Any]) -> None:
+        while not condition() and not self.is_over:
+            self.changed.clear()
+            await self.changed.wait()
+
+    def notify(self) -> None:
+        """Wakes whoever waits for this task, and completes its start if no sharer is awaited."""
+        for link in (self, *self.sharers):
+            link.changed.set()
+        if not self.awaited and (on_complete := self._on_complete) is not None:
+            self._on_complete = None
+            on_complete()

@@ -1,0 +1,149 @@
+"""Places the tasks of a pod on one node that suits them all."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from orch_manager.control_loops.scheduler.affinity import Affinities
+from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
+from orch_manager.control_loops.scheduler.nodes import NodeSet
+from orch_manager.control_loops.scheduler.placement import Placement, place
+from orch_manager.state import task_states
+from orch_manager.state.faults import attempt
+from orch_manager.state.pods import is_open, owner_task, pod_services, pod_tasks, sharers
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import StoreReader
+from orch_model.services.modes import slot_of
+from orch_model.services.pods import partner_of
+from orch_model.services.runs import node_pin
+from orch_proto.objects_pb2 import Service, Task
+
+
+def _vetoes(sharer: Task, nodes: NodeSet) -> Iterator[tuple[str, str]]:
+    """Yields each node that a sharer cannot use, whatever room it has, with the reason."""
+    requirements, affinities = Requirements.from_task(sharer), Affinities(sharer, nodes)
+    needs = affinities.for_task(sharer).needs
+    checks = [check for name, check in FILTERS if name not in ("ready", "resource", "pod")]
+    for node_id, info in nodes.infos.items():
+        reasons = [check(requirements, info) for check in checks]
+        reasons += [f"no data of volume {volume}" for volume, holders in needs if node_id not in holders]
+        if reason := next(filter(None, reasons), affinities.blocked.get(node_id)):
+            yield node_id, f"{reason} for {sharer.service_name}"
+
+
+def choose_node(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:
+    """Returns the placement of a pod's first task if it needed what all of them need. It reserves nothing."""
+    whole = copy_of(pod[0])
+    whole.id, reserved = f"pod-{whole.id}", whole.spec.resources.reservations
+    for sharer in pod[1:]:
+        reserved.MergeFrom(sharer.spec.resources.reservations)
+    reserved.nano_cpus = min(sum(task.spec.resources.reservations.nano_cpus for task in pod), 2**63 - 1)
+    reserved.memory_bytes = min(sum(task.spec.resources.reservations.memory_bytes for task in pod), 2**63 - 1)
+    vetoes = dict(veto for sharer in pod[1:] for veto in _vetoes(sharer, nodes))
+    for node_id, reason in vetoes.items():
+        nodes.infos[node_id].veto = reason
+    try:
+        return _place_as(pod[0], whole, nodes, now_ms)
+    finally:
+        nodes.drop_task(whole.id)
+        for node_id in vetoes:
+            nodes.infos[node_id].veto = ""
+
+
+def _place_as(task: Task, stand_in: Task, nodes: NodeSet, now_ms: int) -> Placement:
+    placements = place([stand_in], nodes, now_ms).placements
+    return replace(placements[0], task=task) if placements else Placement(task, "", "its service is faulted")
+
+
+def _place_on(task: Task, node_id: str, nodes: NodeSet, now_ms: int) -> Placement:
+    pinned = copy_of(task)
+    pinned.node_id = node_id
+    pinned.spec.placement.constraints.append(node_pin(node_id))
+    return _place_as(task, pinned, nodes, now_ms)
+
+
+def place_pod(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> list[Placement]:
+    """Places all the tasks of a pod, or none. The owner's comes first."""
+    chosen = choose_node(pod, nodes, now_ms)
+    if chosen.node_id:
+        return [_place_on(task, chosen.node_id, nodes, now_ms) for task in pod]
+    reason = f"{chosen.reason}, for the whole pod"
+    return [replace(chosen, reason=reason)] + [
+        replace(chosen, task=task, reason=reason, blocked_by_old_task=False) for task in pod[1:]
+    ]
+
+
+def split_pods(reader: StoreReader, tasks: Sequence[Task]) -> tuple[list[Task], list[Task]]:
+    """Returns the pending tasks outside pods, and all the pending tasks of the pods of the others."""
+    services = filter(None, (reader.get(Service, key) for key in {task.service_id for task in tasks}))
+    owners = {service.id for service in services if sharers(reader, service.spec)}
+    alone, members = [], dict[str, Task]()
+    for task in tasks:
+        if not partner_of(task.spec) and not (task.service_id in owners and is_open(task)):
+            alone.append(task)
+        elif task.id not in members:
+            mates = (mate for mate in pod_tasks(reader, task) if mate.status.state == task_states.PENDING)
+            members |= {mate.id: mate for mate in (*filter(task_states.should_run, mates), task)}
+    return alone, list(members.values())
+
+
+def place_pods(reader: StoreReader, tasks: Sequence[Task], nodes: NodeSet, now_ms: int) -> list[Placement]:
+    """Places pending tasks that belong to pods."""
+    pods: dict[str, dict[str, Task]] = {}
+    for task in tasks:
+        pods.setdefault(owner_task(reader, task).id, {})[task.id] = task
+    results = (attempt(next(iter(pod.values())), _place_members, reader, pod, nodes, now_ms) for pod in pods.values())
+    return [placement for result in results for placement in result or ()]
+
+
+def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: NodeSet, now_ms: int) -> list[Placement]:
+    owner, *others = pod_tasks(reader, next(iter(pending.values())))
+    service = reader.get(Service, owner.service_id)
+    pod, missing = [owner], "" if service and is_open(owner) and not partner_of(owner.spec) else "its partner"
+    live = {task.service_name: task for task in (owner, *others) if task_states.should_run(task)}
+    for sharer in pod_services(reader, service)[1:] if service else ():
+        name = sharer.spec.annotations.name
+        if name in live:
+            pod.append(live[name])
+        elif not sharer.pending_delete:  # the node must suit a sharer that starts later too
+            pod.append(task_states.new_task(sharer, slot_of(owner), task_id=sharer.id, now_ms=now_ms, term=0))
+        is_held = sharer.pending_delete or sharer.waits_for or sharer.fault or partner_of(sharer.spec.task) not in live
+        if owner.id in pending and not is_held and (name not in live or live[name].id not in pending):
+            missing = name
+    if not missing and owner.status.state >= task_states.ASSIGNED:
+        return [_join(task, pod, nodes, now_ms) for task in pending.values()]
+    if missing or owner.id not in pending:
+        reason = f"waiting for {missing or owner.service_name}, which is in its pod"
+        return [Placement(task, "", reason, awaits_stop=True) for task in pending.values()]
+    placements = place_pod(pod, nodes, now_ms)
+    for stand_in in (task for task in pod if task.id not in pending):
+        nodes.drop_task(stand_in.id)
+    if not placements[0].node_id and _fits_without_old_pod(reader, pod, nodes, now_ms):
+        placements = [replace(item, awaits_stop=True, blocked_by_old_task=item.task is owner) for item in placements]
+    return [placement for placement in placements if placement.task.id in pending]
+
+
+def _join(task: Task, pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:
+    """Places a sharer on the node that its pod has. If only another node would do, it asks for a new pod."""
+    placement = _place_on(task, pod[0].node_id, nodes, now_ms)
+    if placement.node_id or placement.awaits_stop or not task.slot:
+        return placement
+    moved = copy_of(pod[0])
+    moved.ClearField("node_id")
+    if choose_node([moved, *pod[1:]], nodes, now_ms).node_id in ("", pod[0].node_id):
+        return replace(placement, reason=f"{placement.reason}, beside {pod[0].service_name}")
+    return Placement(task, "", "its pod moves to a node that suits it", awaits_stop=True, blocked_by_old_task=True)
+
+
+def _fits_without_old_pod(reader: StoreReader, pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> bool:
+    """Returns whether a start-first replacement lacks only what the pod that it replaces holds."""
+    in_slot = reader.find(Task, slot=(pod[0].service_id, slot_of(pod[0])))
+    old = [mate for task in in_slot if task.handover_since_unix_ms for mate in pod_tasks(reader, task)]
+    for task in old:
+        nodes.drop_task(task.id)
+    try:
+        return bool(old and choose_node(pod, nodes, now_ms).node_id)
+    finally:
+        for task in old:
+            nodes.put_task(task, now_ms)

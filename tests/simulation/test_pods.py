@@ -1,0 +1,295 @@
+"""Pods are placed, started and replaced together, on a whole manager in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import pytest
+
+from orch_manager.authorization.protection import Protection
+from orch_manager.authorization.scope import check_again
+from orch_manager.state import task_states
+from orch_manager.store.transaction import Transaction
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.services.modes import slot_of
+from orch_model.services.pods import partner_of
+from orch_proto import control_pb2 as control
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN, ServiceSpec, StackSpec
+from orch_rpc.authorization import calling_as
+from orch_rpc.callers import LOCAL
+from orch_rpc.errors import FailedPrecondition, OrchError, PermissionDenied
+from simulation.cluster import service, stack
+from simulation.test_grants import DEPLOYER, LIMITED, SERVICE, GrantCluster
+from simulation.virtual_time import run
+
+pytestmark = pytest.mark.slow
+
+
+def member(name: str, partner: str = "", *, replicas: int = 2, memory_mib: int = 0) -> ServiceSpec:
+    spec = service(name, replicas, memory_mib=memory_mib)
+    spec.annotations.labels[NAMESPACE_LABEL] = "shop"
+    spec.update.parallelism, spec.rollback.monitor_ms = 1, 100
+    if partner:
+        del spec.task.networks[:]
+        spec.task.container.namespaces.network = f"service:shop_{partner}"
+    return spec
+
+
+class PodCluster(GrantCluster):
+    def live(self, name: str) -> list[Task]:
+        tasks = (task for task in self.store.all(Task) if task.service_name == f"shop_{name}")
+        return sorted(filter(task_states.should_run, tasks), key=slot_of)
+
+    def ids(self, name: str) -> set[str]:
+        return {task.id for task in self.live(name)}
+
+    def whole_pods(self) -> int:
+        running = {task_id for agent in self.agents for task_id in agent.running()}
+        return sum({task.id, task.partner_task_id} <= running for task in self.live("app"))
+
+    def divergence_reason(self) -> str:
+        for each in self.store.all(Service):
+            if partner := partner_of(each.spec.task).removeprefix("shop_"):
+                name = each.spec.annotations.name.removeprefix("shop_")
+                if {task.partner_task_id for task in self.live(name)} != self.ids(partner):
+                    return f"{name} does not follow {partner}"
+        return super().divergence_reason()
+
+    async def settle(self, *specs: ServiceSpec) -> int:
+        """Deploys a stack, and returns the fewest whole pods that there were until it had converged."""
+        await self.deploy(LOCAL, stack(*specs), prune=True)
+        fewest, converging = self.whole_pods(), asyncio.ensure_future(self.converge())
+        while not converging.done():
+            fewest = min(fewest, self.whole_pods())
+            await asyncio.sleep(0.01)
+        await converging
+        await asyncio.sleep(1)
+        return fewest
+
+    async def set_availability(self, node_id: str, availability: int) -> None:
+        def write(transaction: Transaction) -> None:
+            node = transaction.edit(Node, node_id)
+            node.spec.availability = availability  # type: ignore[assignment]
+            transaction.update(node)
+
+        await self.store.update(write, reason="test")
+
+
+def simulate(scenario: Callable[[PodCluster], Awaitable[None]], seed: int = 1) -> None:
+    async def main() -> None:
+        cluster = PodCluster(seed, nodes=3)
+        await cluster.start()
+        try:
+            await asyncio.sleep(1)
+            await scenario(cluster)
+            assert not cluster.invariants.broken
+        finally:
+            await cluster.finish()
+
+    run(main())
+
+
+def simulated(scenario: Callable[[PodCluster], Awaitable[None]]) -> Callable[[], None]:
+    return lambda: simulate(scenario)
+
+
+@simulated
+async def test_a_node_must_suit_all_members(cluster: PodCluster) -> None:
+    """Constraints and reservations add up, in the plan too, and a pod without a node says whose fault it is."""
+    vpn, app = member("vpn", memory_mib=300), member("app", "vpn", memory_mib=300)
+    app.task.placement.constraints.append("node.hostname!=node0")
+    plan = await cluster.call(LOCAL, "PlanStack", control.ApplyStackRequest(spec=stack(vpn, app)))
+    assert [dict(each.by_node) for each in plan.placements] == [{"node1": 1, "node2": 1}] * 2
+    await cluster.settle(vpn, app)
+    assert {task.node_id for task in cluster.live("vpn")} == {"node1", "node2"}
+    await cluster.scale("shop_vpn", 3)
+    await asyncio.sleep(1)
+    for name in ("vpn", "app"):
+        assert "node.hostname!=node0 not met for shop_app on 1 node; insufficient memory on 2" in (
+            cluster.live(name)[2].status.message
+        )
+    with pytest.raises(FailedPrecondition, match="scale shop_vpn instead"):
+        await cluster.scale("shop_app", 5)
+
+
+@simulated
+async def test_a_pod_moves_for_a_new_sharer_and_stays_with_its_data(cluster: PodCluster) -> None:
+    """A sharer that does not fit beside its partner moves the pod, and its volume then holds the pod there."""
+    vpn, app = member("vpn", replicas=1), member("app", "vpn", replicas=1)
+    await cluster.settle(vpn)
+    app.task.placement.constraints.append("node.hostname==node2")
+    app.task.container.mounts.add(type=types.MOUNT_TYPE_VOLUME, source="shop_data", target="/data")
+    await cluster.settle(vpn, app)
+    app.task.ClearField("placement")
+    vpn.task.container.env.append("V=2")
+    await cluster.settle(vpn, app)
+    assert [task.node_id for task in cluster.live("vpn")] == ["node2"]
+
+
+@simulated
+async def test_whose_failure_replaces_whom(cluster: PodCluster) -> None:
+    """A failure replaces the task and those that share its network, along a chain too, and no others."""
+    await cluster.settle(member("vpn"), member("app", "vpn"), member("log", "app"), member("other", "vpn"))
+    names = ("vpn", "app", "log", "other")
+    for failing, replaced in (("log", {"log"}), ("app", {"app", "log"}), ("vpn", set(names))):
+        before = {name: cluster.ids(name) for name in names}
+        for agent in cluster.agents:
+            agent.end_programs(task_states.FAILED, service_name=f"shop_{failing}")
+        await cluster.converge()
+        assert {name for name in names if cluster.ids(name) != before[name]} == replaced
+
+
+@pytest.mark.parametrize("updated", ["app", "vpn", "app vpn"])
+@pytest.mark.parametrize(("order", "memory_mib", "fewest"), [("STOP", 0, 2), ("START", 0, 3), ("START", 400, 2)])
+def test_updates_take_one_pod_after_another(updated: str, order: str, memory_mib: int, fewest: int) -> None:
+    """Start-first loses no pod, unless there is no room for another."""
+
+    async def scenario(cluster: PodCluster) -> None:
+        specs = {
+            "vpn": member("vpn", replicas=3, memory_mib=memory_mib),
+            "app": member("app", "vpn", replicas=3, memory_mib=memory_mib),
+        }
+        specs["vpn"].update.order = types.UpdateOrder.Value(f"UPDATE_ORDER_{order}_FIRST")
+        await cluster.settle(*specs.values())
+        before = cluster.ids("vpn") | cluster.ids("app")
+        for name in updated.split():
+            specs[name].task.container.env.append("V=2")
+        assert await cluster.settle(*specs.values()) == fewest
+        assert not before & (cluster.ids("vpn") | cluster.ids("app"))
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("action", [types.FAILURE_ACTION_PAUSE, types.FAILURE_ACTION_ROLLBACK])
+def test_a_broken_sharer_costs_no_start_first_pod(action: types.FailureAction.ValueType) -> None:
+    """The old pods keep running, and the new one is dropped."""
+
+    async def scenario(cluster: PodCluster) -> None:
+        vpn, app = member("vpn"), member("app", "vpn")
+        vpn.update.order = types.UPDATE_ORDER_START_FIRST
+        app.update.failure_action, app.update.max_failure_ratio = action, 0
+        await cluster.settle(vpn, app)
+        before = cluster.ids("vpn"), cluster.ids("app")
+        app.task.container.env.append("BROKEN=1")
+        cluster.behaviour.broken_env = "BROKEN=1"
+        await cluster.deploy(LOCAL, stack(vpn, app))
+        await asyncio.sleep(5)
+        assert (cluster.ids("vpn"), cluster.ids("app")) == before
+        (state,) = (each.update_status.state for each in cluster.store.find(Service, name="shop_app"))
+        assert state in (types.UPDATE_STATE_PAUSED, types.UPDATE_STATE_ROLLBACK_COMPLETED)
+
+    simulate(scenario)
+
+
+@simulated
+async def test_members_come_and_go(cluster: PodCluster) -> None:
+    """A service can join and leave a global pod. Without its partner, a sharer stops and says why."""
+    vpn, app, alone = member("vpn"), member("app", "vpn"), member("app")
+    for spec in (vpn, app, alone):
+        getattr(spec.mode, "global").SetInParent()
+    for specs in ((vpn, alone), (vpn, app), (vpn, alone), (vpn,), (vpn, app)):
+        await cluster.settle(*specs)
+    await cluster.call(LOCAL, "Remove", control.RemoveRequest(kind=SERVICE, reference="shop_vpn"))
+    await asyncio.sleep(2)
+    assert not any(agent.running() for agent in cluster.agents)
+    assert "shop_vpn, which was removed" in cluster.store.all(Service)[0].waits_for
+    await cluster.settle(vpn, app)
+    await cluster.remove("shop")
+    await cluster.converge()
+    assert not cluster.store.all(Task)
+
+
+@pytest.mark.parametrize("privilege", ["protected", "unconfined"])
+def test_a_pod_is_no_way_into_a_service(privilege: str) -> None:
+    """Whoever cannot enter one member cannot join, change or enter the others, whichever came first."""
+    user = DEPLOYER if privilege == "protected" else LIMITED
+
+    async def create(cluster: PodCluster, caller: object, spec: ServiceSpec) -> None:
+        await cluster.call(caller, "Create", control.CreateRequest(spec={"service": spec}))  # type: ignore[arg-type]
+
+    async def scenario(cluster: PodCluster) -> None:
+        plain, app = member("vpn"), member("app", "vpn")
+        vpn = copy.deepcopy(plain)
+        vpn.task.container.privileges.privileged = privilege == "protected"
+        vpn.task.container.sysctls["net.ipv4.ip_forward"] = "1"
+        await cluster.deploy(user, stack(plain, app))
+        await create(cluster, user, member("spy", "vpn"))
+        with pytest.raises(FailedPrecondition, match="shop_spy in its pod can reach"):
+            await cluster.deploy(LOCAL, stack(vpn, app))
+        await cluster.call(LOCAL, "Remove", control.RemoveRequest(kind=SERVICE, reference="shop_vpn"))
+        await asyncio.sleep(2)
+        with pytest.raises(FailedPrecondition, match="shop_app, shop_spy in its pod can reach"):
+            await cluster.deploy(LOCAL, stack(vpn))
+        await cluster.call(LOCAL, "Remove", control.RemoveRequest(kind=SERVICE, reference="shop_spy"))
+        await cluster.settle(vpn, app)
+
+        with pytest.raises(PermissionDenied, match="in a pod with service shop_"):
+            await create(cluster, user, member("spy", "app"))
+        changed = cluster.stored("shop_app")
+        changed.task.container.image = "spy:1"
+        with pytest.raises(PermissionDenied, match="in a pod with service shop_vpn"):
+            await cluster.update(user, "shop_app", spec={"service": changed})
+        task = cluster.live("app")[0]
+        calling_as(user, "Control/Exec")
+        with pytest.raises(PermissionDenied, match="in a pod with"):  # noqa: PT012 -- the two checks of an exec
+            check_again(cluster.store, control.ExecRequest(start={"target": task.id}))
+            Protection(cluster.store, user).check_entry(task)
+        stranger = member("spy", "vpn")
+        stranger.annotations.labels[NAMESPACE_LABEL] = "shop2"
+        with pytest.raises(FailedPrecondition, match="not a service of the same stack"):
+            await create(cluster, user, stranger)
+
+    simulate(scenario)
+
+
+def random_stack(rng: random.Random, is_global: bool) -> StackSpec:  # noqa: FBT001
+    replicas = rng.randint(1, 3)
+    chosen = [("vpn", ""), ("app", "vpn"), *rng.choice([[], [("log", "app")], [("log", "vpn")], [("log", "")]])]
+    specs = [member(name, partner, replicas=replicas, memory_mib=rng.choice([0, 60])) for name, partner in chosen]
+    for spec in specs:
+        spec.task.container.env.append(f"V={rng.randint(1, 2)}")
+        spec.update.order = spec.rollback.order = types.UPDATE_ORDER_START_FIRST
+        spec.update.order = rng.choice([types.UPDATE_ORDER_START_FIRST, types.UPDATE_ORDER_STOP_FIRST])
+        if is_global:
+            getattr(spec.mode, "global").SetInParent()
+    return stack(*specs)
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))])
+def test_pods_converge_under_faults(seed: int) -> None:
+    """Deploys, scaling, crashes, drains, lost nodes and leader kills leave each partner with exactly its sharers."""
+
+    async def scenario(cluster: PodCluster) -> None:
+        rng, is_global = cluster.rng, seed % 4 == 3
+        cluster.behaviour.crash_each_s, cluster.behaviour.fail_starting = 15, 0.02
+        await cluster.deploy(LOCAL, random_stack(rng, is_global))
+        for _ in range(14):
+            agent, fault = rng.choice(cluster.agents), rng.randrange(6)
+            with suppress(OrchError):
+                if fault < 2:
+                    await cluster.deploy(LOCAL, random_stack(rng, is_global), prune=True)
+                elif fault == 2:
+                    await cluster.scale("shop_vpn", rng.randint(0, 4))
+            if fault == 3:
+                await cluster.set_availability(agent.node_id, NODE_AVAILABILITY_DRAIN)
+                await asyncio.sleep(rng.uniform(0, 2))
+                await cluster.set_availability(agent.node_id, NODE_AVAILABILITY_ACTIVE)
+            elif fault == 4:
+                agent.connected = False
+                await asyncio.sleep(rng.choice([2, 20]))
+                agent.connected = True
+            elif fault == 5:
+                await cluster.stop()
+                await asyncio.sleep(rng.choice([0.1, 8]))
+                await cluster.start()
+            await asyncio.sleep(rng.uniform(0, 1))
+        cluster.behaviour.crash_each_s = cluster.behaviour.fail_starting = 0
+        await cluster.converge()
+
+    simulate(scenario, seed)
