@@ -10,7 +10,7 @@ import os
 import signal
 from ctypes import c_char_p, c_int, c_uint, c_void_p, get_errno
 
-from orch_kernel.calls import SYS_PIDFD_OPEN, SYS_PIDFD_SEND_SIGNAL, function, syscall
+from orch_kernel.calls import SYS_PIDFD_GETFD, SYS_PIDFD_OPEN, SYS_PIDFD_SEND_SIGNAL, function, syscall
 
 #: The ID type for waitid(2), from include/uapi/linux/wait.h.
 P_PIDFD = 3
@@ -38,6 +38,11 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
         signal.pidfd_send_signal(pidfd, number)
     else:
         _checked(syscall(c_int, c_int, c_void_p, c_uint)(SYS_PIDFD_SEND_SIGNAL, pidfd, number, None, 0))
+
+
+def pidfd_getfd(pidfd: int, number: int) -> int:
+    """Returns a close-on-exec copy of a descriptor of another process."""
+    return _checked(syscall(c_int, c_int, c_uint)(SYS_PIDFD_GETFD, pidfd, number, 0))
 
 
 def memfd_create(name: str) -> int:

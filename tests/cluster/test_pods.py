@@ -89,7 +89,7 @@ def test_nothing_leaks_when_orch_ends_the_partner(pod: Pod) -> None:
     orch("kill", pod.vpn.id)
     pod.wait_for_new_sharer()
     pod.playground.kill("orchd")
-    pod.playground.restart_daemon()
+    pod.playground.recover()
     partner = pod.vpn.id
     orch("kill", pod.app.id)
     pod.wait_for_new_sharer()
@@ -101,7 +101,7 @@ def test_nothing_leaks_when_orch_ends_the_partner(pod: Pod) -> None:
 
 @pytest.mark.parametrize("absent", ["nothing", "orchd", "manager"])
 def test_a_crash_of_the_partner_kills_the_sharer(pod: Pod, absent: str) -> None:
-    """The node does that alone. It then starts both again, also without a leader. `-s` shows the window."""
+    """The node does that alone. It then starts both again, also without a leader. Nothing leaks meanwhile."""
     playground, old = pod.playground, pod.app.id
     vpn, app = task_processes([pod.vpn, pod.app]).values()
     assert vpn is not None
@@ -119,7 +119,20 @@ def test_a_crash_of_the_partner_kills_the_sharer(pod: Pod, absent: str) -> None:
     pod.wait_for_new_sharer()
     assert (pod.app.replaces == old) == (absent == "manager")
     assert [task.status.state for task in playground.tasks("pod_app") if task.id == old] == [TASK_STATE_SHUTDOWN]
-    print(f"packets that leaked, at one per millisecond: {pod.leaks()}")
+    assert pod.leaks() == 0
+
+
+def test_a_new_supervisor_kills_the_sharers_of_a_dead_partner(pod: Pod) -> None:
+    """Until then, the sharer runs, but the tunnel's routes still swallow its traffic."""
+    vpn, app = task_processes([pod.vpn, pod.app]).values()
+    assert vpn is not None
+    assert app is not None
+    pod.playground.freeze(1, "supervisor")
+    vpn.kill()
+    pod.playground.kill("supervisor")
+    wait_for(lambda: not app.is_alive(), "the sharer to die")
+    pod.wait_for_new_sharer()
+    assert pod.leaks() == 0
 
 
 def test_a_pod_survives_a_reboot(pod: Pod) -> None:

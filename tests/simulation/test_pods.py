@@ -133,6 +133,22 @@ async def test_a_pod_moves_for_a_new_sharer_and_stays_with_its_data(cluster: Pod
 
 
 @simulated
+async def test_a_rebalance_moves_whole_pods(cluster: PodCluster) -> None:
+    """Only to nodes that suit the sharer, and only once."""
+    vpn, app = member("vpn"), member("app", "vpn")
+    app.task.placement.constraints.append("node.hostname!=node1")
+    await cluster.set_availability("node2", NODE_AVAILABILITY_DRAIN)
+    await cluster.settle(vpn, app)
+    await cluster.set_availability("node2", NODE_AVAILABILITY_ACTIVE)
+    for expected in (["shop_vpn"], []):
+        plan = await cluster.call(LOCAL, "Rebalance", control.RebalanceRequest())
+        assert [move.service_name for move in plan.moves] == expected
+        await asyncio.sleep(3)
+        await cluster.converge()
+    assert {task.node_id for task in cluster.live("app")} == {"node0", "node2"}
+
+
+@simulated
 async def test_whose_failure_replaces_whom(cluster: PodCluster) -> None:
     """A failure replaces the task and those that share its network, along a chain too, and no others."""
     await cluster.settle(member("vpn"), member("app", "vpn"), member("log", "app"), member("other", "vpn"))

@@ -31,7 +31,7 @@ from orch_agent.task.open_layers import OpenLayers
 from orch_agent.task.pods import PodLink, PodLinks
 from orch_agent.task.preparation import PreparedTask, TaskPreparer
 from orch_agent.task.record import TaskRecord, TaskRecords
-from orch_agent.task.setup.files import copy_partner_files
+from orch_agent.task.setup.partner import join_partner
 from orch_agent.task.start_gate import StartGate
 from orch_agent.task.status import OOM_NOTICE, StatusTracker, exit_failure
 from orch_agent.task.stopping import send_signal, terminate, thaw
@@ -324,9 +324,7 @@ class TaskController:
         assert self.prepared is not None
         self._pod.started()
         if (partner := self._pod.partner) is not None and partner.pid:
-            await asyncio.to_thread(
-                copy_partner_files, self._context.records.directory(self.task.id), self.task, partner.pid
-            )
+            await asyncio.to_thread(join_partner, self.task, self._context.records.directory(self.task.id), partner.pid)
         try:
             if self.start_gate.has_clients:
                 await self._context.runtime.run(self.task.id, self.prepared.request, start=False)

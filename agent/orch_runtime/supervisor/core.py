@@ -29,9 +29,8 @@ from orch_runtime.supervisor.children import ChildPool
 from orch_runtime.supervisor.container import Container, StateWriter
 from orch_runtime.supervisor.exits import ExitJournal
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
-from orch_runtime.supervisor.launch import assign_child, check_plan, restrict_mknod
+from orch_runtime.supervisor.launch import assign_child, check_plan, restrict_mknod, with_partner
 from orch_runtime.supervisor.log_writer import LogPump
-from orch_runtime.supervisor.pods import kill_sharers, with_partner
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -152,7 +151,7 @@ class Supervisor:
             self.loop.after(0, self._start_queued)
 
     def _create(self, container: Container, plan: Plan, request: bytes, descriptors: list[int], *, start: bool) -> None:
-        plan = {**with_partner(self, plan), "process": restrict_mknod(plan["process"], self.cgroups)}
+        plan = {**with_partner(plan, self.containers), "process": restrict_mknod(plan["process"], self.cgroups)}
         readers, stdin = assign_child(self.pool, container, plan, descriptors)
         child = container.child
         assert child is not None
@@ -329,7 +328,7 @@ class Supervisor:
         """Records the exit of a container. `status` is the exit code, -N for signal N, or None if unknown."""
         if container.status == names.STATUS_EXITED:
             return
-        kill_sharers(self, container.id)  # first of all: their traffic may have lost its tunnel
+        self.kill_sharers(container.id)  # first of all: their traffic may have lost its tunnel
         if container.child is not None:
             container.child.read()
             self.on_child_update(container)
@@ -434,8 +433,6 @@ class Supervisor:
             raise WrongState(f"container {container.id} has exited")
         if not 1 <= number < signal.NSIG:
             raise InvalidConfig("signal", f"{number} is not a signal")
-        if number == 9:
-            kill_sharers(self, container.id)
         if all_processes and number == 9:
             self.cgroups.kill(container.cgroup)
             return
@@ -450,6 +447,12 @@ class Supervisor:
                 continue
         if number == 9 and container.status == names.STATUS_PAUSED:
             self.cgroups.freeze(container.cgroup, frozen=False)
+
+    def kill_sharers(self, partner_id: str) -> None:
+        """Kills all processes in the containers that share a container's network namespace."""
+        for sharer in [each for each in self.by_pid.values() if each.partner == partner_id]:
+            self.kill(sharer, 9, all_processes=False)
+            self.cgroups.kill(sharer.cgroup)
 
     def delete(self, container: Container, done: Callable[[], None], *, force: bool) -> None:
         """Deletes a container. With `force`, a running container is killed first."""

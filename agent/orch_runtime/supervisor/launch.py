@@ -7,8 +7,9 @@ import os
 import resource
 
 from orch_kernel import KernelError
+from orch_runtime import names
 from orch_runtime.capabilities import NUMBERS
-from orch_runtime.errors import InvalidConfig, SupervisorRefused
+from orch_runtime.errors import InvalidConfig, SupervisorRefused, WrongState
 from orch_runtime.id_maps import IdMap, open_mapped_namespace
 from orch_runtime.supervisor.children import send_plan
 from orch_runtime.supervisor.files import close_all
@@ -67,6 +68,20 @@ def restrict_mknod(process: ProcessPlan, cgroups: CgroupBackend) -> ProcessPlan:
     for name in ("bounding", "effective", "permitted", "inheritable", "ambient"):
         masks[name] &= ~(1 << NUMBERS["CAP_MKNOD"])
     return {**process, "capabilities": masks}
+
+
+def with_partner(plan: Plan, containers: dict[str, Container]) -> Plan:
+    """Returns a plan that joins the network namespace of its partner, if it has one.
+
+    Raises:
+        WrongState: the partner does not run.
+    """
+    if "partner" not in plan:
+        return plan
+    partner = containers.get(plan["partner"])
+    if partner is None or partner.status not in (names.STATUS_RUNNING, names.STATUS_PAUSED):
+        raise WrongState("its partner is not running")
+    return {**plan, "network": "path", "netns_path": f"/proc/{partner.pid}/ns/net"}
 
 
 def open_netns(plan: Plan) -> int:

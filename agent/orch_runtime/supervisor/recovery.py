@@ -18,7 +18,6 @@ from orch_runtime.supervisor.core import Supervisor, unix_ms
 from orch_runtime.supervisor.failures import log_failure
 from orch_runtime.supervisor.files import close_all
 from orch_runtime.supervisor.log_writer import LogPump
-from orch_runtime.supervisor.pods import kill_sharers
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -52,7 +51,7 @@ def recover(supervisor: Supervisor, execs: Execs) -> None:
         supervisor.apply_exit(pid, start, status, when)
     alive = supervisor.alive()
     for partner_id in {each.partner for each in alive} - {"", *(each.id for each in alive)}:
-        kill_sharers(supervisor, partner_id)
+        supervisor.kill_sharers(partner_id)
     _drop_stale(supervisor)
     _remove_stale_cgroups(supervisor)
     # The keeper may have journaled exits during recovery without sending a notification.

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from orch_model.network.features import HOST
 from orch_model.services.modes import JOB_MODES
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
@@ -78,7 +77,7 @@ def partner_problem(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> str:
         return f"{name} is not a service of the same stack: name one that is"
     if not _is_service(partner):
         return f"{name} is a job or a container, whose network ends with it: name a service"
-    if partner.task.container.namespaces.network == HOST:
+    if partner.task.container.namespaces.network == "host":
         return f"{name} uses the node's network: write network_mode: host for both"
     if spec.mode.HasField("global") != partner.mode.HasField("global"):
         return f"it has one task for each task of {name}, so it cannot have another mode: give both the same mode"

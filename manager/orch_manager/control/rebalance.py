@@ -16,11 +16,14 @@ from orch_manager.control_loops.orchestrator.moves import update_obstacle
 from orch_manager.control_loops.scheduler.balance import plan_moves
 from orch_manager.control_loops.scheduler.filters import Requirements, explain, first_rejection
 from orch_manager.control_loops.scheduler.nodes import NodeSet
+from orch_manager.control_loops.scheduler.pods import as_one_task
 from orch_manager.errors import translate_errors
 from orch_manager.state import task_states
 from orch_manager.state.objects import cluster_rules
+from orch_manager.state.pods import pod_services, pod_tasks
 from orch_manager.state.queries import name_of
 from orch_manager.state.volume_copies import node_name
+from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
@@ -91,11 +94,13 @@ def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> Rebalanc
     for node in reader.all(Node):
         nodes.put_node(node)
     for task in reader.all(Task):
-        nodes.put_task(task, 0)
+        nodes.put_task(_uncounted(task) if task.partner_task_id else task, 0)
     movable, protection = [], Protection(reader, current_call().caller)
     for service in (each for each in services if live[each.id]):
-        tasks, needs = live[service.id], Requirements.from_task(live[service.id][0])
-        reason = "only an admin may change it" if protection.is_frozen(service) else service_obstacle(service)
+        tasks, pod = live[service.id], pod_services(reader, service)
+        tasks = [_with_sharers(reader, task) for task in tasks] if pod[1:] else tasks
+        needs = Requirements.from_task(tasks[0])
+        reason = "only an admin may change it" if protection.is_frozen(service) else _pod_obstacle(service, pod)
         refusals = {} if reason else {key: first_rejection(needs, info)[1] for key, info in nodes.infos.items()}
         counts = Counter(refusals.values())
         reasons = [
@@ -121,6 +126,28 @@ def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> Rebalanc
             reason = f"that evens out {label or 'the number of tasks on the nodes'}"
         add(task, TaskMove(state=QUEUED, node_id=node_id, node_name=node_name(reader, node_id), reason=reason))
     return plan
+
+
+def _uncounted(sharer: Task) -> Task:
+    """Returns a copy that holds its resources and adds no load, because a pod moves as one task."""
+    sharer = copy_of(sharer)
+    sharer.desired_state = task_states.SHUTDOWN
+    return sharer
+
+
+def _with_sharers(reader: StoreReader, task: Task) -> Task:
+    whole = as_one_task([task, *(sharers := pod_tasks(reader, task)[1:])])
+    for sharer in sharers:
+        whole.spec.placement.constraints.extend(sharer.spec.placement.constraints)
+        whole.status.has_anonymous_volume |= sharer.status.has_anonymous_volume
+    return whole
+
+
+def _pod_obstacle(service: Service, pod: Sequence[Service]) -> str:
+    if service.id != pod[0].id:
+        return f"it moves with {name_of(pod[0])}"
+    reasons = (f"{name_of(each)} is in its pod, and {why}" for each in pod[1:] if (why := service_obstacle(each)))
+    return service_obstacle(service) or next(reasons, "")
 
 
 def service_obstacle(service: Service) -> str:

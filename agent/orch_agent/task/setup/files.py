@@ -8,9 +8,8 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import stat
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
@@ -18,7 +17,6 @@ from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.templates import FileRenderer
 from orch_images.layers.merged import Attributes, LayerWriter, PathProblem
 from orch_model.services.container_settings import HOST_GATEWAY, SECRETS_DIRECTORY
-from orch_model.services.pods import partner_of
 from orch_model.services.secret_variables import data_problem, variable_value
 from orch_model.templates.placeholders import NodeFacts, full_hostname, task_hostname
 from orch_network.dns.upstream import parse_resolv_conf
@@ -106,29 +104,6 @@ def _last_line(text: str, key: str) -> list[str]:
     """Returns the values of a resolv.conf(5) setting. Its last occurrence wins."""
     found = [words[1:] for line in text.splitlines() if (words := line.split()) and words[0] == key]
     return found[-1] if found else []
-
-
-def copy_partner_files(directory: Path, task: objects.Task, partner_pid: int) -> None:
-    """Gives a sharer the name servers and hosts that its partner has now. A VPN client may have changed them.
-
-    Raises:
-        TaskFailure: the partner's files are missing or are not regular files.
-    """
-    own_entry = f"127.0.1.1\t{(directory / 'hostname').read_text(encoding='utf-8')}".encode()
-    for name, suffix in (("resolv.conf", b""), ("hosts", b"\n" + own_entry)):
-        what = f"cannot read /etc/{name} of {partner_of(task.spec)}"
-        try:
-            with ExitStack() as stack:  # The partner controls these paths, so follow no link and open no device.
-                etc = os.open(f"/proc/{partner_pid}/root/etc", os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY)
-                stack.callback(os.close, etc)
-                stack.callback(os.close, found := os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=etc))
-                if not stat.S_ISREG(os.fstat(found).st_mode):
-                    raise TaskFailure(f"{what}: it is not a regular file", types.FAILURE_REASON_NETWORK)
-                with Path(f"/proc/self/fd/{found}").open("rb") as file:
-                    content = file.read(COPIED_FILES_BYTES // 4)
-        except OSError as error:
-            raise TaskFailure(f"{what}: {error.strerror}", types.FAILURE_REASON_NETWORK) from error
-        (directory / name).write_bytes(content + suffix)
 
 
 def write_task_files(

@@ -32,14 +32,22 @@ def _vetoes(sharer: Task, nodes: NodeSet) -> Iterator[tuple[str, str]]:
             yield node_id, f"{reason} for {sharer.service_name}"
 
 
-def choose_node(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:
-    """Returns the placement of a pod's first task if it needed what all of them need. It reserves nothing."""
+def as_one_task(pod: Sequence[Task]) -> Task:
+    """Returns a copy of a pod's first task that reserves what all of them do."""
     whole = copy_of(pod[0])
-    whole.id, reserved = f"pod-{whole.id}", whole.spec.resources.reservations
+    reserved = whole.spec.resources.reservations
     for sharer in pod[1:]:
-        reserved.MergeFrom(sharer.spec.resources.reservations)
+        reserved.generic.extend(sharer.spec.resources.reservations.generic)
+        whole.spec.container.device_requests.extend(sharer.spec.container.device_requests)
     reserved.nano_cpus = min(sum(task.spec.resources.reservations.nano_cpus for task in pod), 2**63 - 1)
     reserved.memory_bytes = min(sum(task.spec.resources.reservations.memory_bytes for task in pod), 2**63 - 1)
+    return whole
+
+
+def choose_node(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:
+    """Returns the placement of a pod's first task if it needed what all of them need. It reserves nothing."""
+    whole = as_one_task(pod)
+    whole.id = f"pod-{whole.id}"
     vetoes = dict(veto for sharer in pod[1:] for veto in _vetoes(sharer, nodes))
     for node_id, reason in vetoes.items():
         nodes.infos[node_id].veto = reason

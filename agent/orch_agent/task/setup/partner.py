@@ -1,0 +1,71 @@
+"""Prepares a sharer for the network namespace of its running partner."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import stat
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from orch_agent.errors import TaskFailure
+from orch_kernel.descriptors import pidfd_getfd, pidfd_open
+from orch_model.services.pods import partner_of
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Task
+from orch_runtime.child.stage import COPIED_FILES_BYTES
+from orch_support import loggers
+
+log = loggers.get("task")
+#: From linux/if_tun.h, and the device number of /dev/net/tun.
+_TUNSETPERSIST = 0x400454CB
+_TUN = os.makedev(10, 200)
+
+
+def join_partner(task: Task, directory: Path, partner_pid: int) -> None:
+    """Gives a sharer the name servers and hosts that its partner has now, and makes the partner's tunnels last.
+
+    Raises:
+        TaskFailure: the partner's files are missing or are not regular files.
+    """
+    own_entry = b"\n127.0.1.1\t" + (directory / "hostname").read_bytes()
+    for name, suffix in (("resolv.conf", b""), ("hosts", own_entry)):
+        what = f"cannot read /etc/{name} of {partner_of(task.spec)}"
+        try:
+            with ExitStack() as stack:  # The partner controls these paths, so follow no link and open no device.
+                etc = os.open(f"/proc/{partner_pid}/root/etc", os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY)
+                stack.callback(os.close, etc)
+                stack.callback(os.close, found := os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=etc))
+                if not stat.S_ISREG(os.fstat(found).st_mode):
+                    raise TaskFailure(f"{what}: it is not a regular file", types.FAILURE_REASON_NETWORK)
+                with Path(f"/proc/self/fd/{found}").open("rb") as file:
+                    content = file.read(COPIED_FILES_BYTES // 4)
+        except OSError as error:
+            raise TaskFailure(f"{what}: {error.strerror}", types.FAILURE_REASON_NETWORK) from error
+        (directory / name).write_bytes(content + suffix)
+    _keep_tunnels(task, partner_pid)
+
+
+def _keep_tunnels(task: Task, partner_pid: int) -> None:
+    """Makes the tun devices in a namespace persistent, so that their routes outlive the process that reads them.
+
+    The kernel removes them some 25 ms before it reports that process's exit. Until then, traffic would take eth0.
+    """
+    namespace = Path(f"/proc/{partner_pid}/ns/net").readlink()
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # it has exited
+            for descriptor in (process / "fd").iterdir() if (process / "ns/net").readlink() == namespace else ():
+                with suppress(OSError):  # it was closed
+                    if descriptor.readlink().name == "tun":
+                        _persist(task, int(process.name), int(descriptor.name))
+
+
+def _persist(task: Task, pid: int, number: int) -> None:
+    try:
+        with ExitStack() as stack:
+            stack.callback(os.close, pidfd := pidfd_open(pid))
+            stack.callback(os.close, device := pidfd_getfd(pidfd, number))
+            if stat.S_ISCHR((found := os.fstat(device)).st_mode) and found.st_rdev == _TUN:
+                fcntl.ioctl(device, _TUNSETPERSIST, 1)
+    except OSError as error:
+        log.warning("task.tunnel_not_kept", task=task.id, service=task.service_name, why=str(error))
