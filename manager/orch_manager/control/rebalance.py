@@ -98,18 +98,20 @@ def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> Rebalanc
     movable, protection = [], Protection(reader, current_call().caller)
     for service in (each for each in services if live[each.id]):
         tasks, pod = live[service.id], pod_services(reader, service)
-        tasks = [_with_sharers(reader, task) for task in tasks] if pod[1:] else tasks
-        needs = Requirements.from_task(tasks[0])
+        wholes = [_with_sharers(reader, task) for task in tasks] if pod[1:] else tasks
+        needs = Requirements.from_task(wholes[0])
         reason = "only an admin may change it" if protection.is_frozen(service) else _pod_obstacle(service, pod)
         refusals = {} if reason else {key: first_rejection(needs, info)[1] for key, info in nodes.infos.items()}
         counts = Counter(refusals.values())
         reasons = [
-            reason or _task_obstacle(service, task, nodes, counts - Counter([refusals.get(task.node_id, "")]))
-            for task in tasks
+            reason
+            or update_obstacle(service, task)
+            or _task_obstacle(whole, nodes, counts - Counter([refusals.get(task.node_id, "")]))
+            for task, whole in zip(tasks, wholes, strict=True)
         ]
         for why, count in sorted(Counter(filter(None, reasons)).items()):
             plan.staying.add(service_name=name_of(service), count=count, reason=why)
-        movable.append([task for task, why in zip(tasks, reasons, strict=True) if not why])
+        movable.append([task for task, why in zip(wholes, reasons, strict=True) if not why])
     before = {key: info.by_service.copy() for key, info in nodes.infos.items()}
     for task, node_id in sorted(
         plan_moves(list(filter(None, movable)), nodes), key=lambda move: (move[0].service_name, move[0].slot)
@@ -172,10 +174,8 @@ def service_obstacle(service: Service) -> str:
     return reason if is_exclusive and order != types.UPDATE_ORDER_START_FIRST else ""
 
 
-def _task_obstacle(service: Service, task: Task, nodes: NodeSet, refusals: Counter[str]) -> str:
+def _task_obstacle(task: Task, nodes: NodeSet, refusals: Counter[str]) -> str:
     """`refusals` counts the other nodes by the reason against them, which is empty if they have room."""
-    if reason := update_obstacle(service, task):
-        return reason
     if task.status.has_anonymous_volume:
         return "its data is in an anonymous volume"
     if (
