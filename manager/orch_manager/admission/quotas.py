@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import cache
 from typing import Final
 
@@ -19,6 +19,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_global, mention, most_tasks
+from orch_model.services.pods import partners_of
 from orch_proto.control_pb2 import QuotaUsage
 from orch_proto.objects_pb2 import Node, Service
 from orch_proto.specs_pb2 import Quota
@@ -111,11 +112,13 @@ def _missing_limits(quota: Quota, services: Iterable[Service]) -> str:
     return ""
 
 
-def _requested(reader: StoreReader, services: Iterable[Service]) -> Usage:
+def _requested(reader: StoreReader, services: Collection[Service]) -> Usage:
     total = Usage()
     count_nodes = cache(lambda constraints: sum(not first_violated(constraints, node) for node in reader.all(Node)))
+    specs = {service.spec.annotations.name: service.spec for service in services}
     for service in (service for service in services if not service.pending_delete):
-        tasks = most_tasks(service.spec)
+        owner = next((specs[name] for name in partners_of(service.spec, specs)[-1:] if name in specs), service.spec)
+        tasks = most_tasks(owner)  # a sharer grows with its pod
         if is_global(service):
             tasks = count_nodes(tuple(service.spec.task.placement.constraints))
         total += Usage(tasks, tasks * charged_memory_bytes(service.spec.task))

@@ -5,10 +5,12 @@ from __future__ import annotations
 from typing import Any, Final
 
 from orch_manager.state.objects import copy_spec
+from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.labels import is_listed
 from orch_model.services.modes import is_standalone
+from orch_model.services.pods import partner_of
 from orch_model.services.secret_variables import secret_references
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, StackVersion, Volume
 from orch_proto.specs_pb2 import StackSpec
@@ -63,8 +65,9 @@ def declaration(reader: StoreReader, item: Part) -> Any:
         return type(item.spec)(annotations=item.spec.annotations, templated=item.spec.templated)
     spec = copy_spec(item.spec)
     spec.task.force_update = 0  # a restart is not a new version
-    if spec.HasField("autoscale") and spec.mode.replicated.replicas:
-        spec.mode.replicated.replicas = spec.autoscale.min_replicas  # nor is autoscaling
+    owner = pod_services(reader, item)[0].spec if partner_of(spec.task) else spec
+    if owner.HasField("autoscale") and spec.mode.replicated.replicas:
+        spec.mode.replicated.replicas = owner.autoscale.min_replicas  # nor is autoscaling
     for attachment in spec.task.networks:
         if network := reader.get(Network, attachment.target):
             attachment.target = name_of(network)
