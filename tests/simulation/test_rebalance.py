@@ -17,6 +17,7 @@ from orch_manager.control.rebalance import rebalance, service_obstacle
 from orch_manager.state import task_states
 from orch_manager.store.errors import StoreError
 from orch_manager.store.transaction import Transaction
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services import moves
 from orch_proto.control_pb2 import RebalanceRequest, RebalanceResponse
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -155,6 +156,37 @@ def test_tasks_stay_with_their_data_and_others_make_up_for_it() -> None:
             await asyncio.sleep(5)
             assert Counter(cluster.running().values()) == {"node0": 2, "node1": 2, "node2": 2}
             assert {task.node_id for task in cluster.store.all(Task) if task.service_name == "shop_db"} == {"node0"}
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ("", {"node0": 2, "node1": 2, "node2": 2}),
+        ('task {placement {constraints: "node.id!=node2"}}', {"node0": 4, "node1": 2}),
+        (VOLUME, {"node0": 6}),
+    ],
+)
+def test_a_pod_moves_as_a_whole(fields: str, expected: dict[str, int]) -> None:
+    """A sharer follows its partner, only to nodes that suit both, and not away from its data."""
+
+    async def scenario() -> None:
+        owner, sharer = service("vpn", 3), text_format.Merge(fields, service("web", 3))
+        sharer.task.ClearField("networks")
+        sharer.task.container.namespaces.network = "service:shop_vpn"
+        for spec in (owner, sharer):
+            spec.annotations.labels[NAMESPACE_LABEL] = "shop"
+        async with crowded(stack(owner, sharer)) as cluster:
+            history = History(cluster)
+            plan = await ask(cluster, "shop_web")
+            assert [each.reason.startswith("shop_web is in its pod") for each in plan.staying] == [True] * (
+                fields == VOLUME
+            )
+            await asyncio.sleep(5)
+            await cluster.converge()
+            assert (Counter(cluster.running().values()), history.fewest_serving) == (expected, 3)
+            assert not (await ask(cluster)).moves
 
     run(scenario())
 

@@ -13,14 +13,13 @@ from orch_manager.authorization.protection import Protection
 from orch_manager.authorization.scope import rechecked
 from orch_manager.control.threads import in_thread
 from orch_manager.control_loops.orchestrator.moves import update_obstacle
-from orch_manager.control_loops.scheduler.balance import plan_moves
-from orch_manager.control_loops.scheduler.filters import Requirements, explain, first_rejection
+from orch_manager.control_loops.scheduler.balance import Movable, plan_moves
+from orch_manager.control_loops.scheduler.filters import explain
 from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.control_loops.scheduler.pods import as_one_task
 from orch_manager.errors import translate_errors
 from orch_manager.state import task_states
 from orch_manager.state.objects import cluster_rules
-from orch_manager.state.pods import pod_services, pod_tasks
+from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
 from orch_manager.state.volume_copies import node_name
 from orch_manager.store.schema import copy_of
@@ -30,7 +29,7 @@ from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
 from orch_model.access.task_access import is_api_socket
 from orch_model.services.constraints import preference_value
 from orch_model.services.modes import is_global, is_job, is_standalone
-from orch_model.services.moves import ARRIVING, QUEUED, is_moving
+from orch_model.services.moves import LEAVING, QUEUED, is_moving
 from orch_model.templates.placeholders import slot_name
 from orch_model.volumes.drivers import NETWORK_TYPES, file_system_of, stores_data_on_node
 from orch_proto import defaults
@@ -74,82 +73,76 @@ def _selected(reader: StoreReader, targets: Sequence[str]) -> list[Service]:
     for target in targets:
         stack = next((each for each in reader.find(Stack, name=target) if is_visible(reader, each)), None)
         found += reader.find(Service, stack_id=stack.id) if stack else [resolve(reader, Service, target)]
-    return sorted({each.id: each for each in found if not each.pending_delete}.values(), key=name_of)
+    owners = (pod_services(reader, each)[0] for each in found if not each.pending_delete)  # sharers follow them
+    return sorted({each.id: each for each in owners}.values(), key=name_of)
 
 
 def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> RebalanceResponse:
     """Returns the moves that even out some services, and why their other tasks cannot move."""
     plan, nodes = RebalanceResponse(), NodeSet(cluster_rules(reader))
-
-    def add(task: Task, move: TaskMove) -> None:
-        each = plan.moves.add(task_id=task.id, task_name=slot_name(task), service_name=task.service_name, move=move)
-        each.from_node_name = node_name(reader, task.node_id)
-
-    live = {each.id: list(filter(task_states.should_run, reader.find(Task, service_id=each.id))) for each in services}
-    for task in (task for tasks in live.values() for task in tasks if is_moving(task) and task.move.state != ARRIVING):
-        add(task, task.move)
-        plan.was_in_progress = True
-    if plan.was_in_progress:
-        return plan
+    live = (task for service in services for task in _live(reader, service))
+    if earlier := [_planned(reader, task, task.move) for task in live if task.move.state in (QUEUED, LEAVING)]:
+        return RebalanceResponse(moves=earlier, was_in_progress=True)
     for node in reader.all(Node):
         nodes.put_node(node)
     for task in reader.all(Task):
-        nodes.put_task(_uncounted(task) if task.partner_task_id else task, 0)
+        if task.partner_task_id:  # As in a handover, it holds resources but is not counted: a pod is one task.
+            (task := copy_of(task)).handover_since_unix_ms = 1
+        nodes.put_task(task, 0)
     movable, protection = [], Protection(reader, current_call().caller)
-    for service in (each for each in services if live[each.id]):
-        tasks, pod = live[service.id], pod_services(reader, service)
-        wholes = [_with_sharers(reader, task) for task in tasks] if pod[1:] else tasks
-        needs = Requirements.from_task(wholes[0])
-        reason = "only an admin may change it" if protection.is_frozen(service) else _pod_obstacle(service, pod)
-        refusals = {} if reason else {key: first_rejection(needs, info)[1] for key, info in nodes.infos.items()}
-        counts = Counter(refusals.values())
-        reasons = [
-            reason
-            or update_obstacle(service, task)
-            or _task_obstacle(whole, nodes, counts - Counter([refusals.get(task.node_id, "")]))
-            for task, whole in zip(tasks, wholes, strict=True)
-        ]
-        for why, count in sorted(Counter(filter(None, reasons)).items()):
-            plan.staying.add(service_name=name_of(service), count=count, reason=why)
-        movable.append([task for task, why in zip(wholes, reasons, strict=True) if not why])
+    for service in services:
+        if not (tasks := _live(reader, service)):
+            continue
+        group = Movable([task for member in pod_services(reader, service) for task in _live(reader, member)[:1]])
+        shared = "only an admin may change it" if protection.is_frozen(service) else _pod_obstacle(reader, service)
+        refusals = {} if shared else {key: group.rejection(info) for key, info in nodes.infos.items()}
+        counts, staying = Counter(refusals.values()), Counter[str]()
+        for task in tasks:
+            others = counts - Counter([refusals.get(task.node_id, "")])
+            if (
+                reason := shared
+                or _task_obstacle(task, nodes)
+                or (explain(others) if others and not others[""] else "")
+            ):
+                staying[reason] += 1
+            else:
+                group.tasks.append(task)
+        for reason, count in sorted(staying.items()):
+            plan.staying.add(service_name=name_of(service), count=count, reason=reason)
+        movable += [group] if group.tasks else []
     before = {key: info.by_service.copy() for key, info in nodes.infos.items()}
-    for task, node_id in sorted(
-        plan_moves(list(filter(None, movable)), nodes), key=lambda move: (move[0].service_name, move[0].slot)
-    ):
+    for task, node_id in plan_moves(movable, nodes):
+        source, target = (node_name(reader, key) for key in (task.node_id, node_id))
         here, there = (before[key][task.service_id] for key in (task.node_id, node_id))
         pair = [nodes.infos[key].node for key in (task.node_id, node_id)]
         labels = (each.spread_descriptor for each in task.spec.placement.preferences)
-        label = next((each for each in labels if len({preference_value(node, each) for node in pair}) > 1), "")
-        if here > there + 1:
-            reason = (
-                f"{node_name(reader, task.node_id)} has {here} replicas and {node_name(reader, node_id)} has {there}"
-            )
-        else:
-            reason = f"that evens out {label or 'the number of tasks on the nodes'}"
-        add(task, TaskMove(state=QUEUED, node_id=node_id, node_name=node_name(reader, node_id), reason=reason))
+        spread = next((each for each in labels if len({preference_value(node, each) for node in pair}) > 1), "")
+        reason = f"{source} has {here} replicas and {target} has {there}"
+        reason = reason if here > there + 1 else f"that evens out {spread or 'the number of tasks on the nodes'}"
+        move = TaskMove(state=QUEUED, node_id=node_id, node_name=target, reason=reason)
+        plan.moves.append(_planned(reader, task, move))
     return plan
 
 
-def _uncounted(sharer: Task) -> Task:
-    """Returns a copy that holds its resources and adds no load, because a pod moves as one task."""
-    sharer = copy_of(sharer)
-    sharer.desired_state = task_states.SHUTDOWN
-    return sharer
+def _live(reader: StoreReader, service: Service) -> list[Task]:
+    return list(filter(task_states.should_run, reader.find(Task, service_id=service.id)))
 
 
-def _with_sharers(reader: StoreReader, task: Task) -> Task:
-    whole = as_one_task([task, *(sharers := pod_tasks(reader, task)[1:])])
-    for sharer in sharers:
-        whole.spec.placement.constraints.extend(sharer.spec.placement.constraints)
-        whole.status.has_anonymous_volume |= sharer.status.has_anonymous_volume
-    return whole
+def _planned(reader: StoreReader, task: Task, move: TaskMove) -> PlannedMove:
+    planned = PlannedMove(task_id=task.id, task_name=slot_name(task), service_name=task.service_name, move=move)
+    planned.from_node_name = node_name(reader, task.node_id)
+    return planned
 
 
-def _pod_obstacle(service: Service, pod: Sequence[Service]) -> str:
-    if service.id != pod[0].id:
-        return f"it moves with {name_of(pod[0])}"
-    reasons = (f"{name_of(each)} is in its pod, and {why}" for each in pod[1:] if (why := service_obstacle(each)))
-    return service_obstacle(service) or next(reasons, "")
+def _pod_obstacle(reader: StoreReader, owner: Service) -> str:
+    """Returns why a service, or one that shares its network, must stay where it is."""
+    for member in pod_services(reader, owner):
+        tasks = _live(reader, member)
+        reasons = [service_obstacle(member), *(update_obstacle(member, task) for task in tasks)]
+        reasons += ["its data is in an anonymous volume" for task in tasks if task.status.has_anonymous_volume]
+        if reason := next(filter(None, reasons), ""):
+            return reason if member.id == owner.id else f"{name_of(member)} is in its pod, and {reason}"
+    return ""
 
 
 def service_obstacle(service: Service) -> str:
@@ -174,17 +167,8 @@ def service_obstacle(service: Service) -> str:
     return reason if is_exclusive and order != types.UPDATE_ORDER_START_FIRST else ""
 
 
-def _task_obstacle(task: Task, nodes: NodeSet, refusals: Counter[str]) -> str:
-    """`refusals` counts the other nodes by the reason against them, which is empty if they have room."""
-    if task.status.has_anonymous_volume:
-        return "its data is in an anonymous volume"
-    if (
-        not task_states.is_serving(task)
-        or task.status.paused
-        or task.handover_since_unix_ms
-        or task.node_id not in nodes.infos
-    ):
+def _task_obstacle(task: Task, nodes: NodeSet) -> str:
+    info = nodes.infos.get(task.node_id)
+    if info is None or not task_states.is_serving(task) or task.status.paused or task.handover_since_unix_ms:
         return "it is starting, paused or being replaced"
-    if reason := task_states.unschedulable_reason(nodes.infos[task.node_id].node):
-        return f"its node is {reason}"
-    return explain(refusals) if refusals and not refusals[""] else ""
+    return f"its node is {reason}" if (reason := task_states.unschedulable_reason(info.node)) else ""

@@ -9,7 +9,7 @@ from itertools import product
 
 import pytest
 
-from orch_manager.control_loops.scheduler.balance import plan_moves
+from orch_manager.control_loops.scheduler.balance import Movable, plan_moves
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.state import task_states
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Task
@@ -33,11 +33,11 @@ def plan(nodes: Sequence[Node], tasks: Sequence[Task], movable: Sequence[Task]) 
     view = NodeSet()
     for each in nodes:
         view.put_node(each)
-    groups: dict[str, list[Task]] = {}
+    groups: dict[str, Movable] = {}
     for item in tasks:
         view.put_task(item, 0)
     for item in movable:
-        groups.setdefault(item.service_id, []).append(item)
+        groups.setdefault(item.service_id, Movable([item])).tasks.append(item)
     return {moved.id: node_id for moved, node_id in plan_moves(list(groups.values()), view)}
 
 

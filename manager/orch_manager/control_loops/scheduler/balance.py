@@ -14,12 +14,27 @@ from typing import Final
 
 from orch_manager.control_loops.scheduler.filters import Requirements, first_rejection
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
+from orch_manager.control_loops.scheduler.pods import as_one_task
 from orch_model.services.constraints import preference_value
 from orch_proto.objects_pb2 import Task
 
 #: The factor between two levels of the ranking. No sum of lower costs reaches it.
 _WEIGHT: Final = 1 << 40
 _Vertex = tuple[str, ...]
+
+
+class Movable:
+    """The `tasks` of one service that may move. `pod` has any task of it, and one of each service that follows it."""
+
+    def __init__(self, pod: Sequence[Task]) -> None:
+        self.tasks: list[Task] = []
+        #: A task that reserves as much as the whole pod.
+        self.whole = as_one_task(pod)
+        self.needs = [Requirements.from_task(task) for task in (self.whole, *pod[1:])]
+
+    def rejection(self, info: NodeInfo) -> str:
+        """Returns why a node cannot take a further task, or an empty string."""
+        return next(filter(None, (first_rejection(needs, info)[1] for needs in self.needs)), "")
 
 
 @dataclass(slots=True, eq=False)
@@ -44,8 +59,7 @@ class _Share(_Arc):
     """The tasks of one service on one node."""
 
     info: NodeInfo
-    example: Task
-    needs: Requirements
+    group: Movable
     movable: list[Task]
     #: How many tasks have arrived. Negative if some have left.
     gain: int = 0
@@ -56,23 +70,23 @@ class _Share(_Arc):
     def allows(self, step: int) -> bool:
         if step < 0:
             return self.gain > -len(self.movable)
-        return self.gain < 0 or not first_rejection(self.needs, self.info)[0]
+        return self.gain < 0 or not self.group.rejection(self.info)
 
     def push(self, step: int) -> None:
         """Reserves room for each arrival. What leaves frees none, so that the moves can happen in any order."""
-        self.count, self.gain, example = self.count + step, self.gain + step, self.example
+        self.count, self.gain, example = self.count + step, self.gain + step, self.group.whole
         key = f"{example.id}+{max(self.gain, self.gain - step)}"
         if step < 0:
             self.info.drop(key)
         elif self.gain > 0:
             task = Task(id=key, service_id=example.service_id, spec=example.spec, endpoint=example.endpoint)
-            for kind, count, names in self.needs.generic:
+            for kind, count, names in self.group.needs[0].generic:
                 task.assigned_resources.extend(self.info.free_generic(kind, count, names) or ())
-            task.assigned_devices.extend(self.info.free_devices(self.needs.devices)[0])
+            task.assigned_devices.extend(self.info.free_devices(self.group.needs[0].devices)[0])
             self.info.put(task)
 
 
-def plan_moves(movable: Sequence[Sequence[Task]], nodes: NodeSet) -> list[tuple[Task, str]]:
+def plan_moves(movable: Sequence[Movable], nodes: NodeSet) -> list[tuple[Task, str]]:
     """Returns the tasks that should move, each with the ID of its new node.
 
     Args:
@@ -83,21 +97,21 @@ def plan_moves(movable: Sequence[Sequence[Task]], nodes: NodeSet) -> list[tuple[
         (("", node_id), ()): _Arc(_WEIGHT, info.staying) for node_id, info in nodes.infos.items()
     }
     services: list[dict[_Share, list[_Arc]]] = []
-    for tasks in movable:
-        needs, by_node = Requirements.from_task(tasks[0]), defaultdict(list)
-        for task in sorted(tasks, key=lambda task: -task.slot):
+    for group in movable:
+        needs, by_node = group.needs[0], defaultdict(list)
+        for task in sorted(group.tasks, key=lambda task: -task.slot):
             by_node[task.node_id].append(task)
         services.append({})
         for node_id, info in nodes.infos.items():
             count, path = info.load(needs.service_id)[0], []
-            if not count and first_rejection(needs, info)[0]:
+            if not count and group.rejection(info):
                 continue
             branch: _Vertex = (needs.service_id,)
             for level, descriptor in enumerate(needs.preferences):
                 key = branch, (branch := (*branch, preference_value(info.node, descriptor)))
                 path.append(arcs.setdefault(key, _Arc(_WEIGHT ** (2 + len(needs.preferences) - level), 0)))
                 path[-1].count += count
-            arcs[branch, ("", node_id)] = share = _Share(_WEIGHT**2, count, info, tasks[0], needs, by_node[node_id])
+            arcs[branch, ("", node_id)] = share = _Share(_WEIGHT**2, count, info, group, by_node[node_id])
             services[-1][share] = [*path, share, arcs[("", node_id), ()]]
     for least_saving in (_WEIGHT**2, 0):
         for paths in services:
@@ -108,7 +122,7 @@ def plan_moves(movable: Sequence[Sequence[Task]], nodes: NodeSet) -> list[tuple[
     for shares in services:
         leaving = (task for share in shares for task in share.movable[: max(0, -share.gain)])
         moves += zip(leaving, (share.info.node_id for share in shares for _ in range(share.gain)), strict=True)
-    return moves
+    return sorted(moves, key=lambda move: (move[0].service_name, move[0].slot))
 
 
 def _move_greedily(paths: Mapping[_Share, Sequence[_Arc]], least_saving: int) -> None:
