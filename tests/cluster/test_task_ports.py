@@ -170,3 +170,32 @@ def test_forwarding_outlives_its_manager(healthy_cluster: Playground, tmp_path: 
         assert echoes()
         healthy_cluster.power_off(healthy_cluster.leader())  # the context lists it first
         wait_for(echoes, "another manager", 60)
+
+
+POD = """
+x-common: &common {{image: test:1, stop_grace_period: 0s}}
+services:
+  owner: {{<<: *common, command: "nc -ll -p 7 -e cat", {settings}}}
+  sharer:
+    <<: *common
+    network_mode: service:owner
+    command: [sh, -c, "httpd -f -h /etc -p $$(hostname -i):80"]
+    healthcheck: {{interval: 200ms, start_period: 20s}}
+    x-orch: {{healthcheck: {{http: 80/hostname}}}}
+"""
+
+
+def test_a_pod_is_no_way_into_its_other_members(clean: Playground, tmp_path: Path) -> None:
+    """A sharer is checked and reached in its partner's network, but only by those who may enter the partner."""
+    env = {"ORCH_CONFIG": str(tmp_path / "config")}
+    clean.orch("cluster", "user", "add", "podder", "--role=deploy", "--stack-prefix=pod", "-o", str(tmp_path / "file"))
+    clean.orch("context", "import", "podder", str(tmp_path / "file"), env=env)
+    env["ORCH_HOST"] = "podder"
+    clean.deploy("pod", POD.format(settings=""))
+    with forwarding(clean, "pod_sharer", "0:7", env=env) as (echo,):
+        assert exchange(dial(echo), b"hello") == b"hello"
+        for settings in ("privileged: true", "volumes: ['/var/run/docker.sock:/var/run/docker.sock']"):
+            clean.deploy("pod", POD.format(settings=settings))
+            assert "in a pod with" in clean.orch("port-forward", "pod_sharer", "0:7", env=env, ok=False).stderr
+            with pytest.raises(ConnectionResetError), dial(echo) as connection:
+                connection.recv(1)

@@ -142,8 +142,10 @@ class LocalControlService:
         kind, task = call.WhichOneof("call") or "exec", controller.task
         current_call().action = task_action(start, task, view.node.description.hostname)
         require_admin_for_names(kind)
-        require_confined(controller)
-        require_unprotected(task, (other.task for other in view.controllers.values()), view.policy())
+        for member in view.controllers.values():  # the ports of a pod are open to each of its members
+            if member is controller or (member.pod_owner.id == controller.pod_owner.id and not member.is_finished):
+                require_confined(member)
+                require_unprotected(member.task, (other.task for other in view.controllers.values()), view.policy())
         getattr(call, kind).task_id = task.id
         async with aclosing(relay_locally(view, call, requests)) as outputs:
             async for output in outputs:

@@ -348,9 +348,14 @@ class TaskController:
             )
         )
 
+    @property
+    def pod_owner(self) -> objects.Task:
+        """The task whose network this one uses. Without a partner, that is the task itself."""
+        return self._pod.owner
+
     async def connect(self, port: int) -> socket.socket:
         """Connects to one of the task's TCP ports. Raises OSError."""
-        return await self._context.preparer.networks.connect(self.task, port)
+        return await self._context.preparer.networks.connect(self.pod_owner, port)
 
     async def _watch(self) -> None:
         """Monitors the container until it exits, becomes unhealthy or must stop."""

@@ -55,6 +55,11 @@ class PodLink:
         return link
 
     @property
+    def owner(self) -> Task:
+        """The task that has the network namespace and the addresses. It is empty until that task is assigned."""
+        return self.task if self.partner is None else self.partner.owner
+
+    @property
     def may_start(self) -> bool:
         """Whether the task has no partner, or one that is up."""
         return self.partner is None or (bool(self.partner.pid) and not self.partner.is_closing)

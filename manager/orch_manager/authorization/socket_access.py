@@ -8,6 +8,7 @@ from typing import Any
 from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.protection import NodePolicies
 from orch_manager.state import task_states
+from orch_manager.state.pods import pod_tasks
 from orch_manager.state.queries import kind_of, name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.task_access import ROLE_LABEL, socket_access
@@ -45,7 +46,11 @@ def check_socket_access(reader: StoreReader, caller: Caller, request: Any) -> No
     if isinstance(request, control.ExecRequest) and request.HasField("start"):
         for task in find_target(reader, request.start.target)[1]:
             if task.status.state <= task_states.RUNNING or task_states.should_run(task) or is_standalone(task):
-                require_socket_access(caller, task.spec.container, f"cannot access task {name_of(task)}")
+                require_socket_access(caller, task.spec.container, what := f"cannot access task {name_of(task)}")
+                for mate in pod_tasks(reader, task):
+                    require_socket_access(
+                        caller, mate.spec.container, f"{what}, which is in a pod with {name_of(mate)}"
+                    )
 
 
 def _deployed_services(reader: StoreReader, request: Any) -> Iterator[ServiceSpec]:
