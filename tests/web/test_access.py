@@ -99,6 +99,7 @@ def requests(playground: Playground, stack: str) -> Iterator[tuple[str, dict[str
         "logs": [{"tail": 9, "stack": stack}, *({"tail": 9, "targets": [name]} for name in (*services, *tasks))],
         "events": [{}, {"stack": stack}, {"service": services[0]}, {"node": "node-1"}],
         "explain": [{"kind": kind, "id": name} for kind, name in objects],
+        "traffic": [{}],
         "usage": [{}],
         "usage.tasks": [{"id": service.id}],
         "usage.chart": [{"kind": kind, "id": name, "hours": 1} for kind, name in objects],
