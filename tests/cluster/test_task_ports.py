@@ -195,7 +195,7 @@ def test_a_pod_is_no_way_into_its_other_members(clean: Playground, tmp_path: Pat
     with forwarding(clean, "pod_sharer", "0:7", env=env) as (echo,):
         assert exchange(dial(echo), b"hello") == b"hello"
         for settings in ("privileged: true", "volumes: ['/var/run/docker.sock:/var/run/docker.sock']"):
-            clean.deploy("pod", POD.format(settings=settings))
+            clean.deploy("pod", POD.format(settings=settings), "--grant")
             assert "in a pod with" in clean.orch("port-forward", "pod_sharer", "0:7", env=env, ok=False).stderr
             with pytest.raises(ConnectionResetError), dial(echo) as connection:
                 connection.recv(1)

@@ -14,6 +14,7 @@ from orch_agent.network.port_conflicts import describe, try_ports
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_agent.task.connections import connect_inside
 from orch_agent.task.dependencies import TaskDependencies
+from orch_agent.task.setup.files import OWN_NAME_ADDRESS
 from orch_model.network.addressing import by_family
 from orch_model.services.modes import is_standalone
 from orch_network import protocol as network_protocol
@@ -97,7 +98,7 @@ class TaskNetworks:
         # Unlike a PID, the path cannot come to mean another task.
         path = None if task.spec.container.namespaces.network == "host" else f"{self._namespaces}/task-{task.id}"
         addresses = (address.partition("/")[0] for attachment in task.networks for address in attachment.addresses)
-        return await connect_inside(path, addresses, port)
+        return await connect_inside(path, (*addresses, OWN_NAME_ADDRESS), port)
 
     async def check_host_ports(self, task: objects.Task) -> None:
         """Fails the task if another program on this node uses one of its host-mode ports."""

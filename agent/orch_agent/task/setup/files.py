@@ -24,6 +24,8 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime.child.stage import COPIED_FILES_BYTES
 
+#: What a task's host name resolves to if it has no address of its own.
+OWN_NAME_ADDRESS = "127.0.1.1"
 _LOCAL_HOSTS = """127.0.0.1\tlocalhost
 ::1\tlocalhost ip6-localhost ip6-loopback
 fe00::0\tip6-localnet
@@ -64,7 +66,7 @@ def hosts_file(task: objects.Task, own_name: str, gateway: str, host_text: str =
         lines.extend(f"{address.split('/')[0]}\t{names}\n" for address in attachment.addresses)
     known = {name for line in lines for name in line.split()}
     if not task.networks and full_name not in known:
-        lines.append(f"127.0.1.1\t{names}\n")
+        lines.append(f"{OWN_NAME_ADDRESS}\t{names}\n")
     return "".join(lines)
 
 

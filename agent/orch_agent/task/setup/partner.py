@@ -9,6 +9,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from orch_agent.errors import TaskFailure
+from orch_agent.task.setup.files import OWN_NAME_ADDRESS
 from orch_kernel.descriptors import pidfd_getfd, pidfd_open
 from orch_model.services.pods import partner_of
 from orch_proto import types_pb2 as types
@@ -28,7 +29,7 @@ def join_partner(task: Task, directory: Path, partner_pid: int) -> None:
     Raises:
         TaskFailure: the partner's files are missing or are not regular files.
     """
-    own_entry = b"\n127.0.1.1\t" + (directory / "hostname").read_bytes()
+    own_entry = f"\n{OWN_NAME_ADDRESS}\t".encode() + (directory / "hostname").read_bytes()
     for name, suffix in (("resolv.conf", b""), ("hosts", own_entry)):
         what = f"cannot read /etc/{name} of {partner_of(task.spec)}"
         try:
