@@ -130,6 +130,9 @@ async def test_a_pod_moves_for_a_new_sharer_and_stays_with_its_data(cluster: Pod
     vpn.task.container.env.append("V=2")
     await cluster.settle(vpn, app)
     assert [task.node_id for task in cluster.live("vpn")] == ["node2"]
+    vpn.update.order = types.UPDATE_ORDER_START_FIRST
+    with pytest.raises(FailedPrecondition, match="two tasks of shop_app would write to volume shop_data"):
+        await cluster.deploy(LOCAL, stack(vpn, app))
 
 
 @simulated

@@ -9,11 +9,12 @@ from orch_manager.store.tables import StoreReader
 from orch_model.access.confinement import escalations
 from orch_model.access.privileges import required_by_container
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.services.canary import exclusive_volume
 from orch_model.services.pods import count_problem, partner_of, partner_problem, partners_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import UPDATE_ORDER_STOP_FIRST
+from orch_proto.types_pb2 import UPDATE_ORDER_START_FIRST
 from orch_rpc.errors import FailedPrecondition
 
 
@@ -69,10 +70,13 @@ def _admit_pod(
         if is_scaled and owner.annotations.name in absent:
             raise FailedPrecondition(what, f"service {name}: {count_problem(spec)}")
         spec.mode.CopyFrom(owner.mode)
-        if spec.update.order and spec.update.order != (owner.update.order or UPDATE_ORDER_STOP_FIRST):
-            warnings.append(
-                f"service {name} is replaced with its pod: set update_config.order on {owner.annotations.name}"
-            )
+        if spec.update.order == UPDATE_ORDER_START_FIRST != owner.update.order:
+            warnings.append(f"service {name} is replaced with its pod: set start-first on {owner.annotations.name}")
+    if owner.update.order == UPDATE_ORDER_START_FIRST or owner.HasField("canary"):
+        for spec in filter(exclusive_volume, sharers):
+            why = f"two tasks of {spec.annotations.name} would write to volume {exclusive_volume(spec)} during updates"
+            advice = f"remove start-first and canary from {owner.annotations.name}, or set start-first on both"
+            raise FailedPrecondition(what, why, advice)
     return warnings
 
 
