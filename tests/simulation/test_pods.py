@@ -15,7 +15,7 @@ from orch_manager.authorization.scope import check_again
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_model.labels import NAMESPACE_LABEL
-from orch_model.services.modes import slot_of
+from orch_model.services.modes import desired_tasks, slot_of
 from orch_model.services.pods import partner_of
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
@@ -204,6 +204,23 @@ def test_a_broken_sharer_costs_no_start_first_pod(action: types.FailureAction.Va
         assert state in (types.UPDATE_STATE_PAUSED, types.UPDATE_STATE_ROLLBACK_COMPLETED)
 
     simulate(scenario)
+
+
+@simulated
+async def test_a_sharer_sleeps_with_its_partner(cluster: PodCluster) -> None:
+    """An idle partner leaves no sharer running, and none counts as missing."""
+    await cluster.settle(member("vpn"), member("app", "vpn"))
+    for since_ms, count in ((1, 0), (0, 2)):
+
+        def write(transaction: Transaction, since_ms: int = since_ms) -> None:
+            vpn = transaction.edit(Service, transaction.find(Service, name="shop_vpn")[0].id)
+            vpn.idle_since_unix_ms = since_ms
+            transaction.update(vpn)
+
+        await cluster.store.update(write, reason="test")
+        await asyncio.sleep(2)
+        assert cluster.whole_pods() == len(cluster.live("app")) == count
+        assert [desired_tasks(each) for each in cluster.store.all(Service)] == [count, count]
 
 
 @simulated

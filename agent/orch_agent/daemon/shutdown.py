@@ -109,9 +109,11 @@ class NodeShutdown:
         )
 
     def _longest_stop_s(self, limit_s: float) -> float:
+        sharers = (each.prepared for each in self._worker.controllers.values() if each.task.partner_task_id)
+        sharers_s = max((each.stop_grace_s for each in sharers if each), default=0)  # their partners stop after them
         stops_s = (
             longest_stop_delay_ms(controller.task) / 1000
-            + min(limit_s, controller.prepared.stop_grace_s + LAST_GRACE_S + KILL_WAIT_S)
+            + min(limit_s, sharers_s + controller.prepared.stop_grace_s + LAST_GRACE_S + KILL_WAIT_S)
             for controller in self._worker.controllers.values()
             if controller.prepared and not controller.is_finished
         )

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from orch_model.services.modes import JOB_MODES
-from orch_proto.objects_pb2 import Service
+from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 
 SERVICE_PREFIX: Final = "service:"
@@ -38,6 +38,11 @@ def partners_of(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> list[str
         names.append(name)
         spec = specs.get(name, ServiceSpec())
     return names
+
+
+def replacement_reason(task: Task) -> str:
+    """Returns why a sharer has asked for this owner's pod to be replaced, or an empty string."""
+    return task.replaced_for and f"{task.replaced_for}, which is in its pod, needs a new version or another node"
 
 
 def sharer_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:

@@ -15,6 +15,7 @@ from orch_model.services import moves
 from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots, is_active
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, monitor_ms, progress_deadline_ms, slot_of
+from orch_model.services.pods import replacement_reason
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.status.findings import refusal_text
 from orch_model.status.problem import ClusterProblem, with_causes
@@ -262,9 +263,9 @@ def _waits(snapshot: Snapshot, tasks: Sequence[Task]) -> Iterator[Step]:
         elif status.state != TASK_STATE_RUNNING:
             why = status.error or status.health.last_output.strip() or status.message
             yield Step(0, DETAIL, f"{name}{restart} {_state(snapshot, task)}: {why}")
-        elif task.restart_count or task.move.state:
-            move = f": {moves.describe(task.move)}" if task.move.state else ""
-            yield Step(0, DETAIL, f"{name}{restart} {_state(snapshot, task)}{move}")
+        elif task.restart_count or task.move.state or task.replaced_for:
+            why = moves.describe(task.move) if task.move.state else replacement_reason(task)
+            yield Step(0, DETAIL, f"{name}{restart} {_state(snapshot, task)}{why and f': {why}'}")
     yield from (_stranded(snapshot, node_id, count) for node_id, count in stranded.items())
 
 

@@ -19,6 +19,7 @@ from orch_model.services import moves
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
+from orch_model.services.pods import replacement_reason
 from orch_model.status.route_problems import failure_summary
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -290,6 +291,8 @@ def _task_facts(old: Task, new: Task) -> Iterator[_Fact]:
         yield (
             (CHANGE, "moving", moves.describe(new.move)) if is_leaving else (WARNING, "stays", moves.describe(new.move))
         )
+    if new.replaced_for and not old.replaced_for:
+        yield CHANGE, "moving", replacement_reason(new)
     if after.unschedulable and not before.unschedulable:
         yield WARNING, "pending", after.message
     elif before.state != after.state or not old.id:

@@ -13,6 +13,7 @@ from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.state import task_states
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_standalone
+from orch_model.services.pods import replacement_reason
 from orch_model.services.slots import given_up_at_ms
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
@@ -22,8 +23,7 @@ def eviction_reason(task: Task, context: ServiceContext) -> tuple[str, int]:
     """Returns why a task must leave its node (or ""), and when a running grace period expires (or 0)."""
     node = context.nodes.get(task.node_id)
     if task.replaced_for or node is None:
-        gone = "its node was removed" if task.node_id else ""
-        return f"its pod is replaced for {task.replaced_for}" if task.replaced_for else gone, 0
+        return replacement_reason(task) or ("its node was removed" if task.node_id else ""), 0
     name = node.description.hostname or node.id
     if node.spec.availability == NODE_AVAILABILITY_DRAIN and not is_standalone(task):
         return f"node {name} is drained", 0

@@ -55,6 +55,7 @@ def follow_count(transaction: Transaction, service: Service) -> None:
     edited, partner = copy_of(service), partner_service(transaction, service.spec)
     if reason := missing_partner(transaction, service):
         edited.waits_for = reason
+        edited.waits_since_unix_ms = service.waits_since_unix_ms if service.waits_for else transaction.now_unix_ms
     elif partner is not None and is_global(partner) == is_global(service):
         edited.spec.mode.CopyFrom(partner.spec.mode)
         edited.idle_since_unix_ms = partner.idle_since_unix_ms
