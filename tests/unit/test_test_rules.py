@@ -17,6 +17,7 @@ PROCESS_CALLS = re.compile(
 CLOCKS = re.compile(r".*\.(monotonic|perf_counter|process_time|time)(_ns)?\(\)")
 #: The files that may measure elapsed time, and why.
 STOPWATCHES = {
+    "cluster/autoscale_run.py": "records the time axis of a plot",
     "cluster/load.py": "reports when requests failed",
     "cluster/test_load.py": "orders failed requests and the failure of a node",
     "cluster/test_playground.py": "checks a delay that it injected",
