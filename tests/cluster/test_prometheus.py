@@ -38,6 +38,11 @@ services:
     image: test:1
     command: ["sh", "-c", ":"]
     deploy: {mode: replicated-job}
+  nightly:
+    image: test:1
+    command: ["sh", "-c", ":"]
+    deploy: {mode: replicated-job}
+    x-orch: {schedule: "0 3 * * *"}
 """
 
 Series = dict[str, str]
@@ -116,6 +121,7 @@ def test_prometheus_sees_the_cluster_and_its_containers(clean: Playground, prome
     value('orch_job_slots{service="seen_job",state="completed"}', 1)
     value('orch_job_completions_desired{service="seen_job"}', 1)
     assert not prometheus.query('orch_service_replicas_desired{service="seen_job"}')
+    value('orch_job_run_failed{service="seen_nightly"}', 0)
     value("orch_raft_has_leader", 1)
     by_service = 'container_label_com_docker_swarm_service_name="seen_web"'
     value(f"count(container_memory_working_set_bytes{{{by_service}}} > 0)", 2)

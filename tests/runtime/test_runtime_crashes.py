@@ -40,6 +40,21 @@ def _run_with_retries(node: RuntimeNode, plans: list[Plan]) -> None:
             continue
 
 
+def _final_states(node: RuntimeNode) -> dict[str, ContainerState]:
+    """Waits until every container has exited. Reconnects, because a killed supervisor may still accept a client."""
+
+    def all_exited() -> dict[str, ContainerState] | None:
+        try:
+            with node.client() as client:
+                states = {state.id: state for state in client.list()}
+        except RuntimeUnavailable:
+            return None
+        return states if all(state.status == "exited" for state in states.values()) else None
+
+    states: dict[str, ContainerState] = wait_for(all_exited, f"all exits (seed {SEED})", 30.0)
+    return states
+
+
 def test_supervisor_killed_while_containers_start_and_exit(own_node: RuntimeNode) -> None:
     """Six supervisor crashes lose no container, exit code or output, and no container runs twice."""
     node = own_node
@@ -61,16 +76,7 @@ def test_supervisor_killed_while_containers_start_and_exit(own_node: RuntimeNode
         killer.start()
         _run_with_retries(node, plans)
         killer.join()
-
-    def all_exited() -> dict[str, ContainerState] | None:
-        try:
-            with node.client() as client:
-                states = {state.id: state for state in client.list()}
-        except RuntimeUnavailable:
-            return None
-        return states if all(state.status == "exited" for state in states.values()) else None
-
-    states: dict[str, ContainerState] = wait_for(all_exited, f"all exits (seed {SEED})", 30.0)
+    states = _final_states(node)
     wrong = [state for name, state in states.items() if state.exit_code != expected[name]]
     assert wrong == [], f"seed {SEED}"
     assert states.keys() == expected.keys()
@@ -129,8 +135,8 @@ def test_keeper_and_supervisor_killed_in_each_others_restarts(own_node: RuntimeN
         time.sleep(choose.random() * 0.05)
         node.start()
         _kill(_supervisor_of(int((node.root / "keeper.lock").read_text())))
-    with node.client() as client:
-        states = {name: node.wait_exit(client, name, 30.0) for name in expected}
+    states = _final_states(node)
+    assert states.keys() == expected.keys()
     for name, state in states.items():
         assert state.exit_code == (expected[name] if state.exit_known else 137), f"{name}, seed {SEED}: {state}"
         assert (node.directory / "layers" / name / "upper" / "count").read_text() == "x\n", f"{name}, seed {SEED}"
