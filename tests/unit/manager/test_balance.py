@@ -100,4 +100,4 @@ def test_services_compete_for_the_room_on_a_node() -> None:
     for each in bound:
         each.endpoint.ports.add(published_port=80, mode=PUBLISH_MODE_HOST)
     moves = plan([node("old"), node("new", memory_bytes=25)], [*large, *bound], [*large, *bound])
-    assert Counter(task_id[:-1] for task_id in moves) == {"large": 2, "port": 1}
+    assert Counter(task_id.rstrip("0123456789.") for task_id in moves) == {"large": 2, "port": 1}
