@@ -30,16 +30,15 @@ from orch_manager.control.object_checks import (
 )
 from orch_manager.control.plans import plan_write
 from orch_manager.control.references import check_not_removed, removal_obstacle, users_of
-from orch_manager.control.service_changes import restart_or_rollback_spec, with_requested_run, write_scales
+from orch_manager.control.service_changes import restart_or_rollback_spec, with_requested_run, write_scales, write_spec
 from orch_manager.control.stacks import pruning
-from orch_manager.control.stacks.history import Request
+from orch_manager.control.stacks.history import RequestOrigin
 from orch_manager.control.stacks.images import apply_pins, check_restorable, pins_of, resolve_images
 from orch_manager.control.stacks.membership import StackMembership, current_author
 from orch_manager.control.stacks.route_ports import read_exposed_ports, set_route_ports
 from orch_manager.control.stacks.specs import without_labels, without_tunables
 from orch_manager.control.stacks.versions import (
     with_canary_promoted,
-    with_new_spec,
     with_update_paused,
     with_update_running,
 )
@@ -47,19 +46,17 @@ from orch_manager.control.threads import in_thread
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
-from orch_manager.control_loops.orchestrator.schedules import start_run
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.state import task_states
-from orch_manager.state.containers import update_tasks
-from orch_manager.state.objects import copy_spec, missing_references
+from orch_manager.state.containers import remove_container
+from orch_manager.state.objects import copy_spec
 from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.state.registry_credentials import check_mountable, credentials_for, credentials_owner, own_credentials
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.images.image_mounts import all_images
-from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_suspended
+from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import (
     CreateRequest,
     PlanStackResponse,
@@ -76,12 +73,10 @@ from orch_proto.objects_pb2 import (
     Node,
     Secret,
     Service,
-    Stack,
     Task,
     Volume,
 )
 from orch_proto.specs_pb2 import SecretSpec, ServiceSpec, VolumeSpec
-from orch_proto.types_pb2 import UpdateState
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from orch_support import loggers
@@ -139,7 +134,7 @@ class ObjectApi:
         warnings: list[str] = []
         if label == "service":
             spec, warnings = await self._prepare_service(spec, None, request.credentials, what)
-        object_id, origin = self._ids.new(), Request(current_author())
+        object_id, origin = self._ids.new(), RequestOrigin(current_author())
 
         def write(transaction: Transaction) -> StoreObject:
             item = self._write_new(transaction, label, spec, object_id, what)
@@ -278,7 +273,7 @@ class ObjectApi:
             await in_thread(self._store, partial(check_spec, label_of(kind), spec, what, is_update=True))
             if kind is Service:
                 spec, image_warnings = await self._prepare_service(spec, current, request.credentials, what)
-        origin = Request(current_author())
+        origin = RequestOrigin(current_author())
 
         def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:
             old = transaction.get(kind, current.id)
@@ -304,9 +299,8 @@ class ObjectApi:
         return updated, image_warnings + warnings
 
     async def _steer_update(self, request: UpdateRequest, current: StoreObject) -> StoreObject:
-        verb, author = "promote" if request.promote else "pause" if request.pause else "resume", current_author()
-        verb = "run" if request.run else verb
-        what = f"cannot {verb} {label_of(type(current))} {name_of(current)}"
+        verb = "run" if request.run else "promote" if request.promote else "pause" if request.pause else "resume"
+        what, author = f"cannot {verb} {label_of(type(current))} {name_of(current)}", current_author()
         if not isinstance(current, Service):
             raise InvalidArgument(what, "only services can be paused, resumed, promoted and run")
 
@@ -342,7 +336,10 @@ class ObjectApi:
         if isinstance(item, Service):
             if request.rollback or request.restart:
                 spec = restart_or_rollback_spec(item, request, what)
-            return self._update_service(transaction, item, spec, what, rollback=request.rollback)
+            now_ms, rollback = self._clock.unix_ms(), request.rollback
+            return write_spec(
+                transaction, item, spec, what, membership=self._membership, now_ms=now_ms, rollback=rollback
+            )
         if isinstance(item, Secret) and item.spec.registry and spec.registry == item.spec.registry and spec.data:
             item.spec.CopyFrom(spec)  # credentials can change in place because no running task uses them
         elif isinstance(item, (Secret, Config)) and spec.data and spec.data != item.spec.data:
@@ -372,35 +369,6 @@ class ObjectApi:
         self._membership.assign(transaction, item, what)
         transaction.update(item)
         return item, []
-
-    def _update_service(
-        self, transaction: Transaction, service: Service, spec: ServiceSpec, what: str, *, rollback: bool
-    ) -> tuple[Service, list[str]]:
-        if not rollback:
-            spec = respelled(spec, service)
-        elif missing := missing_references(transaction, spec):
-            reason = f"its previous version uses what has since been removed: {', '.join(missing)}"
-            stack = transaction.get(Stack, service.stack_id)
-            advice = f"roll back its stack: orch stack rollback {name_of(stack)}" if stack else "update it instead"
-            raise FailedPrecondition(what, reason, advice)
-        check_not_removed(transaction, spec, service.spec, what)
-        context = RequestContext(self._clock.unix_ms(), is_rollback=rollback)
-        warnings = admit_services(transaction, [ServiceWrite(spec, service)], what, context)
-        edited, _ = with_new_spec(service, spec, self._clock.unix_ms(), is_rollback=rollback)
-        self._membership.assign(transaction, edited, what)
-        check_quotas(transaction, [edited], what)
-        is_restart = spec.task.force_update > service.spec.task.force_update and not rollback
-        if is_restart and is_scheduled(edited) and not is_suspended(edited):
-            start_run(edited, self._clock.unix_ms(), "the job was restarted")
-        if rollback and not is_job(service):
-            edited.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_STARTED
-            edited.update_status.started_at_unix_ms = self._clock.unix_ms()
-            edited.update_status.message = "rollback requested"
-            edited.waits_for = ""
-        transaction.update(edited)
-        if is_standalone(edited):
-            update_tasks(transaction, edited)
-        return edited, warnings if rollback else []  # those of an update are known already
 
     # ---- scale ---------------------------------------------------------------------------------------
 
@@ -478,12 +446,12 @@ class ObjectApi:
         """
         kind: Any = kind_of(request.kind)
         what = f"cannot remove {label_of(kind)} {request.reference}"
-        origin = Request(current_author())
+        origin = RequestOrigin(current_author())
 
         def write(transaction: Transaction) -> tuple[str, str]:
             item = resolve(transaction, kind, request.reference)
             if isinstance(item, Task) and request.container_only:
-                _remove_container(transaction, item)
+                remove_container(transaction, item)
                 return item.id, name_of(item)
             reason = removal_obstacle(transaction, item, force=request.force)
             if reason:
@@ -526,11 +494,3 @@ def _cannot_update(request: UpdateRequest, current: StoreObject) -> str:
 
 def _cannot_scale(request: ScaleServicesRequest) -> str:
     return f"cannot scale {', '.join(scale.service for scale in request.scales) or 'nothing'}"
-
-
-def _remove_container(transaction: Transaction, task: Task) -> None:
-    if task.status.state <= task_states.RUNNING:
-        raise FailedPrecondition(f"cannot remove the container of {name_of(task)}", "it is running", "stop it first")
-    edited = transaction.edit(Task, task.id)
-    edited.container_removed = True
-    transaction.update(edited)

@@ -1,24 +1,29 @@
-"""Scales, restarts and rolls back services. Both the writes and their plans use this."""
+"""Updates, scales, restarts and rolls back services, and runs jobs. Both the writes and their plans use this."""
 
 from __future__ import annotations
 
 from orch_manager.admission.autoscale import check_count
 from orch_manager.admission.quotas import check_quotas
 from orch_manager.admission.routes import RequestContext
-from orch_manager.admission.services import ServiceWrite, admit_services
+from orch_manager.admission.services import ServiceWrite, admit_services, respelled
 from orch_manager.authorization.lookup import resolve
 from orch_manager.control.object_checks import check_spec, check_version
+from orch_manager.control.references import check_not_removed
+from orch_manager.control.stacks.membership import StackMembership
 from orch_manager.control.stacks.versions import (
     rollback_spec,
+    with_new_spec,
     with_replicas,
 )
 from orch_manager.control_loops.orchestrator import jobs, schedules
-from orch_manager.state.objects import copy_spec
+from orch_manager.state.containers import update_tasks
+from orch_manager.state.objects import copy_spec, missing_references
 from orch_manager.state.pods import pod_services
+from orch_manager.state.queries import name_of
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.job_runs import active_run
-from orch_model.services.modes import is_global, is_job, is_scheduled, is_suspended
+from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone, is_suspended
 from orch_model.services.releases import ROLLBACK_STATES
 from orch_proto.control_pb2 import (
     ScaleServicesRequest,
@@ -26,9 +31,11 @@ from orch_proto.control_pb2 import (
 )
 from orch_proto.objects_pb2 import (
     Service,
+    Stack,
     Task,
 )
 from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import UpdateState
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 
@@ -48,6 +55,44 @@ def restart_or_rollback_spec(current: StoreObject, request: UpdateRequest, what:
     if current.previous_never_ran:
         raise FailedPrecondition(what, "its previous version never ran", "deploy the version that you want")
     return rollback_spec(current)
+
+
+def write_spec(
+    transaction: Transaction,
+    service: Service,
+    spec: ServiceSpec,
+    what: str,
+    *,
+    membership: StackMembership,
+    now_ms: int,
+    rollback: bool,
+) -> tuple[Service, list[str]]:
+    """Admits and writes a service's new spec. Returns the service and any warnings."""
+    if not rollback:
+        spec = respelled(spec, service)
+    elif missing := missing_references(transaction, spec):
+        reason = f"its previous version uses what has since been removed: {', '.join(missing)}"
+        stack = transaction.get(Stack, service.stack_id)
+        advice = f"roll back its stack: orch stack rollback {name_of(stack)}" if stack else "update it instead"
+        raise FailedPrecondition(what, reason, advice)
+    check_not_removed(transaction, spec, service.spec, what)
+    context = RequestContext(now_ms, is_rollback=rollback)
+    warnings = admit_services(transaction, [ServiceWrite(spec, service)], what, context)
+    edited, _ = with_new_spec(service, spec, now_ms, is_rollback=rollback)
+    membership.assign(transaction, edited, what)
+    check_quotas(transaction, [edited], what)
+    is_restart = spec.task.force_update > service.spec.task.force_update and not rollback
+    if is_restart and is_scheduled(edited) and not is_suspended(edited):
+        schedules.start_run(edited, now_ms, "the job was restarted")
+    if rollback and not is_job(service):
+        edited.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_STARTED
+        edited.update_status.started_at_unix_ms = now_ms
+        edited.update_status.message = "rollback requested"
+        edited.waits_for = ""
+    transaction.update(edited)
+    if is_standalone(edited):
+        update_tasks(transaction, edited)
+    return edited, warnings if rollback else []  # those of an update are known already
 
 
 def with_requested_run(transaction: Transaction, job: Service, author: str, now_ms: int, what: str) -> Service:

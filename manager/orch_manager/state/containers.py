@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from orch_manager.state import task_states
+from orch_manager.state.queries import name_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -68,3 +69,12 @@ def update_tasks(transaction: Transaction, container: Service) -> None:
             )
         if task != old:
             transaction.update(task)
+
+
+def remove_container(transaction: Transaction, task: Task) -> None:
+    """Removes the container of a finished task. The task stays in its service's history."""
+    if task.status.state <= task_states.RUNNING:
+        raise FailedPrecondition(f"cannot remove the container of {name_of(task)}", "it is running", "stop it first")
+    edited = transaction.edit(Task, task.id)
+    edited.container_removed = True
+    transaction.update(edited)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from orch_manager.control.stacks.history import DeployStep, Request, SeriesTracker
+from orch_manager.control.stacks.history import DeployStep, RequestOrigin, SeriesTracker
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -134,8 +134,8 @@ def test_requests_are_grouped_into_deploys(
 ) -> None:
     """A repeated object, an earlier step, another author or a pause starts the next deploy."""
     tracker = SeriesTracker()
-    first = tracker.add("shop", Request("dave"), DeployStep.SERVICES, "web", 0)
-    assert (tracker.add("shop", Request(request_fields[0]), *request_fields[1:]) is first) is is_same_deploy
+    first = tracker.add("shop", RequestOrigin("dave"), DeployStep.SERVICES, "web", 0)
+    assert (tracker.add("shop", RequestOrigin(request_fields[0]), *request_fields[1:]) is first) is is_same_deploy
 
 
 @pytest.mark.slow

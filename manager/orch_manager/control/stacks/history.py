@@ -72,7 +72,7 @@ class DeployStep(IntEnum):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Request:
+class RequestOrigin:
     """One request. The store may run its transaction several times, so its identity tells a rerun from a repetition."""
 
     #: See `current_author`.
@@ -86,7 +86,7 @@ class RequestSeries:
     step: DeployStep = DeployStep.REMOVE
     last_unix_ms: int = 0
     #: By the ID of the object that each has written.
-    requests: dict[str, Request] = field(default_factory=dict)
+    requests: dict[str, RequestOrigin] = field(default_factory=dict)
     #: The stack version that the series created, or 0 if it has not changed anything yet.
     version: int = 0
 
@@ -101,7 +101,9 @@ class SeriesTracker:
     def __init__(self) -> None:
         self._open: dict[tuple[str, str], RequestSeries] = {}
 
-    def add(self, stack_id: str, request: Request, step: DeployStep, object_id: str, now_ms: int) -> RequestSeries:
+    def add(
+        self, stack_id: str, request: RequestOrigin, step: DeployStep, object_id: str, now_ms: int
+    ) -> RequestSeries:
         """Adds a request to its series unless it is already there, and returns the series."""
         oldest_ms = now_ms - defaults.STACK_VERSION_GAP_MS
         self._open = {key: series for key, series in self._open.items() if series.last_unix_ms >= oldest_ms}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from orch_manager.clock import Clock, IdSource
-from orch_manager.control.stacks.history import DeployStep, Request, SeriesTracker, push_version
+from orch_manager.control.stacks.history import DeployStep, RequestOrigin, SeriesTracker, push_version
 from orch_manager.control.stacks.snapshots import amend, declaration, is_declared, snapshot
 from orch_manager.state.queries import name_of
 from orch_manager.store.schema import StoreObject, copy_of
@@ -83,7 +83,7 @@ class StackMembership:
         return stack.id
 
     def record(
-        self, transaction: Transaction, old: StoreObject | None, new: StoreObject | None, request: Request
+        self, transaction: Transaction, old: StoreObject | None, new: StoreObject | None, request: RequestOrigin
     ) -> None:
         """Adds a write to the history of the stacks that it concerns. A stack ends with its last object.
 
@@ -104,7 +104,7 @@ class StackMembership:
                 self._record(transaction, stack, before.get(stack_id), after.get(stack_id), request)
 
     def _record(
-        self, transaction: Transaction, stack: Stack, old: _Member | None, new: _Member | None, request: Request
+        self, transaction: Transaction, stack: Stack, old: _Member | None, new: _Member | None, request: RequestOrigin
     ) -> None:
         item = old or new
         assert item is not None

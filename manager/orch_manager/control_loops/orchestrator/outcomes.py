@@ -7,14 +7,7 @@ from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, ROLLI
 from orch_manager.state import task_states
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.job_completions import SlotState, current_run
-from orch_model.services.modes import (
-    Slot,
-    desired_tasks,
-    is_job,
-    monitor_ms,
-    progress_deadline_ms,
-    slot_of,
-)
+from orch_model.services.modes import Slot, desired_tasks, is_job, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.slots import has_finished_its_work
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import ReleaseOutcome, Task

@@ -1,0 +1,162 @@
+"""Writes the orchestrator's decisions to the store."""
+
+from __future__ import annotations
+
+from orch_manager.clock import IdSource
+from orch_manager.control_loops.orchestrator import (
+    rolling_update,
+    slots,
+)
+from orch_manager.control_loops.orchestrator.decisions import (
+    Action,
+    Create,
+    ReplacePod,
+    SetDesired,
+    SetHandover,
+    SetLimits,
+    SetMove,
+)
+from orch_manager.control_loops.orchestrator.stack_outcomes import set_outcome
+from orch_manager.state import task_states
+from orch_manager.state.routes import fit_restored_routes, note_last_route
+from orch_manager.store.schema import copy_of
+from orch_manager.store.transaction import Transaction
+from orch_model.services.modes import is_standalone
+from orch_model.services.runs import carry_over
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, Service, Stack, Task
+from orch_proto.types_pb2 import UpdateState
+
+
+def apply(transaction: Transaction, service: Service, action: Action, ids: IdSource) -> None:
+    """Stages the one task that an action creates or changes."""
+    if isinstance(action, Create):
+        _create(transaction, service, action, ids.new())
+    elif isinstance(action, SetDesired):
+        set_desired(transaction, action)
+    elif isinstance(action, SetLimits):
+        _set_limits(transaction, service, action)
+    elif isinstance(action, SetHandover):
+        _set_handover(transaction, action)
+    else:
+        task = copy_of(transaction.get(Task, action.task.id) or action.task)
+        if isinstance(action, SetMove):
+            task.move.CopyFrom(action.move)
+        elif isinstance(action, ReplacePod):
+            task.replaced_for = action.sharer
+        else:
+            task.spec.placement.CopyFrom(service.spec.task.placement)
+        transaction.stage(task)
+
+
+def record_job_run(transaction: Transaction, service_id: str) -> None:
+    """Records the number and start time of a job's run, once its dependencies let it start."""
+    service = transaction.get(Service, service_id)
+    if service is None or service.waits_for or service.job_status.iteration == service.spec_version:
+        return
+    edited = copy_of(service)
+    edited.job_status.iteration = service.spec_version
+    edited.job_status.last_execution_unix_ms = transaction.now_unix_ms
+    transaction.stage(edited)
+
+
+def record_node_count(transaction: Transaction, service: Service, count: int) -> None:
+    """Records a global service's desired task count, which clients cannot compute themselves."""
+    if service.HasField("global_nodes") and service.global_nodes == count:
+        return
+    edited = copy_of(service)
+    edited.global_nodes = count
+    transaction.stage(edited)
+
+
+def _create(transaction: Transaction, service: Service, action: Create, task_id: str) -> None:
+    previous = service.previous_spec, service.previous_spec_version
+    spec, version = previous if action.is_stable else slots.effective_version(service)
+    if action.is_stable or version != service.spec_version:
+        service = copy_of(service)
+        service.spec.CopyFrom(spec)
+        service.spec_version = version
+    task = task_states.new_task(
+        service, action.slot, task_id=task_id, now_ms=transaction.now_unix_ms, term=transaction.term
+    )
+    task.desired_state = action.desired_state
+    task.not_before_unix_ms = action.not_before_ms
+    task.restart_count = action.restart_count
+    task.stop_first_reason = action.stop_first_reason
+    task.partner_task_id = action.partner_task_id
+    task.status.message = action.reason
+    if action.move:
+        task.node_id = action.move.node_id
+        task.move.CopyFrom(action.move)
+    if is_standalone(service) and (old := task_states.newest(earlier := transaction.find(Task, service_id=service.id))):
+        task_states.pin_to_files(task, earlier)
+        carry_over(old, task, is_restart=bool(action.not_before_ms))
+    transaction.stage(task)
+
+
+def _set_handover(transaction: Transaction, action: SetHandover) -> None:
+    current = transaction.get(Task, action.task.id)
+    if current is not None and bool(current.handover_since_unix_ms) != action.is_active:
+        task = copy_of(current)
+        task.handover_since_unix_ms = transaction.now_unix_ms if action.is_active else 0
+        transaction.stage(task)
+
+
+def _set_limits(transaction: Transaction, service: Service, action: SetLimits) -> None:
+    current = transaction.get(Task, action.task.id)
+    if current is None or task_states.is_terminal(current):
+        return
+    task = copy_of(current)
+    task.spec.resources.limits.CopyFrom(service.spec.task.resources.limits)
+    task.spec_version = task.limits_version = service.spec_version
+    transaction.stage(task)
+
+
+def set_desired(transaction: Transaction, action: SetDesired) -> None:
+    """Raises a task's desired state. It is never lowered."""
+    current = transaction.get(Task, action.task.id)
+    if current is None or current.desired_state >= action.desired_state:
+        return
+    task = copy_of(current)
+    task.desired_state = action.desired_state
+    task.awaits_proxy |= action.awaits_proxy
+    task.handover_since_unix_ms = 0
+    if is_standalone(task) and (container := transaction.get(Service, task.service_id)):
+        task.spec.standalone.CopyFrom(container.spec.task.standalone)  # says how to stop it
+    # A finished task keeps the agent's last message. Otherwise, record why it is being stopped.
+    if not task_states.is_terminal(task) and action.desired_state > task_states.RUNNING:
+        task_states.set_message(task, action.reason)
+    transaction.stage(task)
+
+
+def write_update_state(transaction: Transaction, service: Service, change: rolling_update.SetUpdateState) -> None:
+    """Records the new state of an update, and restores the previous spec if it rolls back."""
+    current = transaction.get(Service, service.id)
+    assert current is not None
+    edited = copy_of(current)
+    status, message = edited.update_status, change.message
+    if change.roll_back:
+        failed_spec = current.spec
+        replicas = current.spec.mode
+        edited.spec.CopyFrom(current.previous_spec)
+        # Keep the current replica count: the user may have scaled the service during the update.
+        edited.spec.mode.CopyFrom(replicas)
+        if lost := fit_restored_routes(transaction, current, edited.spec):
+            message += f"; not routed again, because it now belongs to others: {', '.join(lost)}"
+        note_last_route(edited, current, transaction.now_unix_ms)
+        edited.previous_spec.CopyFrom(failed_spec)
+        # Reuse the version number, so that slots the update has not reached are left alone.
+        edited.spec_version = current.previous_spec_version
+        edited.previous_spec_version = current.spec_version
+        status.started_at_unix_ms = transaction.now_unix_ms
+        status.completed_at_unix_ms = 0
+        status.is_automatic_rollback = True
+        edited.has_run = edited.previous_never_ran = True
+        if stack := transaction.get(Stack, service.stack_id):
+            set_outcome(transaction, stack, RELEASE_OUTCOME_ROLLED_BACK)
+    status.state = change.state
+    status.message = message
+    status.canary = status.canary if change.canary is None else change.canary
+    if change.state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED):
+        status.completed_at_unix_ms = transaction.now_unix_ms
+        status.ClearField("canary")
+    transaction.stage(edited)
