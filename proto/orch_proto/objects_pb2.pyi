@@ -1082,6 +1082,7 @@ class Service(_message.Message):
     IDLE_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     UNROUTED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     AUTOSCALE_FIELD_NUMBER: _builtins.int
+    FIRST_OPEN_VERSION_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
@@ -1116,6 +1117,8 @@ class Service(_message.Message):
     """Since when the service has been scaled to zero for lack of requests, or 0. Its spec keeps the replica count."""
     unrouted_at_unix_ms: _builtins.int
     """When it lost its last route, while the requests to that may still be in flight. Otherwise 0."""
+    first_open_version: _builtins.int
+    """No sharer joins a task of an earlier version, because the pod has gained privileges since."""
     fault: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
     @_builtins.property
@@ -1165,11 +1168,12 @@ class Service(_message.Message):
         idle_since_unix_ms: _builtins.int = ...,
         unrouted_at_unix_ms: _builtins.int = ...,
         autoscale: Global___AutoscaleStatus | None = ...,
+        first_open_version: _builtins.int = ...,
         fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "spec", b"spec", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015

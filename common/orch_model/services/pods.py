@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from orch_model.services.modes import JOB_MODES
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 
@@ -31,10 +32,11 @@ def keeps_partner(service: Service) -> bool:
 def partners_of(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> list[str]:
     """Returns the names of a service's partner, of that one's partner and so on. The last one is the pod's owner.
 
-    `specs` has the stack's services by name. The list ends with a name that is missing there, or that closes a cycle.
+    `specs` has the stack's services by name. The list ends with a name that is missing there, or that closes a cycle,
+    or once it is too long for a pod.
     """
     names: list[str] = []
-    while (name := partner_of(spec.task)) and name not in names:
+    while (name := partner_of(spec.task)) and name not in names and len(names) < defaults.POD_SERVICES:
         names.append(name)
         spec = specs.get(name, ServiceSpec())
     return names

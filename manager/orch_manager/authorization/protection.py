@@ -6,11 +6,12 @@ volumes and bind sources. Writes are judged by their result, so the rule holds f
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import cached_property, lru_cache
 from typing import Any, Final
 
 from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
+from orch_manager.state import task_states
 from orch_manager.state.objects import cluster_rules, referenced_ids
 from orch_manager.state.pods import pod_services, pod_tasks
 from orch_manager.state.queries import label_of, name_of
@@ -41,6 +42,27 @@ def stack_label(spec: ServiceSpec) -> str:
     return spec.annotations.labels.get(NAMESPACE_LABEL, "")
 
 
+def _active_specs(service: Service) -> tuple[ServiceSpec, ...]:
+    # Until an update has finished, the previous version still runs and can return by an automatic rollback.
+    # After a failure, it is also what the next update would roll back to.
+    has_failed = service.outcome == RELEASE_OUTCOME_FAILED and not service.has_run and not is_job(service)
+    is_updating = service.update_status.state in UNFINISHED or service.waits_for or has_failed
+    return (service.spec, service.previous_spec) if is_updating else (service.spec,)
+
+
+def mate_templates(reader: StoreReader, spec: ServiceSpec) -> Iterator[tuple[Service, TaskSpec]]:
+    """Yields the other members of a spec's pod, each with every template that it runs or may return to."""
+    for mate in pod_services(reader, Service(spec=spec)):
+        if name_of(mate) != spec.annotations.name:
+            running = {task.spec_version: task.spec for task in _unfinished(reader, mate)}
+            running.pop(mate.spec_version, None)
+            yield from ((mate, task) for task in (*(each.task for each in _active_specs(mate)), *running.values()))
+
+
+def _unfinished(reader: StoreReader, service: Service) -> Iterator[Task]:
+    return (task for task in reader.find(Task, service_id=service.id) if not task_states.is_terminal(task))
+
+
 @lru_cache(maxsize=4096)
 def _refused(policy: Policy, grants: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(policy.refused(grants))
@@ -63,12 +85,7 @@ class NodePolicies:
 
     def protected_specs(self, service: Service) -> list[tuple[ServiceSpec, set[str]]]:
         """Returns each version of a service that protects it, with the grants that deployers lack."""
-        # Until an update has finished, the previous version still runs and can return by an automatic rollback.
-        # After a failure, it is also what the next update would roll back to.
-        has_failed = service.outcome == RELEASE_OUTCOME_FAILED and not service.has_run and not is_job(service)
-        is_updating = service.update_status.state in UNFINISHED or service.waits_for or has_failed
-        specs = (service.spec, service.previous_spec) if is_updating else (service.spec,)
-        return [(spec, grants) for spec in specs if (grants := self._beyond_deployers(spec))]
+        return [(spec, grants) for spec in _active_specs(service) if (grants := self._beyond_deployers(spec))]
 
     def missing_grants(self, caller: Caller, name: str) -> set[str]:
         """Returns the grants that protect the service with this name from a caller. There may be none."""
@@ -188,6 +205,8 @@ class Protection:
                 self._check_mounts(new.spec.task.container, f"cannot deploy {mention(new.spec)}")
             for service in (item for item in (old, new) if isinstance(item, Service)):
                 self._check_pod(service, f"cannot change {mention(service.spec)}")
+            if isinstance(new, Service) and new.spec.task != (old or Service()).spec.task:
+                self._check_running_mates(new)
             for volume in (item for item in (old, new) if isinstance(item, Volume)):
                 self.check_volume(name_of(volume), "change")
 
@@ -211,6 +230,14 @@ class Protection:
                 if self._is_protected(mate.id):
                     raise self._denial(with_mate, name_of(mate))
                 self._check_mounts(mate.spec.task.container, with_mate)
+
+    def _check_running_mates(self, service: Service) -> None:
+        """Checks the tasks that a new template may join. They can be older than their specs, or than the policy."""
+        for mate in (mate for mate in pod_services(self._reader, service) if mate.id != service.id):
+            for task in {(task.spec_version, task.node_id): task for task in _unfinished(self._reader, mate)}.values():
+                what = f"cannot deploy {mention(service.spec)}, which is in a pod with task {name_of(task)}"
+                if task.node_id:
+                    self._check_task(task, what)
 
     def _check_task(self, task: Task, what: str) -> None:
         if self._is_protected(task.service_id):

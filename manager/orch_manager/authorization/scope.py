@@ -18,12 +18,12 @@ from google.protobuf.message import Message
 
 from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.ownership import covers_name, is_shared, not_shared, out_of_scope, owns, owns_name
-from orch_manager.authorization.protection import NodePolicies, Protection, stack_label
+from orch_manager.authorization.protection import NodePolicies, Protection, mate_templates, stack_label
 from orch_manager.authorization.socket_access import check_socket_access
 from orch_manager.control_loops.allocator.planning import cluster_range_check
 from orch_manager.state import task_states
 from orch_manager.state.objects import cluster_rules
-from orch_manager.state.pods import pod_services, pod_tasks
+from orch_manager.state.pods import pod_tasks
 from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.state.quotas import all_quotas
 from orch_manager.state.volume_copies import volume_sources
@@ -370,11 +370,11 @@ class StackScope:
             self._require_names(prefix, Service, (item.service for item in spec.depends_on))
             self._require_names(prefix, Service, filter(None, [partner_of(spec.task)]))
             # A request can only leave a protected service as it is. The same goes for the rest of its pod.
-            for mate in pod_services(self._reader, Service(spec=spec)):
-                if name_of(mate) != spec.annotations.name and not policies.missing_grants(caller, name_of(mate)):
+            for mate, task in mate_templates(self._reader, spec):
+                if not policies.missing_grants(caller, name_of(mate)):
                     self._require_object(prefix, mate)
                     failure = f"cannot deploy {mention(spec)}, which is in a pod with {mention(mate.spec)}"
-                    self._task(prefix, mate.spec.task, failure, stack_label(spec), [*tasks, mate.spec.task])
+                    self._task(prefix, task, failure, stack_label(spec), [*tasks, task])
             if spec.annotations.name not in protected:
                 self._task(prefix, spec.task, f"cannot deploy {mention(spec)}", stack_label(spec), tasks)
                 certificates = (route.certificate_id or route.certificate for route in spec.endpoint.routes)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from orch_manager.authorization.lookup import find_target, resolve
-from orch_manager.authorization.protection import NodePolicies
+from orch_manager.authorization.protection import NodePolicies, mate_templates
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_tasks
 from orch_manager.state.queries import kind_of, name_of
@@ -30,6 +30,10 @@ def check_socket_access(reader: StoreReader, caller: Caller, request: Any) -> No
     policies = NodePolicies(reader)
     for spec in _deployed_services(reader, request) if caller.user_role is UserRole.DEPLOY else ():
         container, name = spec.task.container, spec.annotations.name
+        for other, template in mate_templates(reader, spec):
+            if not policies.missing_grants(caller, name_of(other)):  # `Protection` answers for those
+                what = f"cannot deploy {mention(spec)}, which is in a pod with {mention(other.spec)}"
+                require_socket_access(caller, template.container, what)
         access = socket_access(container)
         # An administrator who adds the socket later would grant such a role without knowing.
         unused = {container.docker_api, container.labels.get(ROLE_LABEL, "")} - {"", "read", access and access.role}

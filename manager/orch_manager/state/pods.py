@@ -26,13 +26,16 @@ def sharers(reader: StoreReader, spec: ServiceSpec) -> list[Service]:
 
 
 def pod_services(reader: StoreReader, service: Service) -> list[Service]:
-    """Returns the services of a service's pod, each after its partner. Without a pod, that is the service alone."""
-    seen = {service.id}
-    while (partner := partner_service(reader, service.spec)) and partner.id not in seen:
-        seen.add((service := partner).id)
-    members = [service]
+    """Returns the services of a service's pod, each after its partner. Without a pod, that is the service alone.
+
+    The service stands in for the stored one of its name, so it may have a spec that is yet to be written.
+    """
+    chain = {service.spec.annotations.name: service}
+    while (partner := partner_service(reader, service.spec)) and partner.spec.annotations.name not in chain:
+        chain[partner.spec.annotations.name] = service = partner
+    members = [*reversed(chain.values())]
     for member in members:
-        members += [item for item in sharers(reader, member.spec) if item.id != service.id]
+        members += [item for item in sharers(reader, member.spec) if item.spec.annotations.name not in chain]
     return members
 
 

@@ -44,6 +44,7 @@ LIST_ENTRIES: Final = _group.add(
 STACK_OBJECTS: Final = _group.add(
     "services of a stack", 1_000, "count", "limit", "likewise its networks, secrets, configs and volumes"
 )
+POD_SERVICES: Final = _group.add("services of a pod", 16, "count", "limit", "each is checked against all the others")
 SERVICE_PORTS: Final = _group.add("ports of a service or stack", 8192, "count", "limit", "the port table of a node")
 FILTER_SEARCHES: Final = _group.add(
     "names and labels in a filter", 100, "count", "limit", "each is compared with every object and event"

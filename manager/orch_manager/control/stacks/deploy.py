@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any, Final
 
+from orch_manager.admission.pods import gaining_members
 from orch_manager.admission.policies import check_volume, describe_grants
 from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
@@ -27,7 +28,7 @@ from orch_manager.control.stacks.snapshots import content_ids, snapshot
 from orch_manager.control.stacks.specs import (
     in_dependency_order,
 )
-from orch_manager.control.stacks.versions import with_new_spec, with_update_resumed
+from orch_manager.control.stacks.versions import with_new_spec, with_only_spec, with_update_resumed
 from orch_manager.control.stacks.volume_warnings import two_writers
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
@@ -142,6 +143,8 @@ class DeploymentPlanner:
         self._resumed: list[Service] = []
         #: Names of the services that get new tasks.
         self._replaced: set[str] = set()
+        #: Names of the services whose pod gains privileges.
+        self._gaining: set[str] = set()
         self._stack = self._current_stack()
         self._result = Deployment(self._stack.id if self._stack else ids.new(), 0)
 
@@ -168,7 +171,9 @@ class DeploymentPlanner:
         for volume in self._spec.volumes:  # after the services, whose refusal covers the whole stack
             stored = next(iter(self._reader.find(Volume, name=volume.annotations.name)), Volume())
             check_volume(self._reader, volume, stored.spec, self._what)
-        self._result.grants += describe_grants(self._reader, ((write.spec, write.current) for write in writes))
+        pairs = [(write.spec, write.current) for write in writes]
+        self._result.grants += describe_grants(self._reader, pairs)
+        self._gaining = gaining_members(self._reader, pairs, self._context().pruned)
         for write in writes:
             self._service(write.spec, write.current)
         for item in self._result.updates if self._replaced else ():
@@ -419,7 +424,8 @@ class DeploymentPlanner:
 
     def _service(self, spec: ServiceSpec, current: Service | None) -> None:
         if current is not None:
-            spec.task.force_update = current.spec.task.force_update + restarts_with(spec.depends_on, self._replaced)
+            restarts = restarts_with(spec.depends_on, self._replaced) or spec.annotations.name in self._gaining
+            spec.task.force_update = current.spec.task.force_update + restarts
         if current is None:
             new = Service(id=self._ids.new(), spec=spec, spec_version=1, stack_id=self._result.stack_id)
             start_waiting(new, self._now_ms)
@@ -456,6 +462,10 @@ class DeploymentPlanner:
 
     def _change_service(self, current: Service, spec: ServiceSpec) -> None:
         edited, _ = with_new_spec(current, spec, self._now_ms, is_rollback=self._restored is not None)
+        if (name := spec.annotations.name) in self._gaining:
+            edited = with_only_spec(current, spec, self._now_ms)
+            why = f"the pod of service {name} gains privileges, so this update has no canary and no automatic rollback"
+            self._result.warnings.append(why)
         if edited.update_status.state in PAUSED:
             edited, _ = with_update_resumed(edited, self._now_ms)
         self._result.updates.append(edited)

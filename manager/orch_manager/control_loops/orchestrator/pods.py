@@ -31,7 +31,7 @@ from orch_model.services.restart import decide_restart
 from orch_proto.objects_pb2 import Task
 
 
-def decide(context: ServiceContext, partners: Sequence[Task]) -> Decisions:
+def decide(context: ServiceContext, partners: Sequence[Task], first_open_version: int) -> Decisions:
     """Returns the actions that make a sharer follow `partners`, which are all the tasks of its partner."""
     slots, decisions = Slots(context), Decisions()
     name = partner_of(context.service.spec.task)
@@ -41,8 +41,10 @@ def decide(context: ServiceContext, partners: Sequence[Task]) -> Decisions:
         state = task_states.SHUTDOWN if slot_of(task) in kept else task_states.REMOVE
         if task.partner_task_id not in live and task.desired_state < state:
             decisions.actions.append(SetDesired(task, state, f"stops with its partner {name}"))
-    for partner in live.values():
-        if slot_of(partner) in slots.all or not context.service.waits_for:
+    service = context.service
+    has_stand_in = service.has_run or service.HasField("previous_spec")
+    for partner in (partner for partner in live.values() if partner.spec_version >= first_open_version):
+        if (slot_of(partner) in slots.all and has_stand_in) or not service.waits_for:
             _follow(slots, partner, decisions)
     start_ready_tasks(slots, decisions, {item.task.id for item in decisions.actions if isinstance(item, SetDesired)})
     return with_versions(slots, decisions)

@@ -26,6 +26,7 @@ from orch_manager.state import task_states
 from orch_model.services import restart
 from orch_model.services.canary import awaits_promotion, has_canary, next_steps
 from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
+from orch_model.services.pods import keeps_partner, partner_of
 from orch_model.services.releases import can_roll_back
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
@@ -368,6 +369,9 @@ def _on_failure(
     # A spec that has run, for example one that is only restarted, is itself the last version that ran.
     service = slots.context.service
     if action == FailureAction.FAILURE_ACTION_ROLLBACK and can_roll_back(service) and not service.has_run:
+        if (partner := partner_of(service.previous_spec.task)) and not keeps_partner(service):
+            what += f"; a return to the pod of {partner} must be admitted, so roll back by hand"
+            return SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, f"update paused: {what}")
         stage = CanaryStage.CANARY_STAGE_WITHDRAWN if has_canary(service) else None
         return SetUpdateState(
             UpdateState.UPDATE_STATE_ROLLBACK_STARTED, f"rolled back: {what}", roll_back=True, canary=stage

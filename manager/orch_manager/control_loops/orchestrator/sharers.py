@@ -69,7 +69,8 @@ def decide(reader: StoreReader, context: ServiceContext) -> Decisions:
     """Returns what `pods.decide` does for the partner in the store."""
     partner = partner_service(reader, context.service.spec)
     is_usable = partner is not None and is_global(partner) == is_global(context.service)
-    return pods.decide(context, reader.find(Task, service_id=partner.id) if partner and is_usable else ())
+    tasks = reader.find(Task, service_id=partner.id) if partner and is_usable else ()
+    return pods.decide(context, tasks, partner.first_open_version if partner else 0)
 
 
 def decide_update(reader: StoreReader, context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
