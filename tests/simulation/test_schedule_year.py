@@ -19,14 +19,17 @@ from orch_manager.store.changes import Event
 from orch_manager.store.transaction import Transaction
 from orch_model.job_runs import outcome_word
 from orch_model.services.cron import due_times
+from orch_proto import defaults
 from orch_proto.objects_pb2 import NODE_STATE_READY, Cluster, JobRun, Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import OVERLAP_QUEUE, OVERLAP_SKIP, Overlap
 from simulation.bare_loops import BareLoops, node
 from simulation.cluster import stack
 from simulation.virtual_time import run
 
 BERLIN, HOUR_S, DAY_S = ZoneInfo("Europe/Berlin"), 3600, 86_400
 NIGHTLY, HALF_PAST = "30 2 * * *", "30 */2 * * *"
+MINUTELY, NODES = "* * * * *", ("node0000", "node0001")
 
 
 def expected_ms(cron: str, first_ms: int, last_ms: int) -> list[int]:
@@ -54,16 +57,24 @@ class Calendar(BareLoops):
         self.entries: defaultdict[str, dict[tuple[int, int], JobRun]] = defaultdict(dict)
         self.tasks: Counter[tuple[str, int]] = Counter()
 
-    async def begin(self, *crons: str) -> None:
+    async def begin(self, *crons: str, overlap: Overlap.ValueType = OVERLAP_SKIP) -> None:
         await self.store.start()
         await self.create(Cluster(id="cluster"), node(0), node(1))
+        await self.schedule(*crons, overlap=overlap)
+        self.observer, self.leader = asyncio.create_task(self._observe()), asyncio.create_task(self._lead())
+
+    async def schedule(self, *crons: str, overlap: Overlap.ValueType = OVERLAP_SKIP) -> None:
         specs = [ServiceSpec() for _ in crons]
         for number, (spec, cron) in enumerate(zip(specs, crons, strict=True)):
             spec.annotations.name, spec.task.container.image = f"shop_job{number}", "job:1"
             spec.mode.replicated_job.total_completions = 1
-            spec.schedule.cron, spec.schedule.time_zone = cron, "Europe/Berlin"
+            spec.schedule.cron, spec.schedule.time_zone, spec.schedule.overlap = cron, "Europe/Berlin", overlap
         await self.deploy(stack(*specs))
-        self.observer, self.leader = asyncio.create_task(self._observe()), asyncio.create_task(self._lead())
+
+    async def lose_nodes(self, outage_s: float) -> None:
+        await self.lose(NODES)
+        await asyncio.sleep(outage_s)
+        await self.edit(Node, NODES, lambda item: setattr(item.status, "state", NODE_STATE_READY))
 
     async def _lead(self) -> None:
         since_s = self.clock.monotonic_s()
@@ -115,7 +126,7 @@ async def live_through(seed: int, start: str, days: int) -> None:
     """Causes a fault around most due times, and then accounts for each of them."""
     rng, loops = random.Random(seed), Calendar(start)
     first_ms, crons = loops.clock.unix_ms(), (NIGHTLY, HALF_PAST)
-    await loops.begin(*crons)
+    await loops.begin(*crons, overlap=OVERLAP_QUEUE if seed == 2 else OVERLAP_SKIP)
     while (now_ms := loops.clock.unix_ms()) < first_ms + days * DAY_S * 1000:
         due_ms = min(expected_ms(cron, now_ms, now_ms + 2 * DAY_S * 1000)[0] for cron in crons)
         await asyncio.sleep(max(0, (due_ms - now_ms) / 1000 + rng.choice((-1, 0, 0.001, 0.003, 0.01, 0.03, 1))))
@@ -132,11 +143,7 @@ async def live_through(seed: int, start: str, days: int) -> None:
             )
             await asyncio.sleep(2 * HOUR_S)
         elif fault < 0.75:
-            await loops.lose(["node0000", "node0001"])
-            await asyncio.sleep(rng.uniform(1, 5 * HOUR_S))
-            await loops.edit(
-                Node, ["node0000", "node0001"], lambda item: setattr(item.status, "state", NODE_STATE_READY)
-            )
+            await loops.lose_nodes(rng.uniform(1, 5 * HOUR_S))
         elif fault < 0.85:
             loops.engine.lost_outcomes = 0.5
         await asyncio.sleep(60)
@@ -192,6 +199,72 @@ def test_a_clock_that_was_days_ahead_does_not_silence_a_schedule() -> None:
     run(main())
 
 
+def test_a_queued_due_time_runs_once() -> None:
+    """While a run is held up, the first due time waits for it, and the later ones are reported."""
+
+    async def main() -> None:
+        loops = Calendar("2027-06-01T12:00Z")
+        await loops.begin(HALF_PAST, overlap=OVERLAP_QUEUE)
+        first_ms = loops.clock.unix_ms()
+        await loops.lose_nodes(7 * HOUR_S)
+        await loops.end()
+        due = expected_ms(HALF_PAST, first_ms, loops.clock.unix_ms())
+        assert list(loops.entries[HALF_PAST]) == [(1, due[0]), (0, due[2]), (2, due[1])]
+        assert loops.outcomes(HALF_PAST) == ["succeeded", "skipped", "succeeded"]
+
+    run(main())
+
+
+def test_a_long_run_stays_in_the_history() -> None:
+    """Other entries make way, because a run that is forgotten would be stopped without a report."""
+
+    async def main() -> None:
+        loops = Calendar("2027-06-01T12:00Z")
+        await loops.begin(HALF_PAST)
+        await loops.lose(NODES)
+        await asyncio.sleep(HOUR_S)
+        for _ in range(defaults.JOB_RUN_HISTORY):
+            await loops.kill_leader(4 * HOUR_S)
+            await asyncio.sleep(60)
+        await loops.lose_nodes(0)
+        await loops.end()
+        assert loops.outcomes(HALF_PAST)[:3] == ["succeeded", "missed", "skipped"]
+
+    run(main())
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_step_back_repeats_no_due_time(is_changed: bool) -> None:  # noqa: FBT001
+    """That holds for those that have left the history, and if the schedule changes meanwhile."""
+
+    async def main() -> None:
+        loops, minutes = Calendar("2027-06-01T12:00:30Z"), defaults.JOB_RUN_HISTORY + 2
+        await loops.begin(MINUTELY)
+        await asyncio.sleep(minutes * 60)
+        loops.clock.offset_ms -= minutes * 60_000
+        await loops.schedule(MINUTELY, overlap=OVERLAP_QUEUE if is_changed else OVERLAP_SKIP)
+        await asyncio.sleep(minutes * 60)
+        await loops.end()
+        assert loops.outcomes(MINUTELY) == ["succeeded"] * (minutes + 1)
+
+    run(main())
+
+
+def test_a_change_keeps_the_run_that_is_owed() -> None:
+    """A deploy just after an outage does not cancel the run that makes up for it."""
+
+    async def main() -> None:
+        loops = Calendar("2027-06-01T12:00Z")
+        await loops.begin(NIGHTLY)
+        await asyncio.sleep(60)
+        await loops.kill_leader(DAY_S)
+        await loops.schedule("@yearly")
+        await loops.end()
+        assert loops.outcomes("@yearly") == ["succeeded"]
+
+    run(main())
+
+
 def test_a_year_without_a_leader_costs_little(monkeypatch: pytest.MonkeyPatch) -> None:
     """Half a million due times become one entry and one run, after a few look-ups."""
     lookups: list[object] = []
@@ -199,10 +272,10 @@ def test_a_year_without_a_leader_costs_little(monkeypatch: pytest.MonkeyPatch) -
 
     async def main() -> None:
         loops = Calendar("2027-06-01T12:00:01Z")
-        await loops.begin("* * * * *")
+        await loops.begin(MINUTELY)
         await loops.kill_leader(365 * DAY_S - 10)
         await loops.end()
-        assert loops.outcomes("* * * * *")[:2] == ["missed", "succeeded"]
+        assert loops.outcomes(MINUTELY)[:2] == ["missed", "succeeded"]
         assert len(lookups) < 50
 
     run(main())
