@@ -9,9 +9,10 @@ from orch_manager.state import task_states
 from orch_manager.store.changes import Event
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.watch import Resync, Watch
+from orch_model.devices import hardware_of
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.modes import slot_of
-from orch_model.services.moves import is_moving
+from orch_model.services.moves import LEAVING, is_moving
 from orch_model.services.pods import partner_of
 from orch_model.services.task_counts import is_on_node
 from orch_proto.objects_pb2 import Network, Node, Service, Task
@@ -38,6 +39,7 @@ class Invariants:
         self._addresses(reader)
         self._ports(reader)
         self._resources(reader)
+        self._devices(reader)
         self._pods(reader)
 
     def _change(self, event: Event) -> None:
@@ -56,8 +58,7 @@ class Invariants:
         is_kept = (old.desired_state, new.desired_state) == (task_states.SHUTDOWN, task_states.RUNNING)
         if new.desired_state < old.desired_state and not (is_kept and not task_states.is_terminal(new)):
             self.broken.append(f"task {new.id}: desired state fell from {old.desired_state} to {new.desired_state}")
-        is_moved = new.status.message.startswith("moved to") and task_states.should_run(old)
-        if is_moved and not task_states.should_run(new):
+        if old.move.state == LEAVING and task_states.is_serving(old) and new.desired_state == task_states.SHUTDOWN:
             self._moved.append(new)
         if old.node_id and old.node_id != new.node_id:
             self.broken.append(f"task {new.id}: moved from {old.node_id} to {new.node_id}")
@@ -68,6 +69,8 @@ class Invariants:
         """A rebalance stops a task only after its replacement has run on the planned node."""
         while self._moved:
             old = self._moved.pop()
+            if task_states.unschedulable_reason(reader.get(Node, old.node_id) or Node()):
+                continue  # it had to leave anyway
             slot = reader.find(Task, slot=(old.service_id, old.slot))
             if slot and not any(task.node_id == old.move.node_id and task.running_since_unix_ms for task in slot):
                 self.broken.append(f"task {old.id}: stopped before its replacement ran")
@@ -119,6 +122,13 @@ class Invariants:
                 before = taken.setdefault((port.protocol, port.published_port), service.id)
                 if before != service.id:
                     self.broken.append(f"services {before} and {service.id} both publish {port.published_port}")
+
+    def _devices(self, reader: StoreReader) -> None:
+        holders: dict[tuple[str, str], str] = {}
+        for task in reader.all(Task):
+            for hardware in hardware_of(task.assigned_devices) if is_on_node(task) else ():
+                if (other := holders.setdefault((task.node_id, hardware), task.id)) != task.id:
+                    self.broken.append(f"tasks {other} and {task.id} both have {hardware}")
 
     def _pods(self, reader: StoreReader) -> None:
         for task in reader.all(Task):

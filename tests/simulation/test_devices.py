@@ -6,8 +6,15 @@ import asyncio
 
 import pytest
 
+from orch_proto.control_pb2 import CreateRequest
 from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import UPDATE_ORDER_START_FIRST, UPDATE_ORDER_STOP_FIRST, UpdateOrder
+from orch_proto.types_pb2 import (
+    RESTART_CONDITION_NONE,
+    TASK_STATE_RUNNING,
+    UPDATE_ORDER_START_FIRST,
+    UPDATE_ORDER_STOP_FIRST,
+    UpdateOrder,
+)
 from simulation.cluster import service
 from simulation.test_jobs import JobCluster
 from simulation.virtual_time import run
@@ -42,6 +49,36 @@ def test_one_gpu_serves_one_task_at_a_time(order: UpdateOrder.ValueType) -> None
             assert [task.assigned_devices[0].name for task in cluster.running()] == ["nvidia.com/gpu=0"]
             reasons = "insufficient nvidia.com/gpu (0 of 1 free) on 1 node; no CDI specification for GPUs on 1 node"
             assert any(reasons in task.status.message for task in cluster.store.all(Task))
+            assert not cluster.invariants.broken
+        finally:
+            await cluster.finish()
+
+    run(main())
+
+
+@pytest.mark.parametrize("constraint", ["node.id==node0", "node.id!=other"])
+def test_a_container_that_starts_without_a_node_waits_for_its_device(constraint: str) -> None:
+    """It is not assigned without the GPU, and gets it when the other container has exited."""
+
+    async def main() -> None:
+        cluster = JobCluster(1, nodes=1)
+        cluster.agents[0].description.devices.add(name="nvidia.com/gpu=0", hardware=["c 195:0"])
+        cluster.agents[0].description.policies.append("gpus")
+        await cluster.start()
+        try:
+            await asyncio.sleep(1)
+            for name in ("first", "second"):
+                spec = service(name, 1)
+                spec.task.ClearField("networks")
+                spec.task.standalone.SetInParent()
+                spec.task.restart.condition, spec.standalone_state = RESTART_CONDITION_NONE, TASK_STATE_RUNNING
+                spec.task.placement.constraints.append(constraint)
+                spec.task.container.device_requests.add(count=1)
+                await cluster.manager.control._objects.create(CreateRequest(spec={"service": spec}))
+            for name in ("shop_first", "shop_second"):
+                await asyncio.sleep(5)
+                assert [(task.service_name, len(task.assigned_devices)) for task in cluster.running()] == [(name, 1)]
+                await cluster.end_programs()
             assert not cluster.invariants.broken
         finally:
             await cluster.finish()

@@ -28,7 +28,7 @@ def is_stopped_container(reader: StoreReader, service: Service) -> bool:
     return tasks is not None and not any(has_claims(reader, task) for task in tasks)
 
 
-def take_devices(reader: StoreReader, task: Task) -> str:
+def _take_devices(reader: StoreReader, task: Task) -> str:
     """Gives the task of a container that is being started its devices. Returns why it cannot have them, if so."""
     requests = task.spec.container.device_requests
     if not requests or task.assigned_devices or not (task_states.should_run(task) and has_claims(reader, task)):
@@ -63,7 +63,7 @@ def update_tasks(transaction: Transaction, container: Service) -> None:
             task.spec.networks.extend(spec.networks)
         task.spec.standalone.always = spec.standalone.always
         task.spec.standalone.stays_stopped = spec.standalone.stays_stopped
-        if reason := take_devices(transaction, task):
+        if reason := _take_devices(transaction, task):
             raise FailedPrecondition(
                 f"cannot start container {task.service_name}", reason, "stop a task that has such a device"
             )

@@ -99,9 +99,8 @@ def _resources(requirements: Requirements, info: NodeInfo) -> str:
             return f"{kind} not offered with `orchd --generic-resource`"
         if info.free_generic(kind, count, names) is None:
             return f"insufficient {kind}"
-    return (
-        info.free_devices(requirements.devices)[1] if requirements.devices and not requirements.defers_devices else ""
-    )
+    needs_devices = requirements.devices and not requirements.defers_devices
+    return info.free_devices(requirements.devices)[1] if needs_devices else ""
 
 
 def _devices(requirements: Requirements, info: NodeInfo) -> str:

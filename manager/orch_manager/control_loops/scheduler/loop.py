@@ -14,7 +14,7 @@ from orch_manager.control_loops.scheduler.placement import Placement, PlacementR
 from orch_manager.control_loops.scheduler.pods import place_pods, split_pods
 from orch_manager.control_loops.scheduler.quotas import QuotaLedger
 from orch_manager.state import task_states
-from orch_manager.state.containers import take_devices
+from orch_manager.state.containers import has_claims
 from orch_manager.state.faults import attempt, replay
 from orch_manager.state.objects import cluster_rules
 from orch_manager.state.volume_copies import expected_volumes
@@ -23,6 +23,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
 from orch_model.services.constraints import first_violated
 from orch_model.services.pods import partner_of
+from orch_model.services.runs import awaits_start
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Node, Service, Task, VolumeCopy
 
@@ -39,6 +40,11 @@ def _likeness(placement: Placement) -> bytes:
     facts.status.message, facts.status.unschedulable = placement.reason, not placement.awaits_stop
     facts.refusals.extend(placement.refusals)
     return hashlib.sha256(facts.SerializeToString(deterministic=True)).digest()
+
+
+def _is_about_to_need_devices(reader: StoreReader, task: Task) -> bool:
+    """Returns whether a container with devices was started. Its task is queued again when the orchestrator follows."""
+    return bool(task.spec.container.device_requests) and awaits_start(task) and has_claims(reader, task)
 
 
 class Scheduler:
@@ -147,7 +153,7 @@ class Scheduler:
                 continue
             before[task_id] = self._pending.pop(task_id)
             task = transaction.get(Task, task_id)
-            if task is not None:
+            if task is not None and not _is_about_to_need_devices(transaction, task):
                 chosen.append(task)
                 added += not is_touched
                 added_bytes += 0 if is_touched else task.ByteSize()
@@ -161,8 +167,7 @@ class Scheduler:
             self._pending.pop(task_id, None)
         pods = place_pods(transaction, [task for task in admitted if task.id in members], self._nodes, self._now_ms)
         outcome = place([task for task in admitted if task.id not in members], self._nodes, transaction.now_unix_ms)
-        # Those with devices go first, so that `take_devices` sees them.
-        for placement in [*pods, *sorted(outcome.placements, key=lambda each: not each.devices), *over_quota]:
+        for placement in [*pods, *outcome.placements, *over_quota]:
             attempt(placement.task, self._apply, transaction, placement)
         self._skip_identical(outcome, before)
         self._on_round(time.perf_counter() - started, outcome.filtered)
@@ -194,7 +199,6 @@ class Scheduler:
                 edited.expected_volumes.update(volumes)
             edited.assigned_resources.extend(placement.resources)
             edited.assigned_devices.extend(placement.devices)
-            take_devices(transaction, edited)  # for a container that was started before it had a node
             task_states.set_status(
                 edited,
                 task_states.ASSIGNED,
