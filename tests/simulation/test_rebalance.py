@@ -30,6 +30,7 @@ from simulation.test_deploy_changes import START_FIRST, V2, Cluster, shop
 from simulation.test_grants import LIMITED
 from simulation.test_handover import VOLUME, History, spread, web_tasks
 from simulation.test_manager_simulation import random_event, set_drained
+from simulation.test_pods import member
 from simulation.virtual_time import run
 
 SIX = "mode {replicated {replicas: 6}}"
@@ -187,6 +188,24 @@ def test_a_pod_moves_as_a_whole(fields: str, expected: dict[str, int]) -> None:
             await cluster.converge()
             assert (Counter(cluster.running().values()), history.fewest_serving) == (expected, 3)
             assert not (await ask(cluster)).moves
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("fields", ['task {placement {constraints: "node.id==node0"}}', VOLUME])
+def test_a_sharer_without_a_task_holds_its_pod(fields: str) -> None:
+    """The plan has no move that the scheduler would refuse on behalf of a sharer that starts later."""
+
+    async def scenario() -> None:
+        owner, sharer = member("vpn", replicas=3), text_format.Merge(fields, member("web", "vpn", replicas=3))
+        sharer.task.restart.max_attempts = 1
+        async with crowded(stack(owner, sharer)) as cluster:
+            for _ in range(2):
+                cluster.agents[0].end_programs(task_states.FAILED, service_name="shop_web")
+                await asyncio.sleep(10)
+            assert not any(map(task_states.should_run, web_tasks(cluster)))
+            plan = await ask(cluster, dry_run=True)
+            assert ([*plan.moves], [each.count for each in plan.staying]) == ([], [3])
 
     run(scenario())
 

@@ -22,7 +22,6 @@ from orch_manager.state.objects import cluster_rules
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
 from orch_manager.state.volume_copies import node_name
-from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
@@ -74,7 +73,7 @@ def _selected(reader: StoreReader, targets: Sequence[str]) -> list[Service]:
         stack = next((each for each in reader.find(Stack, name=target) if is_visible(reader, each)), None)
         found += reader.find(Service, stack_id=stack.id) if stack else [resolve(reader, Service, target)]
     owners = (pod_services(reader, each)[0] for each in found if not each.pending_delete)  # sharers follow them
-    return sorted({each.id: each for each in owners}.values(), key=name_of)
+    return sorted({each.id: each for each in owners if not each.pending_delete}.values(), key=name_of)
 
 
 def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> RebalanceResponse:
@@ -86,24 +85,19 @@ def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> Rebalanc
     for node in reader.all(Node):
         nodes.put_node(node)
     for task in reader.all(Task):
-        if task.partner_task_id:  # As in a handover, it holds resources but is not counted: a pod is one task.
-            (task := copy_of(task)).handover_since_unix_ms = 1
         nodes.put_task(task, 0)
     movable, protection = [], Protection(reader, current_call().caller)
     for service in services:
         if not (tasks := _live(reader, service)):
             continue
-        group = Movable([task for member in pod_services(reader, service) for task in _live(reader, member)[:1]])
+        group = Movable([_example(reader, each) for each in pod_services(reader, service) if not each.pending_delete])
         shared = "only an admin may change it" if protection.is_frozen(service) else _pod_obstacle(reader, service)
         refusals = {} if shared else {key: group.rejection(info) for key, info in nodes.infos.items()}
         counts, staying = Counter(refusals.values()), Counter[str]()
         for task in tasks:
             others = counts - Counter([refusals.get(task.node_id, "")])
-            if (
-                reason := shared
-                or _task_obstacle(task, nodes)
-                or (explain(others) if others and not others[""] else "")
-            ):
+            no_room = explain(others) if others and not others[""] else ""
+            if reason := shared or _task_obstacle(task, nodes) or no_room:
                 staying[reason] += 1
             else:
                 group.tasks.append(task)
@@ -126,6 +120,11 @@ def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> Rebalanc
 
 def _live(reader: StoreReader, service: Service) -> list[Task]:
     return list(filter(task_states.should_run, reader.find(Task, service_id=service.id)))
+
+
+def _example(reader: StoreReader, service: Service) -> Task:
+    """Returns a live task, or a stand-in: a node must also suit a sharer that starts later."""
+    return next(iter(_live(reader, service)), task_states.new_task(service, 1, task_id=service.id, now_ms=0, term=0))
 
 
 def _planned(reader: StoreReader, task: Task, move: TaskMove) -> PlannedMove:

@@ -94,7 +94,7 @@ def plan_moves(movable: Sequence[Movable], nodes: NodeSet) -> list[tuple[Task, s
         nodes: all nodes and tasks. It is changed.
     """
     arcs: dict[tuple[_Vertex, _Vertex], _Arc] = {
-        (("", node_id), ()): _Arc(_WEIGHT, info.staying) for node_id, info in nodes.infos.items()
+        (("", node_id), ()): _Arc(_WEIGHT, info.staying_pods) for node_id, info in nodes.infos.items()
     }
     services: list[dict[_Share, list[_Arc]]] = []
     for group in movable:
