@@ -10,6 +10,7 @@ import pytest
 
 from orch_manager.admission import validation
 from orch_manager.admission.ports import PortCheck, ports_to_try
+from orch_manager.control.stacks.dry_run import DryRun
 from orch_manager.control_loops.allocator.ports import PortAllocations
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
@@ -18,7 +19,7 @@ from orch_manager.store.tables import State
 from orch_model.network.published_ports import PortIndex
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Service, Task, VolumeCopy
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, ServiceSpec
-from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST, PortConfig
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST, TASK_STATE_RUNNING, PortConfig
 
 
 def publishing(first: int, count: int) -> ServiceSpec:
@@ -83,8 +84,23 @@ def one_slot_at_a_time(count: int) -> None:
         assert place([task], nodes, 0).placements[0].node_id
 
 
+def plan_of_pods(count: int) -> None:
+    state, services = State(), [Service(id=name, spec_version=2) for name in ("vpn", "app")]
+    state.put(one_node().infos["n"].node)
+    services[1].spec.task.container.namespaces.network = "service:vpn"
+    for service in services:
+        service.spec.annotations.name, service.spec.mode.replicated.replicas = service.id, count
+        service.spec.update.parallelism = 0
+        state.put(service)
+        for slot in range(1, count + 1):
+            task = Task(id=f"{service.id}{slot}", service_id=service.id, slot=slot, node_id="n", spec_version=1)
+            task.desired_state = task.status.state = TASK_STATE_RUNNING
+            state.put(task)
+    assert [plan.placed for plan in DryRun(state, [], ["vpn", "app"], 0).plans()] == [count, count]
+
+
 @pytest.mark.parametrize(
-    "work", [two_ranges, many_services, many_addresses, dynamic_ports, host_ports, one_slot_at_a_time]
+    "work", [two_ranges, many_services, many_addresses, dynamic_ports, host_ports, one_slot_at_a_time, plan_of_pods]
 )
 def test_work_is_linear(work: Callable[[int], None]) -> None:
     """Four times the input takes less than five times the calls."""

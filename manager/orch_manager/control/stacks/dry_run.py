@@ -5,7 +5,7 @@ It assumes that every task starts once it has a node.
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -197,17 +197,19 @@ class DryRun:
             nodes.volumes.put_service(service.id, service)
         networks = {item.id: item for item in (*reader.all(Network), *written) if isinstance(item, Network)}
         for task in reader.all(Task):
-            if task_states.should_run(task) or task_states.is_terminal(
-                task
-            ):  # a stopping task is about to free its resources
+            # A stopping task is about to free its resources.
+            if task_states.should_run(task) or task_states.is_terminal(task):
                 nodes.put_task(task, now_ms)
         self._networks, after = networks, PendingState(reader)
         for item in written:
             after.set(type(item), item.id, item)
         pods = ([mate for mate in pod_services(after, services[key]) if not mate.pending_delete] for key in service_ids)
-        #: The services of each simulated service's pod, if it has one, and their present tasks.
+        #: The services of each simulated service's pod, if it has one.
         self._pods = {mate.id: pod for pod in pods if len(pod) > 1 for mate in pod}
-        self._pod_tasks = {key: reader.find(Task, service_id=key) for key in self._pods}
+        #: The IDs of their present tasks, by service and slot.
+        self._old_ids: defaultdict[tuple[str, Slot], list[str]] = defaultdict(list)
+        for task in (task for key in self._pods for task in reader.find(Task, service_id=key)):
+            self._old_ids[task.service_id, slot_of(task)].append(task.id)
         self._rollouts: dict[str, _Rollout] = {}
         for service in (services[service_id] for service_id in service_ids):
             context = service_context(reader, service, nodes_by_id, now_ms)
@@ -237,9 +239,9 @@ class DryRun:
         for task in (task for task in pending if task.id not in placed):
             members, slot = self._pods[task.service_id], slot_of(task)
             pod = [_new_task(member, slot, self._networks, self._now_ms) for member in members]
-            for old in (*pod, *(old for member in members for old in self._pod_tasks[member.id])):
-                if slot_of(old) == slot:
-                    self._nodes.drop_task(old.id)
+            for new in pod:
+                for task_id in (new.id, *self._old_ids[new.service_id, slot]):
+                    self._nodes.drop_task(task_id)
             placed |= {placement.task.id: placement for placement in place_pod(pod, self._nodes, self._now_ms)}
         return [placed[task.id] for task in pending]
 
