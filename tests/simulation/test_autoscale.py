@@ -251,6 +251,19 @@ def test_what_keeps_the_replicas(target: str, reason: str) -> None:
     simulate(scenario, scaled(target))
 
 
+def test_a_full_step_does_not_restart_the_calm_period(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A count that could not be written is written in the next round."""
+
+    async def scenario(cluster: Loaded) -> None:
+        await cluster.grow()
+        with monkeypatch.context() as patch:
+            patch.setattr(Transaction, "has_room", lambda *_: False)
+            assert await cluster.counts_during(SHRUNK_S, 0) == [4]
+        assert await cluster.counts_during(6) == [4, 1]
+
+    simulate(scenario, scaled())
+
+
 def test_a_new_leader_waits_for_a_calm_period() -> None:
     """It knows nothing about the earlier load."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 from orch_manager.clock import Clock
@@ -89,6 +90,8 @@ class Autoscaler:
             decision = self._last[service.id] = decide(service.spec, sample, self._last[service.id])
             if transaction.has_room():
                 _write(transaction, service, decision, now_s)
+            else:  # the next round must not take the old count for a user's change
+                self._last[service.id] = replace(decision, replicas=service.spec.mode.replicated.replicas)
 
         for service in services:
             attempt(service, scale, service)
