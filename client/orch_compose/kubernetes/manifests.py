@@ -82,14 +82,13 @@ def translate(loaded: LoadedStack) -> KubernetesManifests:
 
 
 def _pods(out: Translation, services: dict[str, ServiceSpec]) -> dict[str, list[ServiceSpec]]:
-    """Returns the members of each pod, by the name of the first one."""
-    pods = {name: [spec] for name, spec in services.items()}
-    for name, partners in {name: partners_of(spec, services) for name, spec in services.items()}.items():
+    """Returns the members of each pod, by the name of its owner. Each comes after its partner."""
+    pods: dict[str, list[ServiceSpec]] = {}
+    for name, spec in sorted(services.items(), key=lambda item: len(partners_of(item[1], services))):
+        partners = partners_of(spec, services)
+        pods.setdefault(partners[-1] if partners else name, []).append(spec)
         if partners:
-            pods[partners[-1]] += pods.pop(name)
-            take(services[name].task.container.namespaces, "network")
-            take(services[name], "mode")  # that of its partner
-            out.note(name, f"it keeps its network while {out.key(partners[-1])} is down, and may start before it")
+            out.note(name, f"it keeps running, and keeps its network, while {out.key(partners[0])} is down")
     return pods
 
 

@@ -19,7 +19,8 @@ def add_names(out: Translation, members: Sequence[ServiceSpec], selector: Table)
     own = {out.name("service", spec.annotations.name): spec.annotations.name for spec in members}
     others = {out.name("service", spec.annotations.name) for spec in out.stack.services} - own.keys()
     aliases = [alias.lower() for item in members[0].task.networks for alias in take(item, "aliases")]
-    take(members[0].endpoint, "mode")
+    for spec in members:
+        take(spec.endpoint, "mode")
     for name in dict.fromkeys((*own, *(out.key(full_name).lower() for full_name in own.values()), *aliases)):
         if _SERVICE_NAME.fullmatch(name) and name not in others:
             out.add("v1", "Service", name, spec={"clusterIP": "None", "selector": selector})

@@ -22,6 +22,7 @@ from orch_compose.kubernetes.translation import (
 from orch_model.images.platforms import normal_architecture
 from orch_model.services import constraints
 from orch_model.services.container_settings import HOST_GATEWAY
+from orch_model.services.pods import partner_of
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 
@@ -33,8 +34,15 @@ _NODE_LABELS: Final = {
 
 
 def pod_of(out: Translation, members: Sequence[ServiceSpec], *, is_global: bool) -> Table:
-    """Returns the template, and adds the objects that it needs. The first member has the pod's network."""
-    owner, volumes, containers, annotations, stop_ms = members[0], list[Table](), [], Table(), 0
+    """Returns the template, and adds the objects that it needs. Each member must come after its partner.
+
+    A partner becomes a sidecar, which starts before its sharers and stops after them.
+    """
+    owner, volumes, sidecars, containers, annotations, stop_ms = members[0], list[Table](), [], [], Table(), 0
+    partners = {partner_of(spec.task) for spec in members}
+    for sharer in members[1:]:
+        take(sharer.task.container.namespaces, "network")
+        take(sharer, "mode")  # that of its partner
     selector = {"app.kubernetes.io/name": out.name("service", owner.annotations.name)}
     add_names(out, members, selector)
     for spec in members:
@@ -42,12 +50,18 @@ def pod_of(out: Translation, members: Sequence[ServiceSpec], *, is_global: bool)
         # Kubernetes counts the delay as part of the grace period.
         stop_ms = max(stop_ms, take(own, "stop_grace_ms", defaults.STOP_GRACE_MS) + own.stop_delay_ms)
         annotations |= take_annotations(own) | take_annotations(own, "oci_annotations")
-        ports, mounts = add_ports(out, spec, selector), mounts_of(out, spec, volumes, is_global=is_global)
-        containers.append(container_of(out, spec) | compact(ports=ports, volumeMounts=mounts))
-        add_ingress(out, spec, selector)
+        mounts = mounts_of(out, spec, volumes, is_global=is_global)
+        container = container_of(out, spec) | compact(volumeMounts=mounts)
+        if spec.annotations.name in partners:
+            sidecars.append(container | {"restartPolicy": "Always"})
+        else:
+            containers.append(container)
+    containers[0] |= compact(ports=add_ports(out, owner, selector))  # The host ports of a sidecar have no effect.
+    add_ingress(out, owner, selector)
     if owner.task.container.sysctls:
         out.note(owner.annotations.name, "a kubelet refuses most sysctls unless it lists them in allowedUnsafeSysctls")
     pod = compact(
+        initContainers=sidecars,
         containers=containers,
         volumes=volumes,
         terminationGracePeriodSeconds=seconds(stop_ms),

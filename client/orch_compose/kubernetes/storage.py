@@ -15,6 +15,8 @@ from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ServiceSpec
 
 _CLAIM_SIZE: Final = "10Gi"
+#: Where a claim has the volume's files. Its root may contain lost+found, which databases refuse.
+_CLAIM_DIRECTORY: Final = "data"
 
 
 def add_config_maps(out: Translation) -> None:
@@ -44,7 +46,10 @@ def mounts_of(out: Translation, spec: ServiceSpec, volumes: list[Table], *, is_g
         if has_placeholder(item.source + item.target):
             out.note(spec.annotations.name, f"the placeholders of the volume at {item.target} are not filled in")
         subpath = take(item.volume, "subpath") or take(item.image, "subpath")
+        has_own_storage = bool(item.volume.driver.options)
         source = _source(out, spec.annotations.name, item, is_global=is_global)
+        if "persistentVolumeClaim" in source and not has_own_storage:
+            subpath = posixpath.join(_CLAIM_DIRECTORY, subpath).rstrip("/")
         mount(source, take(item, "target"), subpath, read_only=take(item, "read_only"))
     if size := quantity(take(container, "shm_size_bytes")):
         mount({"emptyDir": {"medium": "Memory", "sizeLimit": size}}, "/dev/shm")  # noqa: S108 - a mount target

@@ -50,7 +50,7 @@ def add_workload(out: Translation, members: Sequence[ServiceSpec], *, is_awaited
         return claims
     replicas = take(spec.mode.replicated, "replicas")
     if spec.HasField("autoscale") and spec.autoscale.cpu_share:
-        _add_autoscaler(out, spec, template["spec"]["containers"][0])
+        _add_autoscaler(out, spec, template["spec"].get("initContainers", template["spec"]["containers"])[0])
         replicas = None  # Otherwise each `kubectl apply` would reset the count.
     strategy = {"type": "Recreate"} if claims else _rolling_update(spec)
     out.add("apps/v1", "Deployment", name, annotations, spec=compact(replicas=replicas, strategy=strategy, **body))
@@ -79,7 +79,10 @@ def _job(out: Translation, spec: ServiceSpec, template: Table) -> Table:
         parallelism = take(job, "max_concurrent", completions)
     else:
         completions = parallelism = take(spec.mode.replicated, "replicas")
-    retries = 0 if take(restart, "condition") == types.RESTART_CONDITION_NONE else take(restart, "max_attempts") or None
+    if take(restart, "condition") == types.RESTART_CONDITION_NONE:
+        retries = 0
+    else:  # A scheduled run is retried only on request.
+        retries = take(restart, "max_attempts") or (0 if spec.schedule.cron else None)
     template["spec"]["restartPolicy"] = "Never"
     return compact(completions=completions, parallelism=parallelism, backoffLimit=retries, template=template)
 

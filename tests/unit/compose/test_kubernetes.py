@@ -64,7 +64,8 @@ def test_each_mode_gets_its_workload(shop: KubernetesManifests) -> None:
     cron = spec_of(shop, "CronJob", "backup")
     assert (cron["timeZone"], cron["concurrencyPolicy"]) == ("Europe/Berlin", "Replace")
     assert cron["jobTemplate"]["spec"]["activeDeadlineSeconds"] == 3600
-    vpn, sharer = spec_of(shop, "Deployment", "vpn")["template"]["spec"]["containers"]
+    pod = spec_of(shop, "Deployment", "vpn")["template"]["spec"]
+    (vpn,), (sharer,) = pod["initContainers"], pod["containers"]
     assert (vpn["image"], sharer["resources"]) == ("vpn:1", {"limits": {"nvidia.com/gpu": 2}})
     assert spec_of(shop, "Deployment", "my-db-627527")["strategy"] == {"type": "Recreate"}
     assert "replicas" not in spec_of(shop, "Deployment", "web")
@@ -89,3 +90,36 @@ def test_what_is_not_translated_is_listed() -> None:
     loaded.spec.services[0].endpoint.ports[0].range_first = 1
     loaded.spec.kept_secrets.append("key")
     assert translate(loaded).notes == ("left out: kept_secrets", "services.web: left out: mac_address, ports.published")
+
+
+def test_a_partner_starts_before_its_sharers() -> None:
+    """Partners are sidecars in the order of their chain. The pod keeps its host port and its autoscaler's target."""
+    text = """services:
+      app: {image: app, network_mode: 'service:proxy'}
+      proxy: {image: proxy, network_mode: 'service:vpn'}
+      vpn: {image: vpn, ports: ['127.0.0.1:80:80'], x-orch: {autoscale: {max: 3, cpu: 50%}}}
+    """
+    manifests = translate(load(text))
+    pod = spec_of(manifests, "Deployment", "vpn")["template"]["spec"]
+    sidecars = [(item["name"], item["restartPolicy"]) for item in pod["initContainers"]]
+    assert sidecars == [("vpn", "Always"), ("proxy", "Always")]
+    assert [(item["name"], item["ports"][0]["hostPort"]) for item in pod["containers"]] == [("app", 80)]
+    assert spec_of(manifests, "HorizontalPodAutoscaler", "vpn")["metrics"][0]["containerResource"]["container"] == "vpn"
+    assert not [note for note in manifests.notes if "left out" in note]
+
+
+def test_a_new_volume_is_empty(shop: KubernetesManifests) -> None:
+    """A database does not see the lost+found of a new claim. A share that has data is mounted as it is."""
+    for pod in (spec_of(shop, "Deployment", "my-db-627527"), spec_of(shop, "CronJob", "backup")["jobTemplate"]["spec"]):
+        assert pod["template"]["spec"]["containers"][0]["volumeMounts"][0]["subPath"] == "data"
+    mounts = spec_of(shop, "Deployment", "web")["template"]["spec"]["containers"][0]["volumeMounts"]
+    assert "subPath" not in next(item for item in mounts if item["mountPath"] == "/share")
+
+
+def test_a_scheduled_run_is_retried_only_on_request(shop: KubernetesManifests) -> None:
+    """Kubernetes would otherwise run a failed task seven times."""
+    plain = translate(
+        load("services: {mail: {image: x, deploy: {mode: replicated-job}, x-orch: {schedule: '@daily'}}}")
+    )
+    assert spec_of(plain, "CronJob", "mail")["jobTemplate"]["spec"]["backoffLimit"] == 0
+    assert spec_of(shop, "CronJob", "backup")["jobTemplate"]["spec"]["backoffLimit"] == 2
