@@ -79,10 +79,9 @@ def _job(out: Translation, spec: ServiceSpec, template: Table) -> Table:
         parallelism = take(job, "max_concurrent", completions)
     else:
         completions = parallelism = take(spec.mode.replicated, "replicas")
-    if take(restart, "condition") == types.RESTART_CONDITION_NONE:
-        retries = 0
-    else:  # A scheduled run is retried only on request.
-        retries = take(restart, "max_attempts") or (0 if spec.schedule.cron else None)
+    default = 0 if spec.schedule.cron else None  # A scheduled run is retried only on request.
+    never_restarts = take(restart, "condition") == types.RESTART_CONDITION_NONE
+    retries = 0 if never_restarts else take(restart, "max_attempts") or default
     template["spec"]["restartPolicy"] = "Never"
     return compact(completions=completions, parallelism=parallelism, backoffLimit=retries, template=template)
 
