@@ -11,8 +11,10 @@ from orch._services import Services
 from orch._tasks.handle import Tasks
 from orch_model.job_runs import job_runs
 from orch_model.services.modes import is_job
+from orch_proto.control_pb2 import UpdateRequest
 from orch_proto.objects_pb2 import RUN_OUTCOME_RUNNING, JobRun, Service, Task
-from orch_rpc.errors import InvalidArgument, NotFound
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
+from orch_rpc.errors import InvalidArgument, NotFound, rpc_errors
 
 _POLL_S: Final = 0.25
 
@@ -28,9 +30,10 @@ class Job(NamedTuple):
 
 
 class Jobs:
-    """The services whose tasks run to completion. `Services.run` starts a run."""
+    """The services whose tasks run to completion."""
 
     def __init__(self, connection: Connection) -> None:
+        self._connection = connection
         self._services, self._tasks = Services(connection), Tasks(connection)
 
     async def get(self, reference: str) -> Job:
@@ -51,8 +54,22 @@ class Jobs:
         tasks = await self._tasks.list(service=[service.id for service in services]) if services else []
         return [_job(service, tasks) for service in services]
 
+    async def run(self, reference: str) -> Service:
+        """Starts a run, whose number is the ``spec_version`` of the result. `follow` waits for it.
+
+        Raises:
+            FailedPrecondition: it is not a job, has no replicas, or has a run in progress.
+            OutOfDate: it has changed meanwhile. That also keeps a retry from starting a second run.
+        """
+        service = await self._services.get(reference)
+        request = UpdateRequest(
+            kind=OBJECT_KIND_SERVICE, id=service.id, version_index=service.meta.version_index, run=True
+        )
+        with rpc_errors(f"run {service.spec.annotations.name}"):
+            return (await self._connection.control.Update(request)).object.service
+
     async def follow(self, service: Service) -> AsyncGenerator[tuple[JobRun, Job]]:
-        """Yields the state of the run that `Services.run` has started, until it has ended.
+        """Yields the state of the run that `run` has started, until it has ended.
 
         Raises:
             NotFound: the job was removed, or the run is no longer in its history.

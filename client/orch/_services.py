@@ -162,10 +162,8 @@ class Services(Objects[Service]):
         self, plan: RebalanceResponse, *, timeout_s: float = WAIT_TIMEOUT_S
     ) -> AsyncGenerator[Progress]:
         """Yields the progress of the moves that `rebalance` has returned. The outcome is FAILED if one is abandoned."""
-        goal, filters = (
-            RebalanceGoal(plan.moves, now_unix_ms()),
-            of_services({move.service_name for move in plan.moves}),
-        )
+        goal = RebalanceGoal(plan.moves, now_unix_ms())
+        filters = of_services({move.service_name for move in plan.moves})
         return follow_progress(self._connection, "the rebalance", filters, goal, timeout_s=timeout_s)
 
     async def plan(
@@ -224,17 +222,6 @@ class Services(Objects[Service]):
     async def restart(self, service: str | Service) -> WriteResult[Service]:
         """Replaces all tasks of a service in a rolling update. `service` is as in `rollback`."""
         return await self._act(service, UpdateRequest(restart=True))
-
-    async def run(self, service: str | Service) -> WriteResult[Service]:
-        """Starts a run of a job, whose number is the ``spec_version`` of the result. `Jobs.follow` waits for it.
-
-        Raises:
-            FailedPrecondition: it is not a job, has no replicas, or has a run in progress.
-            OutOfDate: it has changed since it was read. That also keeps a retry from starting a second run.
-        """
-        return await self._act(
-            await self.get(service) if isinstance(service, str) else service, UpdateRequest(run=True)
-        )
 
     async def _act(self, service: str | Service, request: UpdateRequest) -> WriteResult[Service]:
         if isinstance(service, str):

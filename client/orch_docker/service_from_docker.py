@@ -16,7 +16,7 @@ from orch_model.ingress.one_line import SETTINGS, ignored_labels, set_from_text,
 from orch_model.ingress.parsing import tcp_targets
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL
-from orch_model.services.container_settings import LOG_DRIVERS, SUPPORTED_LOG_OPTIONS
+from orch_model.services.container_settings import LOG_DRIVERS, SUPPORTED_LOG_OPTIONS, is_supported_log_option
 from orch_model.services.port_checks import has_port_check, set_port_check
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Network
@@ -126,8 +126,8 @@ def _drop_log_settings(task: TaskSpec) -> Iterator[str]:
         yield f"the log driver {task.log_driver.name!r} is not supported: using {defaults.LOG_DRIVER} instead"
         task.log_driver.Clear()
         task.log_driver.name = defaults.LOG_DRIVER
-    for name in sorted(task.log_driver.options.keys() - {"max-size", "max-file"}):
-        if (task.log_driver.name, name) != ("journald", "tag"):
+    for name in sorted(task.log_driver.options):
+        if not is_supported_log_option(task.log_driver.name, name):
             yield f"the log option {name!r} has no effect: {SUPPORTED_LOG_OPTIONS}"
 
 

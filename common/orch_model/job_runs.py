@@ -91,14 +91,21 @@ def describe_run(run: JobRun) -> str:
     return f"{subject} {outcome_word(run)}: {run.reason}"
 
 
+def next_run(service: Service) -> str:
+    """Returns the next due time of a scheduled job, or a word such as "queued"."""
+    status = service.job_status
+    if status.queued_due_unix_ms:
+        return "queued"
+    if status.next_due_unix_ms:
+        return utc_minute(status.next_due_unix_ms)
+    return "suspended" if is_suspended(service) else "scheduled"
+
+
 def describe_schedule(service: Service) -> str:
     """Says when a scheduled job runs next."""
     status = service.job_status
-    if status.queued_due_unix_ms:
-        return "next run is queued"
-    if status.next_due_unix_ms:
-        return f"next run at {utc_minute(status.next_due_unix_ms)}"
-    return "suspended" if is_suspended(service) else "scheduled"
+    subject = "next run is " if status.queued_due_unix_ms else "next run at " if status.next_due_unix_ms else ""
+    return subject + next_run(service)
 
 
 def utc_minute(unix_ms: int) -> str:

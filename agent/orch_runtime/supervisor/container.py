@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import errno
 import json
+import os
 import shutil
 
 from orch_kernel import KernelError
 from orch_runtime import names
+from orch_runtime.child.container import START_ERROR_FILE
 from orch_runtime.log import WARNING, log
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
 from orch_runtime.supervisor.files import replace_file
@@ -159,6 +161,17 @@ class Container:
     def save(self) -> None:
         """Writes status.json."""
         replace_file(f"{self.directory}/status.json", self._persistent())
+
+    def start_error(self) -> list[str]:
+        """Returns the start error, if any, that its child wrote to disk because the supervisor was down."""
+        try:
+            fd = os.open(f"{self.directory}/{START_ERROR_FILE}", os.O_RDONLY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            return []
+        try:
+            return [str(json.loads(os.read(fd, 8192))["message"])]
+        finally:
+            os.close(fd)
 
     def remove_files(self) -> None:
         """Removes the container's state directory."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import marshal
 import os
 import signal
@@ -13,7 +12,7 @@ from orch_kernel import KernelError, fdstore
 from orch_kernel.descriptors import pidfd_send_signal
 from orch_runtime import names
 from orch_runtime.cgroups.update import change_limits
-from orch_runtime.child.container import START, START_ERROR_FILE
+from orch_runtime.child.container import START
 from orch_runtime.errors import (
     CANNOT_EXECUTE,
     NOT_FOUND,
@@ -345,7 +344,7 @@ class Supervisor:
         if container.log is not None:
             container.log.finish()
         if container.exit_code in (CANNOT_EXECUTE, NOT_FOUND):
-            container.warnings += _start_error(container.directory)
+            container.warnings += container.start_error()
         self._states.save(container)
         self._release(container)
         self.publish(
@@ -494,15 +493,3 @@ class Supervisor:
         if container.status == names.STATUS_EXITED:
             raise WrongState(f"container {container.id} has exited")
         return change_limits(self.cgroups, container.cgroup, limits)
-
-
-def _start_error(directory: str) -> list[str]:
-    """Returns the start error that a child wrote to disk because the supervisor was down."""
-    try:
-        fd = os.open(f"{directory}/{START_ERROR_FILE}", os.O_RDONLY | os.O_CLOEXEC)
-    except FileNotFoundError:
-        return []
-    try:
-        return [str(json.loads(os.read(fd, 8192))["message"])]
-    finally:
-        os.close(fd)

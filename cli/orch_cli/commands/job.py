@@ -14,7 +14,7 @@ from orch_cli.errors import EXIT_OK, CliError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, print_listing
 from orch_cli.output.units import format_ago, format_elapsed, format_time
-from orch_model.job_runs import describe_run, describe_schedule, outcome_word
+from orch_model.job_runs import describe_run, describe_schedule, next_run, outcome_word
 from orch_model.services.modes import is_scheduled
 from orch_model.services.slots import is_unplaced
 from orch_proto.objects_pb2 import RUN_OUTCOME_RUNNING, RUN_OUTCOME_SUCCEEDED, JobRun, Task
@@ -37,7 +37,7 @@ def _job_row(job: orch.Job) -> dict[str, str]:
     return {
         "Name": service.spec.annotations.name,
         "Schedule": f"{schedule.cron} ({schedule.time_zone or 'UTC'})" if is_scheduled(service) else "",
-        "NextRun": describe_schedule(service).removeprefix("next run ").removeprefix("at ") * is_scheduled(service),
+        "NextRun": next_run(service) if is_scheduled(service) else "",
         "LastRun": format_ago(last.started_at_unix_ms) if last else "",
         "Outcome": outcome_word(last) if last else "",
     }
@@ -116,7 +116,7 @@ def _configure_run(parser: argparse.ArgumentParser) -> None:
 
 async def _run_run(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
-        service = (await cluster.services.run(arguments.reference)).value
+        service = await cluster.jobs.run(arguments.reference)
         name, shown = service.spec.annotations.name, set[str]()
         note(f"{name}: run {service.spec_version} has started")
         if arguments.detach:

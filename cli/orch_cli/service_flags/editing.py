@@ -8,15 +8,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError
-from orch_cli.service_flags.routes import ROUTE_FLAGS, apply_route_flag
+from orch_cli.service_flags.extensions import EXTENSION_FLAGS, apply_extension_flag
 from orch_cli.service_flags.secret_variables import add_variables, remove_variables
 from orch_cli.service_flags.table import CONTAINER, FLAGS, ServiceFlag
-from orch_cli.service_flags.values import JsonObject, capability, gpus, is_id_of, locate
+from orch_cli.service_flags.values import JsonObject, capability, is_id_of, locate
 from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.networks import LOCAL_NETWORKS
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_spec_document
-from orch_model.devices import is_gpu
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 
@@ -34,7 +33,7 @@ def _flags_of(command: str, table: Sequence[ServiceFlag] = FLAGS) -> Iterator[Se
 
 def add_spec_flags(parser: argparse.ArgumentParser, command: str) -> None:
     """Adds the arguments of ``create`` or ``update`` that describe the service."""
-    for flag in _flags_of(command, (*FLAGS, *ROUTE_FLAGS)):
+    for flag in _flags_of(command, (*FLAGS, *EXTENSION_FLAGS)):
         options: dict[str, Any] = {"action": "store_true"}
         if flag.type.metavar:
             options = {"action": "append" if flag.type.collection else "store", "metavar": flag.type.metavar}
@@ -85,17 +84,12 @@ def build_spec(
     except InvalidDocumentError as error:
         culprit = next((flag.names.split()[-1] for flag in reversed(flags) if flag.path in str(error)), "service")
         raise UsageError(f"invalid {culprit}", str(error), f"see `orch service {command} --help`") from error
-    for flag in (flag for flag in _flags_of(command, ROUTE_FLAGS) if flag.names in given):
-        warnings += apply_route_flag(spec, flag, given)
+    for flag in (flag for flag in _flags_of(command, EXTENSION_FLAGS) if flag.names in given):
+        warnings += apply_extension_flag(spec, flag, given)
     spec.task.container.ClearField("secret_env")
     spec.task.container.secret_env.extend(variables.secret_env)
     if "--domainname" in given:  # Docker's format has no such field
         spec.task.container.domainname = given["--domainname"]
-    if "--gpus" in given:  # nor has it this one
-        requests = spec.task.container.device_requests
-        kept = [copy.deepcopy(each) for each in requests if not is_gpu(each.kind)]
-        del requests[:]
-        requests.extend([*gpus(given["--gpus"]), *kept])
     if "@" not in given.get("--image", "@"):
         spec.task.container.image_digest = ""  # the tag may have moved
     return spec, [*warnings, *ignored, *_set_swap(spec, document["TaskTemplate"].get("Resources", {}))]

@@ -100,7 +100,6 @@ _MOUNTS: Final = FlagType(
 _NETWORKS: Final = FlagType("NAME|name=NAME,alias=ALIAS", values.network, list, itemgetter("Target"), None, "NAME|ID")
 _ULIMITS: Final = FlagType("NAME=SOFT:HARD", values.ulimit, list, itemgetter("Name"))
 _GENERIC: Final = FlagType("KIND=COUNT", values.generic_resource, list, lambda item: next(iter(item.values()))["Kind"])
-_GPUS: Final = FlagType("all|COUNT|device=ID", values.gpus)
 _RULES: Final = FlagType("RULE", str, list, _unspaced, lambda text, item: _unspaced(text) == _unspaced(item), "RULE")
 _HOSTS: Final = FlagType(
     "NAME:ADDRESS",
@@ -210,7 +209,6 @@ FLAGS: Final = (
     ServiceFlag("--reserve-cpu", f"{_RESOURCES}.Reservations.NanoCPUs", _CPUS, "CPUs to reserve"),
     ServiceFlag("--reserve-memory", f"{_RESOURCES}.Reservations.MemoryBytes", _SIZE, "memory to reserve"),
     ServiceFlag("--generic-resource", f"{_RESOURCES}.Reservations.GenericResources", _GENERIC, "a reserved resource"),
-    ServiceFlag("--gpus", f"{CONTAINER}.GPUs", _GPUS, "GPUs for each task (0: none)"),
     ServiceFlag("--constraint", f"{_PLACEMENT}.Constraints", _RULES, "a placement constraint"),
     ServiceFlag("--placement-pref", f"{_PLACEMENT}.Preferences", _SPREAD, "a placement preference"),
     ServiceFlag("--replicas-max-per-node", f"{_PLACEMENT}.MaxReplicas", _NUMBER, "task limit per node (0: none)"),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from orch_compose.service.routes import parsed
 from orch_compose.syntax.view import MappingView
 from orch_model.services.autoscale import KEYS, parse_autoscale
 from orch_proto.specs_pb2 import AutoscaleConfig
@@ -13,5 +12,5 @@ def read_autoscale(extension: MappingView) -> AutoscaleConfig | None:
     if not extension.has("autoscale"):
         return None
     view = extension.view("autoscale")
-    valid = [key for key, (_, parse) in KEYS.items() if parsed(view, key, parse) is not None]
+    valid = [key for key, (_, parse) in KEYS.items() if view.parsed(key, parse) is not None]
     return parse_autoscale({key: view.text(key) or "" for key in valid})

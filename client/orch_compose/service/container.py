@@ -32,6 +32,7 @@ from orch_model.services.container_settings import (
     LOG_DRIVERS,
     SUPPORTED_LOG_OPTIONS,
     UNSET_LOG_OPTION,
+    is_supported_log_option,
     signal_number,
 )
 from orch_model.services.log_tags import tag_problem
@@ -298,6 +299,8 @@ def read_log_options(view: MappingView) -> tuple[str, Mapping[str, str]] | None:
     for name, value in view.label_pairs("options").items():
         if value in UNSET_LOG_OPTION:
             table.warn(name, "has no effect", "the default applies")
+        elif not is_supported_log_option(driver, name):
+            table.warn(name, "has no effect", f"{value[:30]!r} is ignored; {SUPPORTED_LOG_OPTIONS}")
         elif name == "max-size":
             size = table.size_bytes(name, 1)
             if size is not None:
@@ -306,12 +309,10 @@ def read_log_options(view: MappingView) -> tuple[str, Mapping[str, str]] | None:
             count = table.integer(name, 1, defaults.LOG_FILES_LIMIT)
             if count is not None:
                 options[name] = str(count)
-        elif (driver, name) == ("journald", "tag"):
-            options[name] = value
-            if problem := tag_problem(value):
-                table.error(name, problem)
+        elif problem := tag_problem(value):
+            table.error(name, problem)
         else:
-            table.warn(name, "has no effect", f"{value[:30]!r} is ignored; {SUPPORTED_LOG_OPTIONS}")
+            options[name] = value
     file_bytes = int(options.get("max-size", defaults.LOG_MAX_SIZE_BYTES))
     if file_bytes * int(options.get("max-file", defaults.LOG_MAX_FILES)) > defaults.LOG_TOTAL_BYTES:
         limit = f"{defaults.LOG_TOTAL_BYTES // defaults.MIB} MiB"

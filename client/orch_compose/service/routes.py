@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import TypeVar
+from collections.abc import Sequence
 
 from orch_compose.project import Project
 from orch_compose.syntax.nodes import MapNode
@@ -16,8 +15,6 @@ from orch_proto.specs_pb2 import CanaryConfig, ServiceSpec
 from orch_proto.types_pb2 import PortConfig, Route
 from orch_support.text import did_you_mean
 from orch_support.units import parse_share
-
-T = TypeVar("T")
 
 
 def read_routes(service: MappingView, ports: Sequence[PortConfig], project: Project) -> list[Route]:
@@ -49,11 +46,11 @@ def _read_route(view: MappingView, project: Project) -> Route | None:
     route = Route(port=view.integer("port", 1, 65535) or 0, strip_path=view.boolean("strip_path") or False)
     if not view.has("host"):
         view.error("host", "the host is missing", "", "write a name such as shop.example.com")
-    route.host, route.path = parsed(view, "host", parse_address) or ("", "")
+    route.host, route.path = view.parsed("host", parse_address) or ("", "")
     if route.path and view.has("path"):
         view.error("path", "the path is given twice", "host also has one", "remove one")
-    route.path += parsed(view, "path", parse_path) or ""
-    route.redirect = parsed(view, "redirect", parse_host) or ""
+    route.path += view.parsed("path", parse_path) or ""
+    route.redirect = view.parsed("redirect", parse_host) or ""
     if (key := view.text("certificate")) in project.secrets:
         route.certificate = project.secrets[key].name
     elif key is not None:
@@ -67,7 +64,7 @@ def read_canary(extension: MappingView) -> CanaryConfig | None:
     if not extension.has("canary"):
         return None
     view = extension.view("canary")
-    return CanaryConfig(replicas=view.integer("replicas", 1) or 1, traffic=parsed(view, "traffic", parse_share))
+    return CanaryConfig(replicas=view.integer("replicas", 1) or 1, traffic=view.parsed("traffic", parse_share))
 
 
 def read_labels(service: MappingView, spec: ServiceSpec) -> None:
@@ -84,13 +81,3 @@ def read_labels(service: MappingView, spec: ServiceSpec) -> None:
     if len(exposed := tcp_ports(service.strings("expose"))) == 1:
         for route in (route for route in spec.endpoint.routes if not route.redirect):
             route.port = route.port or min(exposed)
-
-
-def parsed(view: MappingView, key: str, parse: Callable[[str], T]) -> T | None:
-    """Returns a key's value. None if it is missing, or if `parse` raises ValueError, which is reported."""
-    text = view.text(key)
-    try:
-        return None if text is None else parse(text)
-    except ValueError as error:
-        view.error(key, f"{text!r} is not valid", str(error))
-        return None

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, TypeVar
 
 from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null
 from orch_compose.syntax.report import Report
 from orch_support.text import did_you_mean
 from orch_support.units import MAX_INT64, parse_duration_ms, parse_nano_cpus, parse_size_bytes
 
+T = TypeVar("T")
 _TRUE_WORDS: Final = frozenset({"true", "yes", "on", "y", "1"})
 _FALSE_WORDS: Final = frozenset({"false", "no", "off", "n", "0"})
 _INTEGER = re.compile(r"[-+]?[0-9]+")
@@ -111,6 +112,15 @@ class MappingView:
             return None
         return node.text
 
+    def parsed(self, key: str, parse: Callable[[str], T]) -> T | None:
+        """Returns the result of `parse`, which raises ValueError for a text that is not valid."""
+        text = self.text(key)
+        try:
+            return None if text is None else parse(text)
+        except ValueError as error:
+            self.error(key, f"{text!r} is not valid", str(error))
+            return None
+
     def choice(self, key: str, words: tuple[str, ...], what: str = "") -> str | None:
         """Returns the value, which must be one of ``words``."""
         node = self.scalar(key)
@@ -194,19 +204,19 @@ class MappingView:
 
     def duration_ms(self, key: str, minimum: int = 0) -> int | None:
         """Returns a duration in milliseconds."""
-        return self._parsed(key, "expected a duration", parse_duration_ms, minimum)
+        return self._quantity(key, "expected a duration", parse_duration_ms, minimum)
 
     def size_bytes(self, key: str, minimum: int = 0) -> int | None:
         """Returns a size in bytes."""
-        return self._parsed(key, "expected a size", parse_size_bytes, minimum)
+        return self._quantity(key, "expected a size", parse_size_bytes, minimum)
 
     def nano_cpus(self, key: str, minimum: int = 0) -> int | None:
         """Returns a CPU count in billionths of a CPU."""
         if not self.has(key):
             return None
-        return self._parsed(key, "expected a number of CPUs", parse_nano_cpus, minimum)
+        return self._quantity(key, "expected a number of CPUs", parse_nano_cpus, minimum)
 
-    def _parsed(self, key: str, what: str, parse: Callable[[str], int], minimum: int) -> int | None:
+    def _quantity(self, key: str, what: str, parse: Callable[[str], int], minimum: int) -> int | None:
         node = self.scalar(key)
         if node is None:
             return None

@@ -89,6 +89,11 @@ def signal_number(text: str) -> int:
     return int(number) if 0 < number <= signal.SIGRTMAX else 0
 
 
+def is_supported_log_option(driver: str, option: str) -> bool:
+    """Returns whether an option has an effect with a log driver."""
+    return option in ("max-size", "max-file") or (driver, option) == ("journald", "tag")
+
+
 def log_limits(driver: LogDriver) -> tuple[int, int] | None:
     """Returns the size of a log file in bytes and the number of files, or None if the task keeps no log.
 

@@ -39,6 +39,16 @@ def test_capability_flags_match_any_spelling() -> None:
     assert built("web --cap-drop sys_time", stored).task.container.cap_add == ["kill"]
 
 
+def test_gpus_replace_only_gpus() -> None:
+    """A service keeps its other devices, and its GPUs unless the flag is given."""
+    stored = built("--gpus 2 web")
+    stored.task.container.device_requests.add(kind="a.com/tpu", count=1)
+    assert built("web", stored) == stored
+    for count, expected in ((3, [("", 3), ("a.com/tpu", 1)]), (0, [("a.com/tpu", 1)])):
+        requests = built(f"web --gpus {count}", stored).task.container.device_requests
+        assert [(each.kind, each.count) for each in requests] == expected
+
+
 def test_job_counts_and_swap() -> None:
     """A job runs all its tasks at once by default, and swap comes on top of the memory limit."""
     spec = built("--mode replicated-job --replicas 3 --limit-memory 8m --memory-swap 2m web")
