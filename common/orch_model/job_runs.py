@@ -85,7 +85,7 @@ def describe_run(run: JobRun) -> str:
     """Returns a sentence such as "run 4 failed: exit code 1"."""
     if run.number:
         verb = {"running": "is running", "replaced": "was replaced"}.get(outcome_word(run), outcome_word(run))
-        return f"run {run.number} {verb}" + f": {run.reason}" * bool(run.reason)
+        return f"run {run.number} {verb}" + (run.reason and f": {run.reason}")
     first, last = utc_minute(run.due_unix_ms), utc_minute(run.last_due_unix_ms)
     subject = f"run of {first} was" if first == last else f"runs from {first} to {last} were"
     return f"{subject} {outcome_word(run)}: {run.reason}"

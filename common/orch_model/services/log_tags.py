@@ -15,11 +15,8 @@ def tag_problem(tag: str) -> str:
     """Returns why a tag is not valid, or an empty string."""
     if "{{" in _PLACEHOLDER.sub("", tag):
         return f"log option tag has an unknown placeholder: use {', '.join(f'{{{{.{name}}}}}' for name in TAG_FIELDS)}"
-    return (
-        ""
-        if len(tag) <= _LONGEST and tag.isprintable()
-        else f"log option tag must be one line of at most {_LONGEST} characters"
-    )
+    is_valid = len(tag) <= _LONGEST and tag.isprintable()
+    return "" if is_valid else f"log option tag must be one line of at most {_LONGEST} characters"
 
 
 def expand_tag(tag: str, values: Mapping[str, str]) -> str:

@@ -33,7 +33,8 @@ def parse_http_check(text: str) -> HttpCheck:
         raise ValueError("a check reaches only its own task, over plain HTTP: write PORT/PATH, such as 8080/healthz")
     if not _PATH.fullmatch(path := match[3] or "/"):
         raise ValueError(_PATH_RULE)
-    return HttpCheck(port=parse_port(match[2]) if match[2] else 80 if match[1] else 0, path=path)
+    default_port = 80 if match[1] else 0  # as in any URL
+    return HttpCheck(port=parse_port(match[2]) if match[2] else default_port, path=path)
 
 
 def set_port_check(health: HealthConfig, text: str) -> None:

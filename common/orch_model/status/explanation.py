@@ -203,7 +203,7 @@ def _service_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) 
         yield Step(0, WARNING, f"{service.spec.annotations.name} {service.waits_for}")
     if service.spec.HasField("autoscale") and not service.idle_since_unix_ms:
         bounds, reason = service.spec.autoscale, snapshot.autoscaling.get(service.id, "its usage is not known yet")
-        reason = reason if desired_tasks(service) else "that rests while it is scaled to 0"
+        reason = reason if desired_tasks(service) else "autoscaling is suspended while it is scaled to 0"
         yield Step(0, DETAIL, f"it autoscales from {bounds.min_replicas} to {bounds.max_replicas} replicas: {reason}")
     status = service.update_status
     if status.state not in (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED):

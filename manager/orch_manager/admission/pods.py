@@ -82,7 +82,7 @@ def _admit_pod(
     for name in sorted(members.keys() & written.keys()):
         spec, old = members[name], (written[name] or Service()).spec
         before = _reach(old) if partner_of(old.task) == partner_of(spec.task) else set()
-        # Somebody with fewer rights may have written the others, while this one had less to offer.
+        # A user with fewer rights may have written the other members before this one gained privileges.
         if absent and _reach(spec) - before:
             why = (
                 f"service {name} would get privileges, mounts or networks that {', '.join(absent)} in its pod can reach"

@@ -92,7 +92,7 @@ def write_spec(
     transaction.update(edited)
     if is_standalone(edited):
         update_tasks(transaction, edited)
-    return edited, warnings if rollback else []  # those of an update are known already
+    return edited, warnings if rollback else []  # an update has collected them before the write
 
 
 def with_requested_run(transaction: Transaction, job: Service, author: str, now_ms: int, what: str) -> Service:

@@ -287,10 +287,8 @@ def _node_facts(old: Node, new: Node) -> Iterator[_Fact]:
 def _task_facts(old: Task, new: Task) -> Iterator[_Fact]:
     before, after = old.status, new.status
     if new.move.state != old.move.state and new.move.state in (moves.LEAVING, moves.ABANDONED):
-        is_leaving = new.move.state == moves.LEAVING
-        yield (
-            (CHANGE, "moving", moves.describe(new.move)) if is_leaving else (WARNING, "stays", moves.describe(new.move))
-        )
+        level, action = (CHANGE, "moving") if new.move.state == moves.LEAVING else (WARNING, "stays")
+        yield level, action, moves.describe(new.move)
     if new.replaced_for and not old.replaced_for:
         yield CHANGE, "moving", replacement_reason(new)
     if after.unschedulable and not before.unschedulable:

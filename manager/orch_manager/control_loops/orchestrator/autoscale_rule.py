@@ -33,9 +33,9 @@ class Decision:
 
     replicas: int
     reason: str = ""
-    #: Those of the last `WINDOW_S`.
+    #: The samples of the last `WINDOW_S`.
     samples: tuple[Sample, ...] = ()
-    #: The counts that were needed in the calm period, with when each last was. The highest is the first and oldest.
+    #: Each count that was needed in the calm period, with the last time. The first is the highest and the oldest.
     needs: tuple[tuple[int, float], ...] = ()
     #: Since when `max` has not been enough.
     short_since_s: float = math.inf

@@ -45,12 +45,12 @@ class Autoscaler:
         self._due_s = math.inf
 
     def reset(self, reader: StoreReader) -> None:
-        """Finds the autoscaled services. A new leader has no past, so it waits for their calm periods."""
+        """Finds the autoscaled services. A new leader has no samples, so it waits for their calm periods."""
         self._last = {service.id: self._last.get(service.id) for service in filter(_is_active, reader.all(Service))}
         self._due_s = self._clock.monotonic_s()
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Forgets the past of a service whose settings have changed."""
+        """Forgets the samples of a service whose settings have changed."""
         if isinstance(new, Service) and _is_active(new):
             if object_id not in self._last or (isinstance(old, Service) and old.spec.autoscale != new.spec.autoscale):
                 self._last[object_id], self._due_s = None, self._clock.monotonic_s()
@@ -62,7 +62,7 @@ class Autoscaler:
         return self._due_s <= self._clock.monotonic_s()
 
     def step(self, transaction: Transaction) -> int | None:
-        """Decides about all autoscaled services, if that is due."""
+        """Decides the counts of all autoscaled services once per interval."""
         now_s = self._clock.monotonic_s()
         if self._due_s <= now_s:
             self._due_s = now_s + defaults.AUTOSCALE_INTERVAL_MS / 1000 if self._last else math.inf

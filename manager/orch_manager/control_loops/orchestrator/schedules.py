@@ -60,7 +60,7 @@ def decide(context: ServiceContext, timers: Decisions) -> Service:
 
 
 def _after_outage(at_ms: int, context: ServiceContext) -> int:
-    """Postpones what was due before this leader's time, until the nodes have returned and reported their tasks."""
+    """Returns when to act on a deadline. If it passed during an outage, the nodes first get time to report."""
     since_ms, delay_ms = context.leader_since_ms, defaults.SCHEDULE_MAKE_UP_DELAY_MS
     return since_ms + delay_ms if at_ms < since_ms - delay_ms else at_ms
 
@@ -70,15 +70,16 @@ def start_run(service: Service, now_ms: int, reason: str, due_ms: int = 0) -> No
     status = service.job_status
     if previous := active_run(service):
         _stop(service, previous, now_ms, objects.RUN_OUTCOME_REPLACED, f"run {previous.number + 1} has started")
-    service.spec_version = status.iteration = service.spec_version + bool(status.iteration)
-    status.last_execution_unix_ms = now_ms
+    if status.iteration:  # the first run keeps the version of the deploy
+        service.spec_version += 1
+    status.iteration, status.last_execution_unix_ms = service.spec_version, now_ms
     status.runs.add(number=service.spec_version, reason=reason, due_unix_ms=due_ms, started_at_unix_ms=now_ms)
     _trim(service)
     start_waiting(service, now_ms)
 
 
 def note_new_spec(edited: Service, old: Service, now_ms: int) -> None:
-    """Follows a change to an editable job. Only one without a schedule runs because of it."""
+    """Adjusts an editable job to its new spec. That starts a run only if the job has no schedule."""
     if not is_scheduled(edited):
         edited.CopyFrom(jobs.with_new_run(edited, now_ms))
         edited.job_status.CopyFrom(JobStatus(iteration=old.job_status.iteration))
@@ -86,7 +87,7 @@ def note_new_spec(edited: Service, old: Service, now_ms: int) -> None:
     elif edited.waits_for:
         start_waiting(edited, now_ms)  # the dependencies may have changed
     if edited.spec.schedule != old.spec.schedule and edited.job_status.next_due_unix_ms > now_ms:
-        edited.job_status.next_due_unix_ms = 0  # one that has already come is still owed
+        edited.job_status.next_due_unix_ms = 0  # a due time in the past stays, and gets its run
 
 
 def _judge(service: Service, run: JobRun, context: ServiceContext) -> None:
@@ -103,7 +104,7 @@ def _judge(service: Service, run: JobRun, context: ServiceContext) -> None:
             ended_ms = max(slot.task.status.timestamp_unix_ms for slot in slots.values())
             run.duration_ms = max(0, run.duration_ms - max(0, now_ms - ended_ms))  # there may have been no leader
     elif timeout_ms and now_ms >= _after_outage(service.job_status.last_execution_unix_ms + timeout_ms, context):
-        reason = f"its limit is {as_duration(timeout_ms)}" + f", and it {service.waits_for}" * bool(service.waits_for)
+        reason = f"its limit is {as_duration(timeout_ms)}" + (service.waits_for and f", and it {service.waits_for}")
         _stop(service, run, now_ms, objects.RUN_OUTCOME_TIMED_OUT, reason)
 
 

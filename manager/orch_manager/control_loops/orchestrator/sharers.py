@@ -66,7 +66,7 @@ def follow_count(transaction: Transaction, service: Service) -> None:
 
 
 def decide(reader: StoreReader, context: ServiceContext) -> Decisions:
-    """Returns what `pods.decide` does for the partner in the store."""
+    """Calls `pods.decide` with the partner's tasks."""
     partner = partner_service(reader, context.service.spec)
     is_usable = partner is not None and is_global(partner) == is_global(context.service)
     tasks = reader.find(Task, service_id=partner.id) if partner and is_usable else ()
@@ -74,7 +74,7 @@ def decide(reader: StoreReader, context: ServiceContext) -> Decisions:
 
 
 def decide_update(reader: StoreReader, context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
-    """Returns what `pods.decide_update` does for the owners in the store."""
+    """Calls `pods.decide_update` with the owner's tasks."""
     owners = {task.id: owner_task(reader, task) for task in context.tasks if task_states.should_run(task)}
     if is_global(context.service):  # it belongs only on the nodes of its partner
         used = {task.node_id for task in owners.values()}

@@ -24,7 +24,11 @@ _Vertex = tuple[str, ...]
 
 
 class Movable:
-    """The `tasks` of one service that may move. `pod` has any task of it, and one of each service that follows it."""
+    """The tasks of one service that may move.
+
+    Args:
+        pod: one task of the service, and one of each of its sharers.
+    """
 
     def __init__(self, pod: Sequence[Task]) -> None:
         self.tasks: list[Task] = []

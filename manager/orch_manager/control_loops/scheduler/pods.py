@@ -45,7 +45,7 @@ def as_one_task(pod: Sequence[Task]) -> Task:
 
 
 def choose_node(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:
-    """Returns the placement of a pod's first task if it needed what all of them need. It reserves nothing."""
+    """Returns a placement of a pod's first task on a node that suits all its tasks. It reserves nothing."""
     whole = as_one_task(pod)
     whole.id = f"pod-{whole.id}"
     vetoes = dict(veto for sharer in pod[1:] for veto in _vetoes(sharer, nodes))
@@ -83,7 +83,7 @@ def place_pod(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> list[Placemen
 
 
 def split_pods(reader: StoreReader, tasks: Sequence[Task]) -> tuple[list[Task], list[Task]]:
-    """Returns the pending tasks outside pods, and all the pending tasks of the pods of the others."""
+    """Splits pending tasks into those outside pods and those in pods. It adds the other pending tasks of each pod."""
     services = filter(None, (reader.get(Service, key) for key in {task.service_id for task in tasks}))
     owners = {service.id for service in services if sharers(reader, service.spec)}
     alone, members = [], dict[str, Task]()
