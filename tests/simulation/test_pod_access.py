@@ -6,15 +6,17 @@ import asyncio
 
 import pytest
 
+from orch_manager.authorization.scope import check_again
 from orch_manager.state.pods import owner_task
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
+from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL, Caller
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from simulation.cluster import stack
-from simulation.test_grants import DEPLOYER, LIMITED
+from simulation.test_grants import DEPLOYER, LIMITED, SERVICE
 from simulation.test_pods import PodCluster, member, simulate, simulated
 
 pytestmark = pytest.mark.slow
@@ -181,5 +183,9 @@ async def test_an_owner_takes_no_unconfined_sharer_to_another_pod(cluster: PodCl
     with pytest.raises(PermissionDenied, match="in a pod with service shop_log"):
         await cluster.deploy(LIMITED, stack(member("app")))
     await create(cluster, LIMITED, spy("vpn"))
+    request = control.UpdateRequest(kind=SERVICE, id="shop_app", spec={"service": member("app", "vpn")})
+    calling_as(LIMITED, "Control/Update")
     with pytest.raises(PermissionDenied, match="in a pod with service shop_log"):
-        await cluster.update(LIMITED, "shop_app", spec={"service": member("app", "vpn")})
+        check_again(cluster.store, request)  # as the interceptor does
+    with pytest.raises(FailedPrecondition, match="shop_vpn in its pod can reach"):
+        await cluster.call(LIMITED, "Update", request)

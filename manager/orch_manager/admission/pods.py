@@ -98,8 +98,10 @@ def _admit_pod(
         if spec.update.order == UPDATE_ORDER_START_FIRST != owner.update.order:
             warnings.append(f"service {name} is replaced with its pod: set start-first on {owner.annotations.name}")
     if absent and (gaining := sorted(_gaining(reader, pod).intersection(absent))):
-        why = f"service {owner.annotations.name} or a sharer would have privileges, secrets or networks"
-        why += f" that {', '.join(gaining)} in its pod can reach"
+        names = ", ".join(sorted(members.keys() & written.keys()))
+        why = (
+            f"service {names} would bring privileges or foreign objects that {', '.join(gaining)} in its pod can reach"
+        )
         raise FailedPrecondition(what, why, _ALL_MEMBERS)
     if owner.update.order == UPDATE_ORDER_START_FIRST or owner.HasField("canary"):
         for spec in filter(exclusive_volume, sharers):
