@@ -79,6 +79,13 @@ def test_the_sandbox_lets_children_give_up_root() -> None:
     assert {"CAP_SETGID", "CAP_SETUID"} <= set(allowed.split())
 
 
+def test_the_sandbox_lets_the_daemon_keep_tunnels() -> None:
+    """The call is in @debug. Only a line after the list of denied calls takes it out; a first line allows no other."""
+    filters = re.findall(r"^SystemCallFilter=(.*)", (DEPLOY / "orchd.service").read_text(), re.MULTILINE)
+    assert filters[0].startswith("~")
+    assert "pidfd_getfd" in filters[1:]
+
+
 @pytest.mark.parametrize("script", sorted(DEPLOY.glob("*.sh")), ids=lambda path: path.name)
 def test_scripts_reject_unknown_options(script: Path) -> None:
     """Each script rejects an unknown option by name before it changes anything."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import stat
@@ -15,19 +16,19 @@ from orch_model.services.pods import partner_of
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
 from orch_runtime.child.stage import COPIED_FILES_BYTES
-from orch_support import loggers
 
-log = loggers.get("task")
 #: From linux/if_tun.h, and the device number of /dev/net/tun.
 _TUNSETPERSIST = 0x400454CB
 _TUN = os.makedev(10, 200)
+#: The process has exited, or its descriptor is closed or has no device.
+_NO_TUNNEL = (errno.ESRCH, errno.EBADF, errno.EBADFD)
 
 
 def join_partner(task: Task, directory: Path, partner_pid: int) -> None:
     """Gives a sharer the name servers and hosts that its partner has now, and makes the partner's tunnels last.
 
     Raises:
-        TaskFailure: the partner's files are missing or are not regular files.
+        TaskFailure: the partner's files are missing or are not regular files, or a tunnel cannot be kept.
     """
     own_entry = f"\n{OWN_NAME_ADDRESS}\t".encode() + (directory / "hostname").read_bytes()
     for name, suffix in (("resolv.conf", b""), ("hosts", own_entry)):
@@ -44,15 +45,21 @@ def join_partner(task: Task, directory: Path, partner_pid: int) -> None:
         except OSError as error:
             raise TaskFailure(f"{what}: {error.strerror}", types.FAILURE_REASON_NETWORK) from error
         (directory / name).write_bytes(content + suffix)
-    _keep_tunnels(task, partner_pid)
+    keep_tunnels(task, partner_pid)
 
 
-def _keep_tunnels(task: Task, partner_pid: int) -> None:
+def keep_tunnels(task: Task, partner_pid: int) -> None:
     """Makes the tun devices in a namespace persistent, so that their routes outlive the process that reads them.
 
     The kernel removes them some 25 ms before it reports that process's exit. Until then, traffic would take eth0.
+
+    Raises:
+        TaskFailure: the partner has exited, or the kernel refuses.
     """
-    namespace = Path(f"/proc/{partner_pid}/ns/net").readlink()
+    try:
+        namespace = Path(f"/proc/{partner_pid}/ns/net").readlink()
+    except OSError as error:
+        raise TaskFailure(f"{partner_of(task.spec)} is not running", types.FAILURE_REASON_NETWORK) from error
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # it has exited
             for descriptor in (process / "fd").iterdir() if (process / "ns/net").readlink() == namespace else ():
@@ -69,4 +76,9 @@ def _persist(task: Task, pid: int, number: int) -> None:
             if stat.S_ISCHR((found := os.fstat(device)).st_mode) and found.st_rdev == _TUN:
                 fcntl.ioctl(device, _TUNSETPERSIST, 1)
     except OSError as error:
-        log.warning("task.tunnel_not_kept", task=task.id, service=task.service_name, why=str(error))
+        if error.errno not in _NO_TUNNEL:
+            raise TaskFailure(
+                f"cannot make the tunnel of {partner_of(task.spec)} persistent, so traffic could leak: "
+                f"{error.strerror}; allow orchd the system call pidfd_getfd",
+                types.FAILURE_REASON_NETWORK,
+            ) from error
