@@ -108,3 +108,15 @@ def test_no_failure_blocks_a_task_or_repeats_a_line(playground: Playground, star
     assert dropped
     assert len(found) - len(dropped) + sum(dropped) == 4 + 3001
     playground.orch("stack", "rm", "logs")
+
+
+def test_floods_leave_room_for_a_quiet_task(playground: Playground, start_journal: Start) -> None:
+    """Its lines wait for a stuck journal even after others have filled the node's queue."""
+    run = ("run", "--rm", "--log-driver", "journald", "--log-opt")
+    journal = start_journal()
+    journal.send_signal(signal.SIGSTOP)
+    for _ in range(5):
+        playground.orch(*run, "tag=flood", "test:1", "sh", "-c", "yes $(printf %08000d 0) | head -n 1100")
+    playground.orch(*run, "tag=quiet", "test:1", "echo", "heard")
+    journal.send_signal(signal.SIGCONT)
+    assert messages("SYSLOG_IDENTIFIER=quiet", 1) == ["heard"]

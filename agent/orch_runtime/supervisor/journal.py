@@ -16,6 +16,8 @@ from orch_runtime.log import WARNING, log
 
 SOCKET_PATH = "/run/systemd/journal/socket"
 _CONTAINER_BYTES, _NODE_BYTES = 8 << 20, 32 << 20
+#: Once floods have filled the node's queue, each container may still queue this much, up to a total.
+_QUIET_BYTES, _QUIET_NODE_BYTES = 64 << 10, 48 << 20
 #: What a queued line costs beyond its length.
 _OVERHEAD_BYTES = 128
 _BATCH_LINES = 256
@@ -42,7 +44,8 @@ class JournalStream:
         """Queues records, which end with a newline unless they are part of a longer line."""
         common = b"PRIORITY=%s\nSYSLOG_TIMESTAMP=%s\n" % (_PRIORITIES[stream], time.encode())
         for position, record in enumerate(records):
-            if self.queued_bytes >= _CONTAINER_BYTES or self._sender.queued_bytes >= _NODE_BYTES:
+            share_bytes = _CONTAINER_BYTES if self._sender.queued_bytes < _NODE_BYTES else _QUIET_BYTES
+            if self.queued_bytes >= share_bytes or self._sender.queued_bytes >= _QUIET_NODE_BYTES:
                 if not self._unreported and self._sender.queued_bytes < 2 * _NODE_BYTES:
                     self._sender.add(self, b"")
                 self._unreported += len(records) - position
