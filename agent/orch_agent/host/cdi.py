@@ -6,7 +6,7 @@ import asyncio
 import json
 import stat
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -122,14 +122,22 @@ def _distrust(path: Path) -> str:
     """Returns why someone other than root could have written a file. Its hooks would make that user root."""
     if not path.is_file():
         return "not a regular file"
-    real = [part.resolve() for part in (path, *path.parents)]
-    for each in dict.fromkeys(step for part in real for step in (part, *part.parents)):
-        status = each.stat()
+    directory = path.parent.resolve()
+    for each in _steps(path):
+        status = each.lstat()
         # Nobody can replace root's entries in a sticky directory, but anybody can add links to the one that is read.
-        is_sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX and each != real[1]
-        if status.st_uid != 0 or (status.st_mode & 0o022 and not is_sticky):
-            return f"only root may own and write {each}; run `chown root {each}` and `chmod go-w {each}`"
+        is_sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX and each.resolve() != directory
+        if status.st_uid != 0 or (status.st_mode & 0o022 and not is_sticky and not stat.S_ISLNK(status.st_mode)):
+            return f"only root may own and write {each}; run `chown -h root {each}` and `chmod go-w {each}`"
     return ""
+
+
+def _steps(path: Path) -> Iterator[Path]:
+    """Yields each directory, link and file that the kernel passes on its way to a path, in that order."""
+    for part in (*reversed(path.parents), path):
+        yield part
+        if part.is_symlink():
+            yield from _steps(part.parent / part.readlink())
 
 
 def _parse(document: object) -> dict[str, tuple[Edits, Edits]]:

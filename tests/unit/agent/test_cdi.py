@@ -100,6 +100,22 @@ def test_only_what_root_controls_is_read(tmp_path: Path, target: str, owner: int
 
 
 @as_root
+@pytest.mark.parametrize(("owner", "mode"), [(1000, 0o755), (0, 0o1777)])
+def test_a_link_that_a_user_can_change_is_not_followed(tmp_path: Path, owner: int, mode: int) -> None:
+    """The user could point it at a file of root for the check, and at their own for the read."""
+    for name in ("cdi", "home"):
+        (tmp_path / name).mkdir()
+    (hop := tmp_path / "home/a.json").symlink_to(write(tmp_path / "elsewhere/a.json"))
+    (tmp_path / "cdi/a.json").symlink_to("../home/a.json")
+    specifications = CdiSpecifications([f"{tmp_path}/cdi"])
+    assert specifications.read().devices
+    os.lchown(hop, 1000, 0)
+    os.chown(hop.parent, owner, 0)
+    hop.parent.chmod(mode)
+    assert not specifications.read().devices
+
+
+@as_root
 def test_the_node_checks_a_task_again(tmp_path: Path) -> None:
     """It refuses devices that the policy denies, that were not asked for, or that now mean other hardware."""
     (tmp_path / "nvidia.yaml").write_text(yaml.safe_dump(gpu_specification(tmp_path)))
