@@ -78,25 +78,28 @@ def claim(
     """
     busy = hardware_of(taken)
     picked: dict[str, Device] = {}
+    held: set[str] = set()
     for request in sorted(requests, key=lambda each: not each.names):  # a count must not take a named device
         kind = request.kind or _gpu_kind(offered)
         devices = {each.name: each for each in offered if each.name.startswith(f"{kind}=")}
         if not devices:
             return [], f"no CDI specification for {kind or 'GPUs'}"
-        for name in (f"{kind}={each}" for each in request.names):
+        for name in (f"{kind}={each}" for each in dict.fromkeys(request.names)):
             if name not in devices and name != f"{kind}={ALL}":
                 return [], f"no device {name}"
             for device in [devices[name]] if name in devices else devices.values():
                 if not busy.isdisjoint(device.hardware):
                     return [], f"{name} in use"
-                if not hardware_of(picked.values()).issuperset(device.hardware):
+                if not held.issuperset(device.hardware):
                     picked[device.name] = device
-        free = _distinct(devices.values(), busy | hardware_of(picked.values()))
+                    held.update(device.hardware)
+        free = _distinct(devices.values(), busy | held)
         if len(free) < request.count:
             total = len(_distinct(devices.values(), set()))
             amount = f"only {total}" if total < request.count else f"{len(free)} of {total} free"
             return [], f"insufficient {kind} ({amount})"
         picked.update((device.name, device) for device in free[: request.count])
+        held |= hardware_of(free[: request.count])
     return list(picked.values()), ""
 
 

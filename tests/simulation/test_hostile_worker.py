@@ -12,18 +12,21 @@ from google.protobuf import text_format
 
 from orch_agent.network.desired_state import LocalNode, is_peer_address
 from orch_manager.dispatcher import statuses
+from orch_manager.dispatcher.descriptions import accepted_description
 from orch_manager.state import task_states
 from orch_manager.store.transaction import PendingState, Transaction
+from orch_model.devices import claim
 from orch_model.ids import ID_LENGTH
 from orch_network.protocol import read_peer
 from orch_proto.dispatcher_pb2 import Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.objects_pb2 import Node, NodeDescription, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
-from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, HEALTH_STATE_UNHEALTHY
+from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, HEALTH_STATE_UNHEALTHY, Device, DeviceRequest
 from orch_rpc.errors import FailedPrecondition
 from simulation import feed_rig
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.costs import assert_no_growth, lines_run
+from simulation.test_pods import PodCluster, member
 from simulation.virtual_time import LoopClock, run
 
 EARLIEST = -(2**63)
@@ -266,5 +269,48 @@ def test_flapping_health_does_not_cut_the_pauses_between_broadcasts(monkeypatch:
             await rig.edit(Task, task.id, lambda stored: setattr(stored, "desired_state", task_states.SHUTDOWN))
             await asyncio.sleep(0.05)
             assert sum(urgent) == count + 1
+
+    run(scenario())
+
+
+def test_reported_devices_are_few_and_printable() -> None:
+    """A kind of device goes into the pending tasks of any stack, and the scheduler compares all the hardware."""
+    good = Device(name="nvidia.com/gpu=0", hardware=["c 195:0"])
+    reported = NodeDescription(devices=[good, Device(name="\x1b[2J/gpu=0")], device_problems=["\x1b[2J" * 2000] * 50)
+    accepted = accepted_description("node0", reported)
+    assert list(accepted.devices) == [good]
+    assert "".join(accepted.device_problems).isprintable()
+    assert accepted.ByteSize() < 5_000
+    many = (
+        Device(name=f"a.com/gpu={number}", hardware=[f"{number}.{each}" for each in range(99)]) for number in range(99)
+    )
+    accepted = accepted_description("node0", NodeDescription(devices=many))
+    assert not accepted.devices
+    assert "too many device nodes" in accepted.device_problems[0]
+
+
+def test_claiming_devices_takes_linear_time() -> None:
+    """Neither a node with many devices nor a request that repeats a name holds up the scheduler."""
+    offered = [Device(name=f"a.com/gpu={number}", hardware=[str(number)]) for number in range(200)]
+    with lines_run() as lines:
+        assert claim([DeviceRequest(names=["all"] * 64)], offered) == (offered, "")
+    assert lines.total() < 20 * len(offered)
+
+
+@pytest.mark.parametrize("partner", ["none", "another slot", "another service"])
+def test_a_replacement_has_its_own_partner(partner: str) -> None:
+    """A forged one could stay for good, as an extra replica."""
+
+    async def scenario() -> None:
+        cluster = PodCluster(7, nodes=1)
+        await cluster.start()
+        await cluster.settle(member("vpn"), member("app", "vpn"), member("bank"))
+        old, new_id = cluster.live("app")[0], "n" * ID_LENGTH
+        ids = {"none": "", "another slot": cluster.live("vpn")[1].id, "another service": cluster.live("bank")[0].id}
+        forged = Replacement(task_id=new_id, replaces=old.id, partner_task_id=ids[partner])
+        update = TaskStatusUpdate(task_id=old.id, status={"state": task_states.FAILED})
+        take = partial(statuses.apply_report, node_id="node0", replacements=[forged], updates=[update], term=1)
+        assert (await cluster.store.update(take, reason="statuses")).refused == [new_id]
+        await cluster.finish()
 
     run(scenario())

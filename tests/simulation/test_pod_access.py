@@ -16,6 +16,7 @@ from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL, Caller
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from simulation.cluster import stack
+from simulation.costs import lines_run
 from simulation.test_grants import DEPLOYER, LIMITED, SERVICE
 from simulation.test_pods import PodCluster, member, simulate, simulated
 
@@ -189,3 +190,15 @@ async def test_an_owner_takes_no_unconfined_sharer_to_another_pod(cluster: PodCl
         check_again(cluster.store, request)  # as the interceptor does
     with pytest.raises(FailedPrecondition, match="shop_vpn in its pod can reach"):
         await cluster.call(LIMITED, "Update", request)
+
+
+@simulated
+async def test_repeated_targets_add_no_work_to_a_rebalance(cluster: PodCluster) -> None:
+    """A request may have a thousand targets, and each may be a stack of a thousand services."""
+    await cluster.settle(member("vpn"), member("app", "vpn"))
+    totals = []
+    for count in (1, 1000):
+        with lines_run("orch_manager.state.pods") as lines:
+            await cluster.call(LIMITED, "Rebalance", control.RebalanceRequest(targets=["shop"] * count, dry_run=True))
+        totals.append(lines.total())
+    assert totals[1] < 2 * totals[0]

@@ -69,7 +69,7 @@ async def rebalance(store: Store, request: RebalanceRequest) -> RebalanceRespons
 
 def _selected(reader: StoreReader, targets: Sequence[str]) -> list[Service]:
     found = [] if targets else [service for service in reader.all(Service) if is_visible(reader, service)]
-    for target in targets:
+    for target in dict.fromkeys(targets):
         stack = next((each for each in reader.find(Stack, name=target) if is_visible(reader, each)), None)
         found += reader.find(Service, stack_id=stack.id) if stack else [resolve(reader, Service, target)]
     owners = (pod_services(reader, each)[0] for each in found if not each.pending_delete)  # sharers follow them

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Sequence
 from typing import Final
 
 from orch_manager.store.schema import canonical_address
+from orch_model.devices import is_qualified
 from orch_proto import defaults
 from orch_proto.objects_pb2 import NodeDescription
 from orch_rpc.errors import FailedPrecondition
 
 _KEY_BYTES: Final = 32
+#: The scheduler compares these for each task. A device node counts once for each name that includes it.
+_HARDWARE_ENTRIES: Final = 16 * defaults.NODE_DEVICES
 
 
 def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescription:
@@ -37,8 +41,18 @@ def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescrip
     parsed = ipaddress.ip_address(canonical_address(accepted.data_path_address) or "::1")
     if not accepted.data_path_address.isprintable() or parsed.is_multicast or parsed.is_unspecified:
         accepted.ClearField("data_path_address")
-    accepted.problems[:] = [
-        "".join(character if character.isprintable() else "?" for character in problem[:limit])
-        for problem in reported.problems[: defaults.NODE_PROBLEMS]
-    ]
+    accepted.problems[:] = _printable(reported.problems)
+    accepted.device_problems[:] = _printable(reported.device_problems)
+    del accepted.devices[:]
+    if sum(len(device.hardware) for device in reported.devices) > _HARDWARE_ENTRIES:
+        accepted.device_problems.insert(0, "its CDI specifications have too many device nodes")
+    else:
+        accepted.devices.extend(device for device in reported.devices if is_qualified(device.name))
     return accepted
+
+
+def _printable(problems: Sequence[str]) -> list[str]:
+    return [
+        "".join(character if character.isprintable() else "?" for character in problem[: defaults.NODE_TEXT_LENGTH])
+        for problem in problems[: defaults.NODE_PROBLEMS]
+    ]
