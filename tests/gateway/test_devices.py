@@ -72,6 +72,27 @@ def test_a_task_cannot_steer_a_hook(node: Playground) -> None:
     assert not victim.exists()
 
 
+@pytest.mark.parametrize("way", ["another process", "its parent", "a device"])
+def test_a_link_finds_no_way_around_the_read_only_host(node: Playground, way: str) -> None:
+    """Links in /proc lead to writable mounts, and a device is writable on any mount."""
+    victim = node.folder / "victim"
+    target = {
+        "another process": f"/proc/{os.getpid()}/root{victim}",
+        "its parent": f"/proc/1/fd/$fd{'/..' * 12}{victim}",
+        "a device": "/dev/net/tun",
+    }[way]
+    script = "for link in /dev/shm/rootfs/link*; do (: >>$link) 2>/dev/null && echo opened; done; echo tried; exit 1"
+    hook = {"hookName": "createContainer", "path": "/bin/sh", "args": ["sh", "-c", script]}
+    devices = [{"name": "0", "containerEdits": {"hooks": [hook], "deviceNodes": [{"path": "/dev/zero"}]}}]
+    describe(node, "writer.yaml", {"cdiVersion": "0.5.0", "kind": "example.com/writer", "devices": devices})
+    dockerfile = node.file(f"FROM test:1\nRUN for fd in $(seq 60); do ln -s {target} /link$fd; done\n", "Dockerfile")
+    node.orch("image", "build", "--tag", "hostile:2", str(Path(dockerfile).parent))
+    victim.unlink(missing_ok=True)
+    failed = DockerCli(node)("run", "--rm", "--device=example.com/writer=0", "hostile:2", "true", ok=False)
+    assert "exited with 1: tried" in failed.stderr
+    assert not victim.exists()
+
+
 def test_a_stuck_hook_fails_the_task(node: Playground) -> None:
     """It is killed after its timeout."""
     hook = {"hookName": "createContainer", "path": "/bin/sleep", "args": ["sleep", "600"], "timeout": 1}

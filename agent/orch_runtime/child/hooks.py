@@ -13,6 +13,7 @@ import signal
 
 from orch_kernel import descriptors, mounts
 from orch_kernel import process as kernel
+from orch_runtime.capabilities import NUMBERS
 from orch_runtime.child import apparmor, execute, userns
 from orch_runtime.errors import CANNOT_EXECUTE, SetupFailed
 
@@ -45,6 +46,8 @@ def run_hooks(plan: Plan, root_fd: int, host_mounts_fd: int, userns_fd: int) -> 
     host = os.open("/", os.O_PATH)
     mounts.set_mount_attributes(host, mounts.MOUNT_ATTR_RDONLY, propagation=mounts.MS_PRIVATE, recursive=True)
     os.close(host)
+    # Links such as /proc/PID/root lead to writable mounts. This leaves only our own, which `_execute` closes off.
+    mounts.mount("proc", "/proc", "proc", mounts.MS_RDONLY)
     mounts.mount("bundle", _BUNDLE, "tmpfs", mounts.MS_NOSUID | mounts.MS_NODEV, "mode=700,size=1m")
     os.mkdir(_ROOT)
     mount_point = os.open(_ROOT, os.O_PATH)
@@ -58,7 +61,7 @@ def run_hooks(plan: Plan, root_fd: int, host_mounts_fd: int, userns_fd: int) -> 
         os.close(fd)
     for hook in plan["hooks"]:
         _run(hook, plan, userns_fd)
-    mounts.mount("proc", "/proc", "proc", 0)  # the host's is read-only here
+    mounts.mount("proc", "/proc", "proc", 0)  # a writable one
     apparmor.request_profile(plan["process"].get("apparmor"))
     return tree
 
@@ -88,6 +91,7 @@ def _execute(hook: HookPlan, plan: Plan, userns_fd: int, output: int) -> None:
             os.dup2(fd, number)
         os.chdir(_BUNDLE)
         os.umask(0o022)
+        kernel.prctl(kernel.PR_CAPBSET_DROP, NUMBERS["CAP_SYS_PTRACE"])  # our /proc/PID/fd leads to the host
         userns.enter(userns_fd, plan["process"].get("userns"), [])
         execute.reset_signals()
         kernel.close_range(3)

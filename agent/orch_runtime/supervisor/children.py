@@ -122,7 +122,14 @@ class ChildPool:
         self.misses = 0
 
     def spawn(
-        self, stages: list[StagePlan], stage_key: str, *, netns: bool, shared: Sequence[str] = (), group: str = ""
+        self,
+        stages: list[StagePlan],
+        stage_key: str,
+        *,
+        netns: bool,
+        shared: Sequence[str] = (),
+        group: str = "",
+        device_rules: Sequence[str] = (),
     ) -> Child:
         """Forks a child, which immediately starts its set-up. `shared` lists namespaces to share with the host.
 
@@ -133,10 +140,14 @@ class ChildPool:
         cgroup = f"{self.groups.prepare(group)}c-{os.urandom(6).hex()}"
         self._cgroups.create(cgroup)
         try:
-            return self._fork(cgroup, stages, stage_key, netns=netns, shared=shared)
+            if device_rules:
+                self._cgroups.set_limits(cgroup, {"devices": list(device_rules)})
+            child = self._fork(cgroup, stages, stage_key, netns=netns, shared=shared)
         except BaseException:
             self.remove_cgroup(cgroup)
             raise
+        child.device_rules = list(device_rules)
+        return child
 
     def _fork(
         self, cgroup: str, stages: list[StagePlan], stage_key: str, *, netns: bool, shared: Sequence[str]
@@ -205,9 +216,13 @@ class ChildPool:
     def take(self, plan: Plan) -> Child:
         """Returns a pooled child that matches the plan, or forks a new one."""
         group = plan.get("group", "")
-        if plan["shared"] or group:  # a cgroup cannot be moved into a group
+        if plan["shared"] or group or "hooks" in plan:  # a cgroup cannot be moved into a group
             netns = plan["network"] == "new"
-            return self.spawn(plan["stage"], plan["stage_key"], netns=netns, shared=plan["shared"], group=group)
+            # Hooks run during set-up, and a link in the image must not lead them to a disk of the host.
+            rules = plan["limits"].get("devices", []) if "hooks" in plan else []
+            return self.spawn(
+                plan["stage"], plan["stage_key"], netns=netns, shared=plan["shared"], group=group, device_rules=rules
+            )
         self._start_rate.record_start(time.monotonic())
         self._stages, self._stage_key = plan["stage"], plan["stage_key"]
         self._wants_netns = plan["network"] == "new"
