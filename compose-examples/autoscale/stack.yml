@@ -1,5 +1,4 @@
 # A web server that runs one replica for every five requests per second.
-name: elastic
 
 services:
   web:

@@ -1,5 +1,4 @@
 # PostgreSQL, and a job that sends its dump to restic every night.
-name: backup
 
 services:
   db:
@@ -21,8 +20,7 @@ services:
       RESTIC_PASSWORD_FILE: /run/secrets/restic_password
     secrets: [db_password, restic_password]
     volumes: ["repository:/repository"]
-    depends_on:
-      db: {condition: service_healthy}
+    depends_on: [db]
     deploy:
       mode: replicated-job
     x-orch:

@@ -1,4 +1,4 @@
-# Two workers, each with a GPU of its own.
+# Two workers, each with a GPU of its own. `docker stack config` rejects the standard key `devices`, and `gpus` too.
 services:
   worker:
     image: busybox

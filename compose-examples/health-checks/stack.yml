@@ -1,5 +1,4 @@
 # The node checks both services, so their images need no shell, curl or client program.
-name: checked
 
 x-timing: &timing
   interval: 5s
@@ -16,8 +15,6 @@ services:
   web:
     image: nginx:1.27
     ports: ["8080:80"]
-    depends_on:
-      cache: {condition: service_healthy}
     healthcheck: *timing
     x-orch:
       healthcheck: {http: /index.html}  # on port 80, the service's only one

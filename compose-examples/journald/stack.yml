@@ -1,5 +1,4 @@
 # A service whose output also goes to its node's journal.
-name: journald
 
 services:
   clock:

@@ -1,7 +1,6 @@
 # A web server, and a sidecar that reaches it on localhost:
 #
 #   orch deploy stack.yml && orch logs pod_watch
-name: pod
 
 services:
   web:

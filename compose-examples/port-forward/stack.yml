@@ -1,7 +1,7 @@
 # A database that publishes no port:
 #
+#   orch deploy --stack private stack.yml
 #   orch port-forward private_cache 16379:6379
-name: private
 
 services:
   cache:

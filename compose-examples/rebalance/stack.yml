@@ -1,5 +1,4 @@
 # A web server whose replicas can move to new nodes, and a store that stays with its data.
-name: spread
 
 services:
   web:

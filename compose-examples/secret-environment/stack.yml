@@ -1,5 +1,4 @@
 # A program that reads its token from a variable, which the node sets from a secret.
-name: token
 
 services:
   client:
