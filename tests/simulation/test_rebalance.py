@@ -239,7 +239,7 @@ def test_deployers_move_only_what_they_may_change() -> None:
     [
         (VOLUME, "local volume data"),
         (VOLUME.replace('"data"', '"data-{{.Node.ID}}"'), "local volume"),
-        (VOLUME + "task {placement {ignore_volume_location: true}}", ""),
+        (VOLUME + "task {placement {ignore_volume_location: true}}", "local volume data"),
         (BIND % "/srv/www", "bind mount /srv/www"),
         (BIND % "/etc/localtime", ""),
         (NFS, "twice"),

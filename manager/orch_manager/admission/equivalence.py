@@ -75,12 +75,8 @@ def _canonical(original: ServiceSpec) -> ServiceSpec:
         _drop_defaults(port, protocol=types.PORT_PROTOCOL_TCP, mode=types.PUBLISH_MODE_INGRESS)
     spec.endpoint.ports.sort(key=types.PortConfig.SerializeToString)
     for config in (spec.update, spec.rollback):
-        _drop_defaults(
-            config,
-            parallelism=defaults.UPDATE_PARALLELISM,
-            failure_action=types.FAILURE_ACTION_PAUSE,
-            order=types.UPDATE_ORDER_STOP_FIRST,
-        )
+        _drop_defaults(config, parallelism=defaults.UPDATE_PARALLELISM, failure_action=types.FAILURE_ACTION_PAUSE)
+    _drop_defaults(spec.rollback, order=types.UPDATE_ORDER_STOP_FIRST)  # that of an update also holds up a rebalance
     _drop_empty_messages(spec)
     return spec
 

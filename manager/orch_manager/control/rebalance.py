@@ -153,7 +153,7 @@ def service_obstacle(service: Service) -> str:
     is_exclusive = bool(spec.disconnect_grace_ms)
     is_exclusive |= order == types.UPDATE_ORDER_STOP_FIRST and service.spec.mode.replicated.replicas == 1
     for mount in spec.container.mounts:
-        if stores_data_on_node(mount) and not spec.placement.ignore_volume_location:
+        if stores_data_on_node(mount):
             return f"its data is in the local volume {mount.source}"
         if mount.type == types.MOUNT_TYPE_BIND and mount.source not in _SYSTEM_FILES and not is_api_socket(mount):
             return f"its data is in the bind mount {mount.source}"

@@ -43,3 +43,10 @@ def test_a_real_change_brings_no_changes_of_spelling() -> None:
     result = with_current_spelling(new, current)
     current.task.container.image = "web:2"
     assert result == current
+
+
+def test_stop_first_is_more_than_the_default() -> None:
+    """It keeps a single replica out of a rebalance, so a deploy must store it, and remove it."""
+    without, explicit = ServiceSpec(), text_format.Parse("update {order: UPDATE_ORDER_STOP_FIRST}", ServiceSpec())
+    assert with_current_spelling(explicit, without).update == explicit.update
+    assert with_current_spelling(without, explicit).update == without.update
