@@ -190,6 +190,24 @@ async def test_an_outage(cluster: ScheduleCluster) -> None:
 
 
 @simulated
+async def test_a_failure_is_announced_however_soon_a_run_succeeds(cluster: ScheduleCluster) -> None:
+    """Failures that follow each other closely share one message, and so does their end."""
+    await cluster.deploy(scheduled("0 0 1 6 *"))
+    outside = Outside(cluster)
+    await outside.add(GOOD)
+    for _ in range(2):
+        for state in (task_states.FAILED, task_states.COMPLETE):
+            await cluster.act(run=True)
+            await cluster.end_programs(state)
+        assert not cluster.problems()
+        await asyncio.sleep(60)
+        assert outside.types() == ["warning"]
+    assert "run 1 failed" in outside.received[GOOD][0].body
+    await asyncio.sleep(150)
+    assert outside.types() == ["warning", "success"]
+
+
+@simulated
 async def test_history_keeps_the_tasks_of_its_runs(cluster: ScheduleCluster) -> None:
     """Both are bounded. A job that is scaled to 0 does not run, and misses nothing."""
     await cluster.deploy(scheduled(completions=2))

@@ -12,6 +12,7 @@ from typing import Any, Self
 from orch_agent.client_stream import ClientStream
 from orch_agent.errors import RelayFailed
 from orch_kernel.interpreter import python_module
+from orch_proto import defaults
 
 FRAME_BYTES = 128 * 1024
 EXIT_TIMEOUT_S = 5.0
@@ -66,20 +67,24 @@ class Copy:
         """Streams the client's archive to the helper.
 
         Raises:
-            RelayFailed: the client disconnected, or the helper could not extract the files.
+            RelayFailed: the client disconnected or stalled, or the helper could not extract the files.
         """
         assert self._process is not None
         assert self._process.stdin is not None
         try:
-            while (frame := await client.next_input()) is not None:
-                kind = frame.WhichOneof("input")
-                if kind == "data":
-                    self._process.stdin.write(frame.data)
-                    await self._process.stdin.drain()
-                elif kind == "end_of_data":
-                    self._process.stdin.close()
-                    await self._check()
-                    return
+            async with asyncio.timeout(limit_s := defaults.STALLED_STREAM_MS / 1000) as limit:
+                while (frame := await client.next_input()) is not None:
+                    limit.reschedule(asyncio.get_running_loop().time() + limit_s)
+                    kind = frame.WhichOneof("input")
+                    if kind == "data":
+                        self._process.stdin.write(frame.data)
+                        await self._process.stdin.drain()
+                    elif kind == "end_of_data":
+                        self._process.stdin.close()
+                        await self._check()
+                        return
+        except TimeoutError as error:
+            raise RelayFailed("CANCELLED", "the copy has stalled; the files received so far were kept") from error
         except (BrokenPipeError, ConnectionResetError):
             await self._check()
             return

@@ -54,7 +54,7 @@ class FileCalls:
                     request = _fields(call.copy_in, "path source_name contents_only source_is_directory keep_owners")
                     request |= await self._cgroups(root) | await asyncio.to_thread(self._layer_limit, root.task)
                     # Each copy measures the free room once, and nothing watches the layer of a stopped container.
-                    turn = root.copy_lock if "layer" in request and is_standalone(root.task) else nullcontext()
+                    turn = _copy_turn(root) if "layer" in request and is_standalone(root.task) else nullcontext()
                     async with turn, Copy({"work": "in", "root": root.directory, **request}) as copy:
                         await client.send(calls.RelayOutput(ready=True))
                         await copy.receive_archive(client)
@@ -130,6 +130,19 @@ class FileCalls:
                 own = (await runtime.link.call(names.OP_HELPER_CGROUPS, {"id": root.run.task.id}))["paths"]
         group = group_of(self._context.records.policy.quotas, root.task.owner_name)
         return {"cgroups": own, "quota_cgroups": await runtime.helper_cgroups(group)}
+
+
+@asynccontextmanager
+async def _copy_turn(root: ContainerRoot) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(defaults.STALLED_STREAM_MS / 1000):
+            await root.copy_lock.acquire()
+    except TimeoutError as error:
+        raise RelayFailed("UNAVAILABLE", "another copy into the container has not ended; try again later") from error
+    try:
+        yield
+    finally:
+        root.copy_lock.release()
 
 
 def _fields(call: object, fields: str) -> dict[str, object]:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from contextlib import suppress
 
 from orch_agent.client_stream import ClientStream
 from orch_agent.errors import RelayFailed
 from orch_agent.task.connections import describe_failure
 from orch_agent.task.port_probes import Connector
+from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_support.sockets import reset_on_close
 
@@ -19,7 +19,7 @@ _READ_BYTES = 65536
 
 
 async def forward_connection(connect: Connector, port: int, client: ClientStream) -> None:
-    """Copies data until both sides have closed or one fails. Raises `RelayFailed` if it cannot connect."""
+    """Copies data until both sides have closed or one fails. Raises `RelayFailed` if it cannot connect, or stalls."""
     try:
         async with asyncio.timeout(_CONNECT_WAIT_S):
             connection = await connect(port)
@@ -39,6 +39,8 @@ async def forward_connection(connect: Connector, port: int, client: ClientStream
             if copying.done():
                 await client.send(copying.result())
                 await client.finish(listening)
+            else:
+                listening.result()
         finally:
             if not input_ended.is_set():
                 reset_on_close(connection)
@@ -50,11 +52,18 @@ async def forward_connection(connect: Connector, port: int, client: ClientStream
 async def _copy_input(client: ClientStream, connection: socket.socket, ended: asyncio.Event) -> None:
     """Returns when the client has disconnected. Sets `ended` when no more data can follow."""
     while (frame := await client.next_input()) is not None:
-        with suppress(OSError):
+        try:
             if not frame.end_of_data:
-                await asyncio.get_running_loop().sock_sendall(connection, frame.data)
+                async with asyncio.timeout(defaults.STALLED_STREAM_MS / 1000):  # a disconnect waits behind this frame
+                    await asyncio.get_running_loop().sock_sendall(connection, frame.data)
                 continue
             connection.shutdown(socket.SHUT_WR)
+        except TimeoutError as error:
+            raise RelayFailed(
+                "CANCELLED", "the task has stopped reading from the connection; check its logs"
+            ) from error
+        except OSError:
+            pass  # `_copy_output` reports it
         ended.set()
 
 

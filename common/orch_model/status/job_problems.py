@@ -9,7 +9,14 @@ from orch_model.services.modes import is_suspended
 from orch_model.status.findings import Finding
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
-from orch_proto.objects_pb2 import RUN_OUTCOME_MISSED, RUN_OUTCOME_SKIPPED, Service
+from orch_proto.objects_pb2 import (
+    RUN_OUTCOME_MISSED,
+    RUN_OUTCOME_RUNNING,
+    RUN_OUTCOME_SKIPPED,
+    RUN_OUTCOME_SUCCEEDED,
+    JobRun,
+    Service,
+)
 
 
 def run_finding(snapshot: Snapshot, service: Service) -> Finding | None:
@@ -21,15 +28,26 @@ def run_finding(snapshot: Snapshot, service: Service) -> Finding | None:
         if is_held_up and snapshot.now_unix_ms >= run.due_unix_ms + defaults.STATUS_STARTING_MS:
             advice = f"If it hangs, replace it with `orch service restart {name}`, and give the schedule a timeout."
             return Finding("run", "skips runs", describe_run(run), advice, command, since_unix_ms=run.due_unix_ms)
-    if not status.HasField("trouble") or is_suspended(service):
+    trouble = status.trouble if status.HasField("trouble") else _recent_trouble(snapshot, service)
+    if trouble is None or is_suspended(service):
         return None
-    run = status.trouble
+    run, advice = trouble, f"This clears when another run succeeds. `orch job run {name}` starts one now."
     return Finding(
         "run",
         "has missed a run" if run.outcome == RUN_OUTCOME_MISSED else "has a failed run",
         describe_run(run),
-        f"This clears when another run succeeds. `orch job run {name}` starts one now.",
+        advice if status.HasField("trouble") else "A later run has succeeded.",
         command,
         task=snapshot.tasks.get(run.task_id),
         since_unix_ms=run.started_at_unix_ms + run.duration_ms or run.due_unix_ms,
     )
+
+
+def _recent_trouble(snapshot: Snapshot, service: Service) -> JobRun | None:
+    """Returns a failed or missed run that a success has followed too soon for anybody to be told."""
+    for run in reversed(service.job_status.runs) if snapshot.run_trouble_lasts_ms else ():
+        if run.outcome not in (RUN_OUTCOME_RUNNING, RUN_OUTCOME_SUCCEEDED, RUN_OUTCOME_SKIPPED):
+            return run
+        if run.number and abs(snapshot.now_unix_ms - run.started_at_unix_ms) >= snapshot.run_trouble_lasts_ms:
+            break
+    return None

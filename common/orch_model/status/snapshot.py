@@ -33,6 +33,8 @@ class Snapshot:
     task_groups: Mapping[str, Mapping[str, Task]] | None = None
     #: The leader's latest reason for the count of an autoscaled service that is being explained, by its ID.
     autoscaling: Mapping[str, str] = field(default_factory=dict)
+    #: How long a failed or missed run stays a problem after the next run has started, even if that one succeeds.
+    run_trouble_lasts_ms: int = 0
 
     @cached_property
     def groups(self) -> Mapping[str, Mapping[str, Task]]:

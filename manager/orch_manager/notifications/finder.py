@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from orch_manager.notifications.messages import without_output
 from orch_manager.store.schema import T
 from orch_manager.store.store import Store
 from orch_model.status.problems import ClusterProblem, Settled, find_problems
 from orch_model.status.snapshot import Snapshot
+from orch_proto import defaults
 from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
 
@@ -45,6 +47,7 @@ class ProblemFinder:
             return {item.id: item for item in store.all(kind)}
 
         snapshot = Snapshot(now_ms, info, by_id(Node), by_id(Stack), by_id(Service), {}, events, self._groups)
+        snapshot = replace(snapshot, run_trouble_lasts_ms=defaults.NOTIFY_RUN_TROUBLE_MS)
         if snapshot.memory_kills != self._memory_kills:
             self._memory_kills = snapshot.memory_kills
             self._settled.services.clear()

@@ -95,6 +95,9 @@ STATUS_BATCH_ITEMS: Final = _group.add("task statuses in one batch", 10_000, "co
 ASSIGNMENT_BATCH_CHANGES: Final = _group.add("changes in one assignment message", 100, "count", "limit", "as in Swarm")
 DESCRIPTION_REFRESH_MS: Final = _group.add("node description refresh", 20_000, "ms", "default", "as in Swarm")
 NODE_CHECK_INTERVAL_MS: Final = _group.add("node health check interval", 2_000, "ms", "default", "cheap when idle")
+STALLED_STREAM_MS: Final = _group.add(
+    "wait for a stalled copy or forwarded connection", 300_000, "ms", "limit", "outlasts a busy program"
+)
 NODE_DEVICES: Final = _group.add("CDI device names on a node", 512, "count", "limit", "8 GPUs in 7 slices have 113")
 DEVICE_HOOK_TIMEOUT_MS: Final = _group.add(
     "time for a hook of a CDI device", 10_000, "ms", "default", "NVIDIA's take under a second"
@@ -229,6 +232,9 @@ DATASTORE_CERTIFICATE_WARNING_MS: Final = _group.add(
 _group = SettingGroup("Notifications")
 NOTIFY_ANNOUNCE_MS: Final = _group.add(
     "how long a problem lasts before it is announced", 40_000, "ms", "default", "a dead node is reported in a minute"
+)
+NOTIFY_RUN_TROUBLE_MS: Final = _group.add(
+    "how long a failed or missed run counts at least", 120_000, "ms", "default", "a new leader still announces it"
 )
 NOTIFY_CLEAR_MS: Final = _group.add(
     "how long it stays away before it is cleared", 60_000, "ms", "default", "a short recovery is not reported"
