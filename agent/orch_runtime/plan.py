@@ -144,7 +144,7 @@ class ProcessPlan(TypedDict):
 
 
 class HookPlan(TypedDict):
-    """A program of the host that prepares the container's root. `args` includes the program's name."""
+    """A program that prepares the container. `args` includes the program's name."""
 
     path: str
     args: list[str]
@@ -215,7 +215,9 @@ class Plan(TypedDict):
     #: Whether clients can attach to the output even if it is not logged.
     attachable: bool
     limits: LimitsPlan
+    #: The `createContainer` and the `startContainer` hooks.
     hooks: NotRequired[list[HookPlan]]
+    start_hooks: NotRequired[list[HookPlan]]
     #: The quota group that holds the container's cgroup.
     group: NotRequired[str]
     #: The running container whose network namespace this one joins. When that exits, this one is killed.

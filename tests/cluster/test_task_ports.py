@@ -199,3 +199,9 @@ def test_a_pod_is_no_way_into_its_other_members(clean: Playground, tmp_path: Pat
             assert "in a pod with" in clean.orch("port-forward", "pod_sharer", "0:7", env=env, ok=False).stderr
             with pytest.raises(ConnectionResetError), dial(echo) as connection:
                 connection.recv(1)
+
+
+def test_a_sharer_that_binds_its_host_name_is_reached_from_outside(clean: Playground) -> None:
+    """The name resolves to the pod's address."""
+    clean.deploy("pod", POD.format(settings="") + "  client: *common\n")
+    assert clean.orch("exec", "pod_client", "wget", "-qO-", "http://owner/hostname").stdout

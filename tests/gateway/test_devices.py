@@ -102,6 +102,29 @@ def test_a_stuck_hook_fails_the_task(node: Playground) -> None:
     assert (failed.status, "took more than 1 s" in failed.stderr) == (125, True)
 
 
+def test_hooks_run_at_their_points_of_the_life_cycle(node: Playground) -> None:
+    """One that the image supplies is confined like the task. The node's may fail or hang without harm."""
+
+    def hook(name: str, script: str) -> dict[str, Any]:
+        return {"hookName": name, "path": "/bin/sh", "args": ["sh", "-c", script], "env": ["OWN=1"], "timeout": 1}
+
+    record, rights = node.folder / "hooks.log", "grep -E 'Uid|CapBnd|Seccomp:' /proc/self/status"
+    note = f'echo "$(cat) $OWN$STEER" >>{record}'
+    hooks = [hook("startContainer", f"test ! -e /dev/shm/fail && (cat; echo; {rights}) >/dev/shm/seen")]
+    hooks += [hook(name, script) for name in ("poststart", "poststop") for script in ("sleep 600", "false", note)]
+    devices = [{"name": "0", "containerEdits": {"hooks": hooks}}]
+    describe(node, "cycle.yaml", {"cdiVersion": "0.5.0", "kind": "example.com/cycle", "devices": devices})
+    docker, run = DockerCli(node), ("run", "--rm", "--device=example.com/cycle=0", "-e", "STEER=1")
+    for _ in range(2):
+        seen = docker(*run, "--user=1000", "test:1", "sh", "-c", f"cat /dev/shm/seen; {rights}").stdout.splitlines()
+        assert (json.loads(seen[0])["status"], seen[1:4]) == ("created", seen[4:])
+    wait_for(lambda: record.read_text().count("\n") == 4, "the last hook")
+    states = [json.loads(line.removesuffix(" 1")) for line in record.read_text().splitlines()]
+    assert [(each["status"], each.get("pid", 0) > 1) for each in states] == [("running", True), ("stopped", False)] * 2
+    failed = docker(*run, "--tmpfs=/dev/shm/fail", "test:1", "true", ok=False)
+    assert (failed.status, "the hook /bin/sh -c exited with 1" in failed.stderr) == (125, True)
+
+
 def test_a_container_has_its_devices_only_while_it_runs(node: Playground) -> None:
     """Compose can therefore replace one. Inspect shows the request."""
     docker = DockerCli(node, plugins=("compose",))

@@ -28,6 +28,7 @@ from orch_support.waiting import until_tick_s
 log = loggers.get("node")
 #: A device in a later directory replaces one with the same name in an earlier one.
 DEFAULT_DIRECTORIES: Final = ("/etc/cdi", "/var/run/cdi")
+_HOOK_NAMES: Final = ("createContainer", "startContainer", "poststart", "poststop")
 _Json = dict[str, Any]
 
 
@@ -38,7 +39,8 @@ class Edits:
     env: list[str]
     nodes: list[_Json]
     mounts: list[_Json]
-    hooks: list[_Json]
+    #: Each hook with its name.
+    hooks: list[tuple[str, _Json]]
     gids: list[int]
 
 
@@ -190,13 +192,13 @@ def _mount(reader: ConfigReader) -> _Json:
     return mount
 
 
-def _hook(reader: ConfigReader) -> _Json:
-    if (name := reader.text("hookName")) != "createContainer":
-        raise reader.fail("hookName", f"is {name}, but orch runs only createContainer hooks")
+def _hook(reader: ConfigReader) -> tuple[str, _Json]:
+    if (name := reader.text("hookName")) not in _HOOK_NAMES:
+        raise reader.fail("hookName", f"is {name}, but orch runs only {', '.join(_HOOK_NAMES)} hooks")
     hook = {"timeout": defaults.DEVICE_HOOK_TIMEOUT_MS // 1000, **reader.raw}
     del hook["hookName"]
     read_hook(ConfigReader(hook, reader.where("").rstrip(".")))
-    return hook
+    return name, hook
 
 
 def device_nodes(edits: Edits) -> list[_Json]:

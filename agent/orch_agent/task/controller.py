@@ -12,6 +12,7 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Coroutine
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
@@ -22,6 +23,7 @@ from orch_agent.network.port_conflicts import ports_in_host_mode
 from orch_agent.runtime import ContainerExit, ContainerView, Runtime
 from orch_agent.task.connection_draining import ConnectionDrain
 from orch_agent.task.dependencies import TaskDependencies
+from orch_agent.task.device_hooks import DeviceHooks
 from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.health_monitor import HealthMonitor
 from orch_agent.task.hooks import run_hooks
@@ -63,6 +65,7 @@ class TaskContext:
     report: Callable[[str, types.TaskStatus], None]
     open_layers: OpenLayers = field(default_factory=OpenLayers)
     pods: PodLinks = field(default_factory=PodLinks)
+    device_turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class TaskController:
@@ -104,6 +107,11 @@ class TaskController:
         self._dependencies: TaskDependencies | None = record.dependencies if record is not None else None
         self._pod = PodLink.of(task, self.status, context.pods, has_container=existing is not None)
         self._desired_changed = self._pod.changed
+        self._device_hooks = (
+            DeviceHooks(task.id, context.records.directory(task.id), context.device_turn)
+            if task.spec.container.device_requests
+            else None
+        )
         self._started = existing is not None
         self._exit: asyncio.Future[ContainerExit] = asyncio.get_running_loop().create_future()
 
@@ -322,9 +330,12 @@ class TaskController:
 
     async def _start_container(self) -> None:
         assert self.prepared is not None
+        if self._device_hooks:
+            await self._device_hooks.before_start(self.prepared.node_hooks)
         self._pod.started()
         if (partner := self._pod.partner) is not None and partner.pid:
-            await asyncio.to_thread(join_partner, self.task, self._context.records.directory(self.task.id), partner.pid)
+            directory = self._context.records.directory(self.task.id)
+            await asyncio.to_thread(join_partner, self.task, self.pod_owner, directory, partner.pid)
         try:
             if self.start_gate.has_clients:
                 await self._context.runtime.run(self.task.id, self.prepared.request, start=False)
@@ -347,6 +358,8 @@ class TaskController:
                 started_at_unix_ms=started.started_at_unix_ms or now_unix_ms(),
             )
         )
+        if self._device_hooks:
+            await self._device_hooks.after_start(started.pid)
 
     @property
     def pod_owner(self) -> objects.Task:
@@ -543,6 +556,12 @@ class TaskController:
 
     async def _clean_up(self) -> None:
         """Removes the container and its root file system. The log and record stay while the task is assigned."""
+        async with self._device_hooks.deleting() if self._device_hooks else nullcontext():
+            await self._delete_container()
+        await self._context.preparer.release(self.task)
+        self.is_cleaned_up = True
+
+    async def _delete_container(self) -> None:
         if self.task.HasField("job_iteration") and self.status.state == types.TASK_STATE_COMPLETE:
             await asyncio.to_thread(self._context.finished_jobs.add, self.task.id)
         while not self._is_written:
@@ -558,5 +577,3 @@ class TaskController:
             except LinkRefused as error:
                 self._log.warning("container.not_deleted", why=str(error), attempt=attempt)
                 await asyncio.sleep(0.2 * (attempt + 1))
-        await self._context.preparer.release(self.task)
-        self.is_cleaned_up = True

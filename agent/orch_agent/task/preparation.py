@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from orch_agent.assignments import AssignedObjects
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
@@ -66,6 +67,8 @@ class PreparedTask:
     stop_grace_s: float
     #: The names of its volumes, by path.
     volumes: Mapping[str, str] = field(default_factory=dict)
+    #: The hooks of its devices that run on the node, by name.
+    node_hooks: Mapping[str, list[Any]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,7 +180,8 @@ class TaskPreparer:
             raise
         prepared = self._assemble(task, prepared_files, netns_path)
         if task.spec.container.device_requests and not files_only:
-            apply_devices(prepared.request.config, task, await asyncio.to_thread(self.cdi.read))
+            hooks = apply_devices(prepared.request.config, task, await asyncio.to_thread(self.cdi.read))
+            return replace(prepared, node_hooks=hooks)
         return prepared
 
     async def adopt(self, task: objects.Task) -> PreparedTask:

@@ -71,6 +71,11 @@ class PreparedChild:
         if self.sysctl_fd >= 0:
             os.close(self.sysctl_fd)
 
+    def close_all_but_channel(self) -> None:
+        """Leaves no descriptor of the host for a program of the image to take, not even the hidden one."""
+        self._hidden = None
+        close_all_except(self.channel.fileno())
+
     def state_directory(self) -> int:
         """Returns the state directory, or -1. The process must not execute a program afterwards."""
         if self._hidden is None:
@@ -214,6 +219,9 @@ def _start_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> Non
     userns.enter(userns_fd, process.get("userns"), groups)
     identity.confine(process, uid, gid, groups, prepared.last_capability)
     identity.load_deferred_filter(process)
+    if "start_hooks" in plan:
+        prepared.close_all_but_channel()
+        hooks.run_start_hooks(plan)
 
     def start_program() -> None:
         execute.reset_signals()

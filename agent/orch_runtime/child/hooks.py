@@ -1,7 +1,7 @@
-"""Runs a container's `createContainer` hooks (OCI runtime specification, "POSIX-platform Hooks").
+"""Runs a container's `createContainer` and `startContainer` hooks (OCI runtime specification, "POSIX-platform Hooks").
 
-A hook runs in the container's namespaces, but sees the host's files. The staging mount namespace has none of them, so
-a container with hooks moves to a copy of the host's.
+The first kind runs in the container's namespaces, but sees the host's files. The staging mount namespace has none of
+them, so a container with such hooks moves to a copy of the host's.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 # Every host has this directory, every user can reach it, and no hook needs what is in it.
 _BUNDLE = "/dev/shm"  # noqa: S108 -- covered by a private tmpfs
-_ROOT, _STATE, _OUTPUT = (f"{_BUNDLE}/{name}" for name in ("rootfs", "state.json", "output"))
-_OCI_VERSION = "1.2.0"
+_ROOT = f"{_BUNDLE}/rootfs"
+OCI_VERSION = "1.2.0"
 _SHOWN_BYTES = 500
 _HOOK_FAILED = 125  # what docker run exits with if the fault is not the command's
 
@@ -54,11 +54,9 @@ def run_hooks(plan: Plan, root_fd: int, host_mounts_fd: int, userns_fd: int) -> 
     mounts.move_mount_fd(tree, mount_point, "rootfs")
     os.close(mount_point)
     # Hooks learn nothing that the container's author has chosen: no variables, arguments or annotations.
-    state = {"id": plan["id"], "status": "creating", "pid": os.getpid(), "bundle": _BUNDLE}
-    for path, document in ((_STATE, state), (f"{_BUNDLE}/config.json", {"root": {"path": _ROOT}})):
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT, 0o400)
-        os.write(fd, json.dumps({"ociVersion": _OCI_VERSION, **document}).encode())
-        os.close(fd)
+    fd = os.open(f"{_BUNDLE}/config.json", os.O_WRONLY | os.O_CREAT, 0o400)
+    os.write(fd, json.dumps({"ociVersion": OCI_VERSION, "root": {"path": _ROOT}}).encode())
+    os.close(fd)
     for hook in plan["hooks"]:
         _run(hook, plan, userns_fd)
     mounts.mount("proc", "/proc", "proc", 0)  # a writable one
@@ -66,10 +64,23 @@ def run_hooks(plan: Plan, root_fd: int, host_mounts_fd: int, userns_fd: int) -> 
     return tree
 
 
-def _run(hook: HookPlan, plan: Plan, userns_fd: int) -> None:
-    output = os.open(_OUTPUT, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600)
+def run_start_hooks(plan: Plan) -> None:
+    """Runs the `startContainer` hooks. The image supplies their programs, so this process must be confined already.
+
+    Raises:
+        SetupFailed: A hook failed or took too long.
+    """
+    for hook in plan["start_hooks"]:
+        _run(hook, plan, None)
+
+
+def _run(hook: HookPlan, plan: Plan, userns_fd: int | None) -> None:
+    """Runs one hook. `userns_fd` is None once this process has entered the container."""
+    status, bundle = ("created", "/") if userns_fd is None else ("creating", _BUNDLE)
+    state = {"ociVersion": OCI_VERSION, "id": plan["id"], "status": status, "pid": os.getpid(), "bundle": bundle}
+    output = descriptors.memfd_create("output")
     if (pid := os.fork()) == 0:
-        _execute(hook, plan, userns_fd, output)
+        _execute(hook, plan, userns_fd, state, output)
     pidfd, poller = descriptors.pidfd_open(pid), select.poll()
     poller.register(pidfd, select.POLLIN)
     has_ended = poller.poll(hook["timeout_s"] * 1000)
@@ -84,15 +95,17 @@ def _run(hook: HookPlan, plan: Plan, userns_fd: int) -> None:
         raise SetupFailed(f"the hook {name} {outcome}: {said.strip() or 'no output'}", _HOOK_FAILED)
 
 
-def _execute(hook: HookPlan, plan: Plan, userns_fd: int, output: int) -> None:
+def _execute(hook: HookPlan, plan: Plan, userns_fd: int | None, state: dict[str, object], output: int) -> None:
     try:
         os.setsid()
-        for number, fd in enumerate((os.open(_STATE, os.O_RDONLY), output, output)):
+        os.pwrite(stdin := descriptors.memfd_create("state"), json.dumps(state).encode(), 0)
+        for number, fd in enumerate((stdin, output, output)):
             os.dup2(fd, number)
-        os.chdir(_BUNDLE)
+        os.chdir(str(state["bundle"]))
         os.umask(0o022)
-        kernel.prctl(kernel.PR_CAPBSET_DROP, NUMBERS["CAP_SYS_PTRACE"])  # our /proc/PID/fd leads to the host
-        userns.enter(userns_fd, plan["process"].get("userns"), [])
+        if userns_fd is not None:
+            kernel.prctl(kernel.PR_CAPBSET_DROP, NUMBERS["CAP_SYS_PTRACE"])  # our /proc/PID/fd leads to the host
+            userns.enter(userns_fd, plan["process"].get("userns"), [])
         execute.reset_signals()
         kernel.close_range(3)
         environment = execute.environment([f"PATH={execute.DEFAULT_PATH}", *hook["env"]], "/")

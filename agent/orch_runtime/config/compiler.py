@@ -271,7 +271,10 @@ def compile_config(
     }
     if top.has("hooks"):
         hooks = top.reader("hooks")
-        plan["hooks"] = list(map(read_hook, hooks.readers("createContainer")))
+        if hooks.has("createContainer"):
+            plan["hooks"] = list(map(read_hook, hooks.readers("createContainer")))
+        if hooks.has("startContainer"):
+            plan["start_hooks"] = list(map(read_hook, hooks.readers("startContainer")))
         hooks.finish()
     linux.finish()
     top.finish()

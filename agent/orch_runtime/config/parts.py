@@ -121,7 +121,7 @@ def read_devices(linux: ConfigReader) -> list[list[Any]]:
 
 
 def read_hook(hook: ConfigReader) -> HookPlan:
-    """Reads one entry of `hooks.createContainer`. Unlike in the OCI specification, it needs a timeout."""
+    """Reads one hook. Unlike in the OCI specification, it needs a timeout."""
     path = normal_path(hook.text("path"), hook.where("path"))
     args, env, timeout_s = hook.texts("args") or [path], hook.texts("env"), hook.integer("timeout", 1, 3600)
     hook.finish()

@@ -74,13 +74,18 @@ def test_later_directories_win_and_bad_files_hide_nothing(tmp_path: Path) -> Non
     write(tmp_path / "etc/a.json", env=["FROM=etc"])
     write(tmp_path / "run/a.json", env=["FROM=run"])
     (tmp_path / "run/broken.yaml").write_text("[")
-    write(tmp_path / "run/hook.json", "b.com/x", hooks=[{"hookName": "poststop", "path": "/bin/true"}])
+    write(tmp_path / "run/hook.json", "b.com/x", hooks=[{"hookName": "prestart", "path": "/bin/true"}])
     write(tmp_path / "run/mount.json", "c.com/x", mounts=[{"hostPath": "relative", "containerPath": "/a"}])
     write(tmp_path / "run/stale.json", "d.com/x", deviceNodes=[{"path": "/dev/gone"}])
     catalogue = CdiSpecifications([f"{tmp_path}/{name}" for name in ("etc", "missing", "run")]).catalogue
     assert [device.name for device in catalogue.devices] == ["a.com/gpu=0"]
     assert catalogue.edits["a.com/gpu=0"][1].env == ["FROM=run"]
-    reasons = ("broken.yaml: not a valid", "only createContainer", "mounts[0].source", "/dev/gone is not a device")
+    reasons = (
+        "broken.yaml: not a valid",
+        "is prestart, but orch runs only",
+        "mounts[0].source",
+        "/dev/gone is not a device",
+    )
     assert all(reason in problem for reason, problem in zip(reasons, catalogue.problems, strict=True))
 
 

@@ -13,15 +13,18 @@ from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FAILURE_REASON_START
 
 
-def apply_devices(config: dict[str, Any], task: Task, catalogue: Catalogue) -> None:
+def apply_devices(config: dict[str, Any], task: Task, catalogue: Catalogue) -> dict[str, list[Any]]:
     """Adds the device nodes, mounts, variables, groups and hooks of the task's devices. Each is added once.
+
+    Returns:
+        The hooks that the agent runs instead of the runtime, by name.
 
     Raises:
         TaskFailure: the node no longer has the devices that the task was given.
     """
     requests = task.spec.container.device_requests
     if not requests or (awaits_start(task) and not task.assigned_devices):
-        return
+        return {}
     # The policy has allowed the requests, so a task gets nothing that they do not cover.
     devices, reason = claim(requests, [each for each in catalogue.devices if each in task.assigned_devices])
     if reason or len(devices) != len(task.assigned_devices):
@@ -45,5 +48,8 @@ def apply_devices(config: dict[str, Any], task: Task, catalogue: Catalogue) -> N
     config["mounts"] = sorted(
         [*config["mounts"], *mounts.values()], key=lambda mount: len(PurePosixPath(mount["destination"]).parts)
     )
-    if hooks := {repr(hook): hook for each in edits for hook in each.hooks}:
-        config["hooks"] = {"createContainer": list(hooks.values())}
+    on_node: dict[str, list[Any]] = {}
+    for name, hook in {repr(entry): entry for each in edits for entry in each.hooks}.values():
+        hooks = on_node if name in ("poststart", "poststop") else config.setdefault("hooks", {})
+        hooks.setdefault(name, []).append(hook)
+    return on_node

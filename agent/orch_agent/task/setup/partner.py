@@ -24,13 +24,17 @@ _TUN = os.makedev(10, 200)
 _NO_TUNNEL = (errno.ESRCH, errno.EBADF, errno.EBADFD)
 
 
-def join_partner(task: Task, directory: Path, partner_pid: int) -> None:
+def join_partner(task: Task, owner: Task, directory: Path, partner_pid: int) -> None:
     """Gives a sharer the name servers and hosts that its partner has now, and makes the partner's tunnels last.
+
+    Its own host name resolves to the addresses of `owner`, the task that has the pod's network.
 
     Raises:
         TaskFailure: the partner's files are missing or are not regular files, or a tunnel cannot be kept.
     """
-    own_entry = f"\n{OWN_NAME_ADDRESS}\t".encode() + (directory / "hostname").read_bytes()
+    addresses = [address.partition("/")[0] for each in owner.networks for address in each.addresses]
+    own_name = (directory / "hostname").read_bytes()
+    own_entry = b"\n" + b"".join(f"{address}\t".encode() + own_name for address in addresses or [OWN_NAME_ADDRESS])
     for name, suffix in (("resolv.conf", b""), ("hosts", own_entry)):
         what = f"cannot read /etc/{name} of {partner_of(task.spec)}"
         try:

@@ -1,0 +1,88 @@
+"""Runs the `poststart` and `poststop` hooks of CDI devices on the node. As in OCI 1.2, a failure is only logged."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from orch_runtime.child.execute import DEFAULT_PATH, environment
+from orch_runtime.child.hooks import OCI_VERSION
+from orch_support import loggers
+
+log = loggers.get("task")
+
+
+class DeviceHooks:
+    """The hooks of one task. They are saved in its directory, which is their bundle, to outlast the agent.
+
+    Args:
+        task_id: the task's ID.
+        bundle: its directory.
+        turn: shared by the node's tasks, so that none gets a device before the last user's hooks have ended.
+    """
+
+    def __init__(self, task_id: str, bundle: Path, turn: asyncio.Lock) -> None:
+        self._task_id, self._config, self._turn = task_id, bundle / "config.json", turn
+
+    async def before_start(self, hooks: Mapping[str, list[Any]]) -> None:
+        """Waits for the hooks of tasks that have ended, and saves this one's. Raises OSError."""
+        async with self._turn:
+            if hooks:
+                self._config.write_text(json.dumps({"ociVersion": OCI_VERSION, "hooks": hooks}))
+
+    async def after_start(self, pid: int) -> None:
+        """Runs the `poststart` hooks."""
+        await self._run(self._saved("poststart"), status="running", pid=pid)
+
+    @asynccontextmanager
+    async def deleting(self) -> AsyncIterator[None]:
+        """Runs the `poststop` hooks after the block, which deletes the container."""
+        if not (hooks := self._saved("poststop")):
+            yield
+            return
+        async with self._turn:
+            yield
+            await self._run(hooks, status="stopped")
+            with suppress(OSError):
+                self._config.unlink()
+
+    def _saved(self, name: str) -> list[Any]:
+        with suppress(OSError, ValueError):  # it has none, or was never started
+            return list(json.loads(self._config.read_text())["hooks"].get(name, ()))
+        return []
+
+    async def _run(self, hooks: list[Any], **state: object) -> None:
+        state |= {"ociVersion": OCI_VERSION, "id": self._task_id, "bundle": str(self._config.parent)}
+        for hook in hooks:
+            try:
+                why = f"it exited with {code}" if (code := await _execute(hook, json.dumps(state).encode())) else ""
+            except OSError as error:
+                why = error.strerror or f"it took more than {hook['timeout']} s"
+            if why:
+                log.warning("task.device_hook_failed", task=self._task_id, hook=hook["path"], why=why)
+
+
+async def _execute(hook: Mapping[str, Any], state: bytes) -> int | None:
+    process = await asyncio.create_subprocess_exec(
+        *hook.get("args") or [hook["path"]],
+        executable=hook["path"],
+        env=environment([f"PATH={DEFAULT_PATH}", *(hook.get("env") or ())], "/"),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.DEVNULL,
+        stderr=asyncio.subprocess.DEVNULL,
+        start_new_session=True,
+    )
+    try:
+        async with asyncio.timeout(hook["timeout"]):
+            await process.communicate(state)
+    finally:
+        if process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+    return process.returncode
