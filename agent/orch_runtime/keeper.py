@@ -362,11 +362,13 @@ def start_time(pid: int) -> int:
 
 
 class BestEffortStderr(io.TextIOBase):
-    """A standard error stream that ignores write errors, for processes that must survive a full disk."""
+    """A standard error stream that drops text, for processes that must survive a full disk and a stuck journal."""
 
     def write(self, text: str) -> int:
         """Writes the text without buffering."""
         try:
+            if not select.select([], [2], [], 0)[1]:  # O_NONBLOCK would also apply to orchd, which shares the stream
+                return 0
             os.write(2, text.encode(errors="replace"))
         except OSError:
             return 0
