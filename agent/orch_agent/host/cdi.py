@@ -205,11 +205,14 @@ def device_nodes(edits: Edits) -> list[_Json]:
     """Returns the OCI devices, each with its ``access``. The host's nodes supply what the specification leaves out.
 
     Raises:
-        LookupError: such a node does not exist.
+        LookupError: such a node does not exist, or has other numbers than the specification says.
     """
     found = []
     for node in edits.nodes:
-        device = {"fileMode": 0o666} | (device_at(Path(node["source"]), node["path"]) or {}) | node
+        actual = device_at(Path(node["source"]), node["path"]) or {}
+        device = {"fileMode": 0o666} | actual | node
+        if actual and any(device[key] != actual[key] for key in ("type", "major", "minor")):
+            raise LookupError(f"{node['source']} now has other device numbers; generate the specification again")
         if "major" not in device or "type" not in device:
             raise LookupError(f"{node['source']} is not a device; load its driver, or generate the specification again")
         del device["source"]

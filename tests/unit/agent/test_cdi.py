@@ -90,6 +90,18 @@ def test_later_directories_win_and_bad_files_hide_nothing(tmp_path: Path) -> Non
 
 
 @as_root
+@pytest.mark.parametrize("stale", [{"major": 8}, {"minor": 1}, {"type": "b"}])
+def test_numbers_that_the_device_no_longer_has_are_refused(tmp_path: Path, stale: dict[str, Any]) -> None:
+    """A driver may get other numbers when it is loaded again, and the old ones then belong to another device."""
+    node = {"path": "/dev/gpu", "hostPath": "/dev/zero", "type": "c", "major": 1, "minor": 5}
+    write(tmp_path / "a.json", deviceNodes=[node])
+    write(tmp_path / "b.json", "b.com/gpu", deviceNodes=[node | stale])
+    catalogue = CdiSpecifications([str(tmp_path)]).catalogue
+    assert [device.name for device in catalogue.devices] == ["a.com/gpu=0"]
+    assert catalogue.problems == ["b.com/gpu: /dev/zero now has other device numbers; generate the specification again"]
+
+
+@as_root
 @pytest.mark.parametrize("target", ["top/cdi/a.json", "top/cdi", "top", "elsewhere/a.json", "elsewhere"])
 @pytest.mark.parametrize(("owner", "mode"), [(1000, 0o755), (0, 0o775), (0, 0o757)])
 def test_only_what_root_controls_is_read(tmp_path: Path, target: str, owner: int, mode: int) -> None:
