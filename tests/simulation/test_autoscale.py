@@ -17,11 +17,12 @@ from orch_manager.control.stacks.rollback import diff
 from orch_manager.store.errors import StoreError
 from orch_manager.store.transaction import Transaction
 from orch_model.labels import NAMESPACE_LABEL
+from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ApplyStackRequest, DiffStackRequest, ListTrafficRequest, Spec, UpdateRequest
 from orch_proto.dispatcher_pb2 import CpuReport, Heartbeat, RouteCounts, TrafficReport
 from orch_proto.objects_pb2 import Cluster as ClusterObject
-from orch_proto.objects_pb2 import Stack
+from orch_proto.objects_pb2 import Stack, Task
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
@@ -58,10 +59,17 @@ class Loaded(Cluster):
         self.silent: set[str] = set()
         #: The cores that a node claims for every task of the cluster.
         self.lies: dict[str, float] = {}
+        #: For how long a new task uses a whole core, whatever the load.
+        self.start_up_s = 0
 
     @property
     def count(self) -> int:
         return self.web.spec.mode.replicated.replicas
+
+    @property
+    def warm_up_s(self) -> float:
+        """How much longer each doubling takes, because new replicas do not count at once."""
+        return defaults.AUTOSCALE_WARM_UP_MS / 1000 if self.web.spec.autoscale.cpu_share else 0
 
     async def report(self) -> None:
         while True:
@@ -71,6 +79,8 @@ class Loaded(Cluster):
             for node_id in (node_id for node_id in nodes if node_id not in self.silent):
                 load = self.load * (1 + self.rng.uniform(-self.noise, self.noise))
                 cores = {key: min(1, load / 2 / len(running)) for key in traffic.cpu.wanted(node_id)}
+                since_ms = (asyncio.get_running_loop().time() - self.start_up_s) * 1000
+                cores |= {task.id: 1 for task in self.store.all(Task) if task.running_since_unix_ms > since_ms}
                 cores = dict.fromkeys(running, self.lies[node_id]) if node_id in self.lies else cores
                 count = RouteCounts(service_id=self.web.id, host=HOST, requests=int(load * 50 * PERIOD_S / len(nodes)))
                 report = TrafficReport(period_ms=PERIOD_S * 1000, counts=[count] if count.requests else [])
@@ -85,7 +95,7 @@ class Loaded(Cluster):
         return [count for count, _ in groupby(seen)]
 
     async def grow(self, load: float = 3.9) -> None:
-        assert (await self.counts_during(80, load))[-1] == math.ceil(load)
+        assert (await self.counts_during(80 + 2 * self.warm_up_s, load))[-1] == math.ceil(load)
 
     async def reasons(self, prefix: str = "") -> list[str]:
         async def call() -> list[str]:
@@ -125,7 +135,7 @@ def test_the_count_follows_the_load(target: str, tmp_path: Path) -> None:
         cluster.noise = 0.08
         await asyncio.sleep(5)
         stack, version = cluster.store.all(Stack)[0], cluster.web.spec_version
-        rising = await cluster.counts_during(90, 3.7)
+        rising = await cluster.counts_during(90 + 2 * cluster.warm_up_s, 3.7)
         assert (rising == sorted(rising), rising[-1]) == (True, 4)
         index = cluster.store.index
         assert await cluster.counts_during(2 * CALM_S) == [4]
@@ -143,6 +153,24 @@ def test_the_count_follows_the_load(target: str, tmp_path: Path) -> None:
         assert lines[-1].endswith("fewer were enough for 1m")
 
     simulate(scenario, scaled(target), state_dir=tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("start_up_s", "fields"), [(25, ""), (80, "task {container {healthcheck {start_period_ms: 90000}}}")]
+)
+def test_a_costly_start_is_no_load(start_up_s: int, fields: str) -> None:
+    """Otherwise each new replica would call for the next, after a deploy as well as after real growth."""
+
+    async def scenario(cluster: Loaded) -> None:
+        cluster.start_up_s = start_up_s
+        assert await cluster.counts_during(120, 0.2) == [1]
+        assert await cluster.counts_during(150, 1.5) == [1, 2]
+        await cluster.scale("shop_web", 4)
+        assert await cluster.counts_during(20) == [4]
+        assert "warming up" in (await cluster.reasons())[0]
+        assert await cluster.counts_during(start_up_s + SHRUNK_S) == [4, 2]
+
+    simulate(scenario, scaled(CPU, fields, most=50))
 
 
 def test_deploys_and_rollbacks_keep_the_count() -> None:

@@ -28,6 +28,9 @@ ROUTE_HOLD_MS: Final = _group.add(
 )
 IDLE_AFTER_MIN_MS: Final = _group.add("shortest x-orch.idle_after", 1000, "ms", "limit", "HAProxy counts in seconds")
 AUTOSCALE_INTERVAL_MS: Final = _group.add("time between autoscaling decisions", 5000, "ms", "default", "one heartbeat")
+AUTOSCALE_WARM_UP_MS: Final = _group.add(
+    "time until a new task's CPU usage counts", 30_000, "ms", "default", "or its start_period, if that is longer"
+)
 AUTOSCALE_TOLERANCE_PERCENT: Final = _group.add(
     "x-orch.autoscale.tolerance in per cent", 10, "count", "default", "as in Kubernetes"
 )

@@ -25,6 +25,7 @@ from orch_proto.types_pb2 import HEALTH_STATE_UNHEALTHY
 
 #: A task counts for at most this many targets, so one that spins, or whose node lies, adds one replica at most.
 _MOST_PER_TASK: Final = 2.0
+_UNREPORTED: Final = "not all nodes have reported"
 
 
 class Autoscaler:
@@ -83,10 +84,10 @@ class Autoscaler:
         def scale(service: Service) -> None:
             tasks = [task for task in transaction.find(Task, service_id=service.id) if task.node_id]
             if target := service.spec.autoscale.requests_per_second:
-                load, is_known = rates[service.id] / target, is_counted
+                load, gap = rates[service.id] / target, "" if is_counted else _UNREPORTED
             else:
-                load, is_known = self._cpu_load(service, tasks, since_s)
-            sample = Sample(now_s, load, _doubt(service, tasks, is_known=is_known))
+                load, gap = self._cpu_load(service, tasks, since_s, transaction.now_unix_ms)
+            sample = Sample(now_s, load, _doubt(service, tasks) or gap)
             decision = self._last[service.id] = decide(service.spec, sample, self._last[service.id])
             if transaction.has_room():
                 _write(transaction, service, decision, now_s)
@@ -97,14 +98,18 @@ class Autoscaler:
             attempt(service, scale, service)
         self._traffic.autoscaling = {key: last.reason for key, last in self._last.items() if last}
 
-    def _cpu_load(self, service: Service, tasks: list[Task], since_s: float) -> tuple[float, bool]:
-        """Returns the load of the tasks that were measured, and whether all were."""
-        load, is_known = 0.0, True
+    def _cpu_load(self, service: Service, tasks: list[Task], since_s: float, now_ms: int) -> tuple[float, str]:
+        """Returns the load of the tasks that count, and why others do not."""
+        load, gap = 0.0, ""
         for task in filter(task_states.is_serving, tasks):
-            cores = self._traffic.cpu.cores(task, since_s)
-            load += min(_MOST_PER_TASK, (cores or 0) / cpu_basis(task.spec)[0] / service.spec.autoscale.cpu_share)
-            is_known &= cores is not None
-        return load, is_known
+            warm_up_ms = max(defaults.AUTOSCALE_WARM_UP_MS, task.spec.container.healthcheck.start_period_ms)
+            if now_ms - task.running_since_unix_ms < warm_up_ms:  # or the cost of each start would call for another
+                gap = "a replica has been warming up"
+            elif (cores := self._traffic.cpu.cores(task, since_s)) is None:
+                gap = _UNREPORTED
+            else:
+                load += min(_MOST_PER_TASK, cores / cpu_basis(task.spec)[0] / service.spec.autoscale.cpu_share)
+        return load, gap
 
 
 def _is_active(service: Service) -> bool:
@@ -113,7 +118,7 @@ def _is_active(service: Service) -> bool:
     return service.spec.HasField("autoscale") and not is_stopped
 
 
-def _doubt(service: Service, placed: list[Task], *, is_known: bool) -> str:
+def _doubt(service: Service, placed: list[Task]) -> str:
     """Returns why a low usage would prove nothing, or an empty string. A task without a node is no reason."""
     live = [task for task in placed if task_states.should_run(task)]
     if service.update_status.state in UNFINISHED:
@@ -121,7 +126,7 @@ def _doubt(service: Service, placed: list[Task], *, is_known: bool) -> str:
     is_unhealthy = any(task.status.health.state == HEALTH_STATE_UNHEALTHY for task in live)
     if not live or is_unhealthy or not all(map(task_states.is_serving, live)):
         return "not all replicas have been running"
-    return "" if is_known else "not all nodes have reported"
+    return ""
 
 
 def _write(transaction: Transaction, service: Service, decision: Decision, now_s: float) -> None:
