@@ -15,6 +15,9 @@ Connector = Callable[[int], Awaitable[socket.socket]]
 #: These bound the work for a server that floods or drips.
 _MAX_READS: Final = 32
 _READ_BYTES: Final = 4096
+#: A pause follows each later read that is short, so that a body in many small pieces does not use them up.
+_PROMPT_READS: Final = 12
+_PAUSE_S: Final = 0.02
 #: How long the rest of a response may take. Many servers log an error if the client leaves before its end.
 _BODY_WAIT_S: Final = 0.5
 #: The final status line, after any interim responses (RFC 9112, section 4).
@@ -34,9 +37,11 @@ async def probe_port(connect: Connector, port: int, path: str, timeout_s: float)
                 loop, received = asyncio.get_running_loop(), b""
                 headers = f"Host: localhost:{port}\r\nUser-Agent: orch-health\r\nAccept: */*\r\nConnection: close\r\n"
                 await loop.sock_sendall(connection, f"GET {path} HTTP/1.1\r\n{headers}\r\n".encode())
-                for _ in range(_MAX_READS):
+                for number in range(_MAX_READS):
                     if not (data := await loop.sock_recv(connection, _READ_BYTES)):
                         break
+                    if status and number >= _PROMPT_READS and len(data) < _READ_BYTES:
+                        await asyncio.sleep(_PAUSE_S)
                     if not status and (match := _STATUS.match(received := (received + data)[:_READ_BYTES])):
                         status = int(match[1])
                         deadline.reschedule(loop.time() + min(timeout_s, _BODY_WAIT_S))

@@ -74,6 +74,14 @@ def test_the_status_decides(chunks: Iterable[bytes], output: str, *, passes: boo
     assert text.endswith(output)
 
 
+def test_a_response_in_many_pieces_is_read_to_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A server that renders a page bit by bit would otherwise log a broken pipe for each check."""
+    monkeypatch.setattr("orch_agent.task.port_probes._BODY_WAIT_S", 20)
+    pieces = iter([OK, *[b"x" * 10] * 200])
+    assert probe(pieces)[0]
+    assert not list(pieces)
+
+
 def test_a_server_that_hangs() -> None:
     """Silence fails at the timeout, but a body that never ends does not undo a good status."""
     assert probe([], hang=True)[1].endswith("did not answer within 0.3 s")
