@@ -44,6 +44,10 @@ _REFUSED: Final = {
 _DEFAULTS: Final = (-1, "local", "orch", "runc")
 #: Docker has these. They are replaced by the default, with a warning.
 _OTHER_LOG_DRIVERS: Final = ("awslogs", "fluentd", "gcplogs", "gelf", "splunk", "syslog")
+_NO_SHARED_NETWORK: Final = (
+    "containers cannot share a network namespace: put both on one network, "
+    "or make them services of a stack, with network_mode: service:NAME"
+)
 _NO_MAC_ADDRESSES: Final = "it is not supported: remove it, because orch assigns MAC addresses itself"
 _IGNORED: Final = (
     "CgroupParent", "CpusetMems", "OomKillDisable",
@@ -363,7 +367,7 @@ def _read_networks(body: Document, host: Document, spec: ServiceSpec) -> None:
     if body.text("MacAddress"):
         raise body.error("MacAddress", _NO_MAC_ADDRESSES)
     if mode.startswith("container:"):
-        raise host.error("NetworkMode", "containers cannot share a network namespace: put both on one network")
+        raise host.error("NetworkMode", _NO_SHARED_NETWORK)
     if mode in ("host", "none"):
         if others:
             raise host.error("NetworkMode", f"the network {mode} cannot be combined with others")

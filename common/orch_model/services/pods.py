@@ -72,7 +72,8 @@ def sharer_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     for key in filter(settings.get, settings):
         yield key, f"it shares the network and the nodes of {partner}, so it cannot have {key}: move that to {partner}"
     if not _is_service(spec):
-        yield "network_mode", f"a job or a container cannot share the network of {partner}: put it on a network instead"
+        advice = f"make it a replicated service, or put it on a network, where its traffic bypasses {partner}"
+        yield "network_mode", f"a job or a container cannot share the network of {partner}: {advice}"
 
 
 def partner_problem(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> str:
