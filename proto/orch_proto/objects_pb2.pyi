@@ -1015,6 +1015,7 @@ class JobStatus(_message.Message):
     LAST_SUCCESS_UNIX_MS_FIELD_NUMBER: _builtins.int
     TROUBLE_FIELD_NUMBER: _builtins.int
     TROUBLE_ITERATION_FIELD_NUMBER: _builtins.int
+    USED_SPANS_UNIX_MS_FIELD_NUMBER: _builtins.int
     iteration: _builtins.int
     last_execution_unix_ms: _builtins.int
     next_due_unix_ms: _builtins.int
@@ -1033,6 +1034,10 @@ class JobStatus(_message.Message):
     def trouble(self) -> Global___JobRun:
         """The last run that did not succeed or was missed, until a run after `trouble_iteration` succeeds."""
 
+    @_builtins.property
+    def used_spans_unix_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The times whose due times are used up, as ascending pairs of a start (excluded) and an end. They never run again."""
+
     def __init__(
         self,
         *,
@@ -1045,10 +1050,11 @@ class JobStatus(_message.Message):
         last_success_unix_ms: _builtins.int = ...,
         trouble: Global___JobRun | None = ...,
         trouble_iteration: _builtins.int = ...,
+        used_spans_unix_ms: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["trouble", b"trouble"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handled_until_unix_ms", b"handled_until_unix_ms", "iteration", b"iteration", "last_execution_unix_ms", b"last_execution_unix_ms", "last_success_unix_ms", b"last_success_unix_ms", "next_due_unix_ms", b"next_due_unix_ms", "queued_due_unix_ms", b"queued_due_unix_ms", "runs", b"runs", "trouble", b"trouble", "trouble_iteration", b"trouble_iteration"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handled_until_unix_ms", b"handled_until_unix_ms", "iteration", b"iteration", "last_execution_unix_ms", b"last_execution_unix_ms", "last_success_unix_ms", b"last_success_unix_ms", "next_due_unix_ms", b"next_due_unix_ms", "queued_due_unix_ms", b"queued_due_unix_ms", "runs", b"runs", "trouble", b"trouble", "trouble_iteration", b"trouble_iteration", "used_spans_unix_ms", b"used_spans_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

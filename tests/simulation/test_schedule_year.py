@@ -250,6 +250,32 @@ def test_a_step_back_repeats_no_due_time(is_changed: bool) -> None:  # noqa: FBT
     run(main())
 
 
+@pytest.mark.parametrize(("back_h", "outages"), [(40, 0), (24 * 365, 0), (100, 20)])
+def test_a_long_step_back_repeats_no_due_time(back_h: int, outages: int) -> None:
+    """Nor does the step that undoes it. The runs that are left out are reported, and then the schedule goes on."""
+
+    async def main() -> None:
+        loops = Calendar("2027-06-01T12:00Z")
+        await loops.begin(HALF_PAST)
+        for _ in range(outages):
+            await loops.kill_leader(4 * HOUR_S)
+            await asyncio.sleep(60)
+        for step_h in (-back_h, back_h - 20):
+            await asyncio.sleep(30 * HOUR_S if step_h < 0 else 0)
+            loops.clock.offset_ms += step_h * HOUR_S * 1000
+            await asyncio.sleep(12 * HOUR_S if step_h < 0 else 4 * HOUR_S)
+        trouble = loops.store.all(Service)[0].job_status.trouble.reason
+        await asyncio.sleep(DAY_S)
+        await loops.end()
+        assert set(Counter(due_ms for number, due_ms in loops.entries[HALF_PAST] if number).values()) == {1}
+        assert "set back" in trouble
+        status = loops.store.all(Service)[0].job_status
+        assert (loops.outcomes(HALF_PAST)[-1], status.HasField("trouble")) == ("succeeded", False)
+        assert len(status.used_spans_unix_ms) <= 2 * defaults.SCHEDULE_USED_SPANS
+
+    run(main())
+
+
 def test_a_change_keeps_the_run_that_is_owed() -> None:
     """A deploy just after an outage does not cancel the run that makes up for it."""
 

@@ -10,7 +10,6 @@ from orch_model.status.findings import Finding
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto.objects_pb2 import (
-    RUN_OUTCOME_MISSED,
     RUN_OUTCOME_RUNNING,
     RUN_OUTCOME_SKIPPED,
     RUN_OUTCOME_SUCCEEDED,
@@ -34,7 +33,7 @@ def run_finding(snapshot: Snapshot, service: Service) -> Finding | None:
     run, advice = trouble, f"This clears when another run succeeds. `orch job run {name}` starts one now."
     return Finding(
         "run",
-        "has missed a run" if run.outcome == RUN_OUTCOME_MISSED else "has a failed run",
+        "has a failed run" if run.number else "has missed a run",
         describe_run(run),
         advice if status.HasField("trouble") else "A later run has succeeded.",
         command,

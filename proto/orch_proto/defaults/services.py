@@ -173,6 +173,9 @@ JOB_RUN_HISTORY: Final = _group.add("runs kept for each job", 10, "count", "limi
 SCHEDULE_MAKE_UP_DELAY_MS: Final = _group.add(
     "wait of a new leader before it makes up a run", 30_000, "ms", "default", "nodes and services return first"
 )
+SCHEDULE_USED_SPANS: Final = _group.add(
+    "separate periods that a schedule remembers", 16, "count", "limit", "beyond that, the closest are joined"
+)
 SCHEDULE_CLOCK_RESET_MS: Final = _group.add(
     "longest step back that a schedule waits out", 10_800_000, "ms", "limit", "as in Debian's cron"
 )

@@ -6,7 +6,7 @@ A run and the due time that it uses up are fields of the same service, so no lea
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from typing import Final
 
 from orch_manager.control_loops.orchestrator import jobs
@@ -130,13 +130,15 @@ def _handle_due_times(service: Service, now_ms: int) -> None:
     status, schedule = service.job_status, service.spec.schedule
     first_ms = status.next_due_unix_ms
     due_ms = _last_due_ms(schedule, first_ms, now_ms)
+    is_new = _use_up(status, status.handled_until_unix_ms if due_ms == first_ms else due_ms - 1, due_ms)
     status.handled_until_unix_ms, status.next_due_unix_ms = due_ms, _next_due_ms(schedule, now_ms)
     if due_ms > first_ms:
         last_ms, reason = _last_due_ms(schedule, first_ms, due_ms - 1), "the cluster had no leader, or its clock jumped"
         status.trouble.CopyFrom(_pass_over(service, objects.RUN_OUTCOME_MISSED, first_ms, last_ms, reason))
     previous = active_run(service)
-    if any(run.number and run.due_unix_ms == due_ms for run in status.runs):
-        _pass_over(service, objects.RUN_OUTCOME_SKIPPED, due_ms, due_ms, "it ran before the clock was set back")
+    if not is_new:
+        reason = "that time had already passed when the clock was set back"
+        status.trouble.CopyFrom(_pass_over(service, objects.RUN_OUTCOME_SKIPPED, due_ms, due_ms, reason))
     elif previous is None or schedule.overlap == OVERLAP_REPLACE:
         reason = "it is due" if now_ms < due_ms + _MINUTE_MS else f"it makes up for {utc_minute(due_ms)}"
         start_run(service, now_ms, reason, due_ms)
@@ -146,6 +148,19 @@ def _handle_due_times(service: Service, now_ms: int) -> None:
         _pass_over(service, objects.RUN_OUTCOME_SKIPPED, due_ms, due_ms, f"run {previous.number} had not ended")
     if due_ms > first_ms:
         status.trouble_iteration = service.spec_version  # the run that makes up does not hide the gap
+
+
+def _use_up(status: JobStatus, after_ms: int, due_ms: int) -> bool:
+    """Records that the clock has gone from `after_ms` to a due time. Returns False if it has been there before."""
+    bounds = list(status.used_spans_unix_ms)
+    is_new = bisect_left(bounds, due_ms) % 2 == 0  # an odd position is inside a span
+    low, high = bisect_left(bounds, after_ms), bisect_right(bounds, due_ms)
+    bounds[low:high] = [at_ms for at_ms, position in ((after_ms, low), (due_ms, high)) if position % 2 == 0]
+    if len(bounds) > 2 * defaults.SCHEDULE_USED_SPANS:  # close the shortest gap, so that nothing is forgotten
+        gap = min(range(1, len(bounds) - 1, 2), key=lambda end: bounds[end + 1] - bounds[end])
+        del bounds[gap : gap + 2]
+    status.used_spans_unix_ms[:] = bounds
+    return is_new
 
 
 def _pass_over(service: Service, outcome: RunOutcome.ValueType, first_ms: int, last_ms: int, reason: str) -> JobRun:
