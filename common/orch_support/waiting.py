@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> None:
@@ -11,6 +15,26 @@ async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()
+
+
+async def wait_until(condition: Callable[[], object], changed: asyncio.Event) -> None:
+    """Waits until a condition holds. Whoever affects it must set `changed`."""
+    while not condition():
+        changed.clear()
+        await changed.wait()
+
+
+async def run_unless(work: Coroutine[Any, Any, T], interruption: Coroutine[Any, Any, object]) -> T | None:
+    """Returns the result of `work`, or cancels it and returns None if `interruption` ends first."""
+    job, interrupted = asyncio.create_task(work), asyncio.create_task(interruption)
+    try:
+        await asyncio.wait({job, interrupted}, return_when=asyncio.FIRST_COMPLETED)
+        return job.result() if job.done() else None
+    finally:
+        interrupted.cancel()
+        if not job.done():
+            job.cancel()
+            await asyncio.wait({job})
 
 
 def until_tick_s(period_s: float) -> float:

@@ -13,7 +13,8 @@ from orch_agent.containers.copying import Copy
 from orch_agent.containers.file_info import INIT_FILES, list_changes, stat_path
 from orch_agent.containers.roots import ContainerRoot, ContainerRoots
 from orch_agent.errors import LinkRefused, RelayFailed
-from orch_agent.task.controller import TaskContext, TaskController
+from orch_agent.task.context import TaskContext
+from orch_agent.task.controller import TaskController
 from orch_agent.task.quota_groups import group_of
 from orch_agent.worker.worker import Worker
 from orch_images.files import require_space

@@ -16,7 +16,8 @@ from typing import Final
 
 from orch_agent.containers.file_info import mount_targets
 from orch_agent.errors import LinkRefused, RelayFailed
-from orch_agent.task.controller import TaskContext, TaskController
+from orch_agent.task.context import TaskContext
+from orch_agent.task.controller import TaskController
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.open_layers import POLL_S, STAND_IN_PREFIX
 from orch_agent.worker.worker import Worker
@@ -33,6 +34,7 @@ _WAIT_S: Final = 60.0
 _PROGRAM_SETTINGS: Final = (
     "secret_env",
     "devices",
+    "device_requests",
     "sysctls",
     "ulimits",
     "groups",

@@ -55,7 +55,7 @@ from orch_agent.session.client import SessionClient
 from orch_agent.session.managers import ManagerQueue
 from orch_agent.session.refusals import RefusalReporter
 from orch_agent.session.relay import RelayServer
-from orch_agent.task.controller import TaskContext
+from orch_agent.task.context import TaskContext
 from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.images import TaskImages
 from orch_agent.task.kept_containers import KeptContainers

@@ -14,11 +14,14 @@ from collections.abc import Collection
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_interface
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
+from orch_model.services.stop_delay import fixed_stop_delay_ms, longest_stop_delay_ms
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
+from orch_support import loggers
 
+log = loggers.get("task")
 _POLL_INTERVAL_S: Final = 0.05
 #: A socket table larger than this is assumed to contain connections.
 _TABLE_BYTES: Final = 1 << 20
@@ -34,15 +37,24 @@ class ConnectionDrain:
         self._drained = asyncio.Event()
         self._at_once = False
 
-    @property
-    def is_confirmed(self) -> bool:
-        """Whether the task is known to get no new connections."""
-        return self._drained.is_set()
-
     def mark_drained(self, *, at_once: bool) -> None:
         """Records that the task gets no new connections. With ``at_once``, existing ones need not finish."""
         self._at_once = self._at_once or at_once
         self._drained.set()
+
+    async def delay_stop(self, task: Task, pid: int, exited: asyncio.Future[Any]) -> None:
+        """Lets a running task serve for its stop delay, or until its container has `exited`. `pid` is as in `wait`."""
+        timeout_s = longest_stop_delay_ms(task) / 1000
+        if fixed_stop_delay_ms(task) is not None:
+            await asyncio.wait({exited}, timeout=timeout_s)
+        elif task.networks:
+            draining = asyncio.get_running_loop().create_task(self.wait(task, pid))
+            try:
+                await asyncio.wait({exited, draining}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                draining.cancel()
+            task_log = log.bind(task=task.id, service=task.service_name, slot=task.slot)
+            task_log.info("task.stop_delay_ended", confirmed=self._drained.is_set())
 
     async def wait(self, task: Task, pid: int) -> None:
         """Waits until the task may be stopped. The caller must apply a timeout.

@@ -8,37 +8,34 @@ container's exit from runtime events, or from the container list after the runti
 from __future__ import annotations
 
 import asyncio
+import copy
 import signal
 import socket
 import time
-from collections.abc import Callable, Coroutine
 from contextlib import nullcontext
-from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.faults import FaultBoundary
 from orch_agent.network.port_conflicts import ports_in_host_mode
-from orch_agent.runtime import ContainerExit, ContainerView, Runtime
+from orch_agent.runtime import ContainerExit, ContainerView
 from orch_agent.task.connection_draining import ConnectionDrain
+from orch_agent.task.context import TaskContext
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.device_hooks import DeviceHooks
-from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.health_monitor import HealthMonitor
 from orch_agent.task.hooks import run_hooks
 from orch_agent.task.limits import set_limits
 from orch_agent.task.log_reader import last_output
-from orch_agent.task.open_layers import OpenLayers
-from orch_agent.task.pods import PodLink, PodLinks
-from orch_agent.task.preparation import PreparedTask, TaskPreparer
-from orch_agent.task.record import TaskRecord, TaskRecords
+from orch_agent.task.pods import PodLink
+from orch_agent.task.preparation import PreparedTask
+from orch_agent.task.record import TaskRecord
 from orch_agent.task.setup.partner import join_partner
 from orch_agent.task.start_gate import StartGate
 from orch_agent.task.status import OOM_NOTICE, StatusTracker, exit_failure
-from orch_agent.task.stopping import send_signal, terminate, thaw
+from orch_agent.task.stopping import delete_container, send_signal, terminate, thaw
 from orch_model.services.modes import is_standalone
-from orch_model.services.stop_delay import fixed_stop_delay_ms, longest_stop_delay_ms
 from orch_model.templates.placeholders import container_key
 from orch_model.volumes.anonymous import creator_key
 from orch_proto import defaults
@@ -47,25 +44,10 @@ from orch_proto import types_pb2 as types
 from orch_runtime.errors import InvalidConfig
 from orch_support import loggers
 from orch_support.clock import now_unix_ms
+from orch_support.waiting import run_unless, wait_until
 
 log = loggers.get("task")
-_T = TypeVar("_T")
 RECORD_RETRY_S = 5.0
-
-
-@dataclass(frozen=True, slots=True)
-class TaskContext:
-    """The dependencies shared by all task controllers."""
-
-    node_id: str
-    runtime: Runtime
-    preparer: TaskPreparer
-    records: TaskRecords
-    finished_jobs: FinishedJobs
-    report: Callable[[str, types.TaskStatus], None]
-    open_layers: OpenLayers = field(default_factory=OpenLayers)
-    pods: PodLinks = field(default_factory=PodLinks)
-    device_turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class TaskController:
@@ -106,7 +88,6 @@ class TaskController:
         self._existing = existing
         self._dependencies: TaskDependencies | None = record.dependencies if record is not None else None
         self._pod = PodLink.of(task, self.status, context.pods, has_container=existing is not None)
-        self._desired_changed = self._pod.changed
         self._device_hooks = (
             DeviceHooks(task.id, context.records.directory(task.id), context.device_turn)
             if task.spec.container.device_requests
@@ -134,8 +115,7 @@ class TaskController:
 
     def snapshot(self) -> objects.Task:
         """Returns a copy of the task with its current status."""
-        task = objects.Task()
-        task.CopyFrom(self.task)
+        task = copy.deepcopy(self.task)
         task.status.CopyFrom(self.status)
         return task
 
@@ -158,8 +138,7 @@ class TaskController:
 
     def abandon(self) -> None:
         """Stops the task because it is no longer assigned."""
-        removed = objects.Task()
-        removed.CopyFrom(self.task)
+        removed = copy.deepcopy(self.task)
         removed.desired_state = types.TASK_STATE_REMOVE
         self.drain.mark_drained(at_once=True)
         self.update(removed)
@@ -232,7 +211,8 @@ class TaskController:
             self._finish(types.TASK_STATE_COMPLETE, "finished before the node restarted")
             return
         if self._existing is None:
-            if self._was_about_to_start():
+            if self.status.state == types.TASK_STATE_STARTING and not self.status.container.container_id:
+                # The previous agent died before the runtime recorded the container, so that has never run.
                 if self._should_stop():
                     self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
                     return
@@ -273,24 +253,23 @@ class TaskController:
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was prepared")
             return False
         self.tracker.advance(types.TASK_STATE_PREPARING, "preparing")
-        self.prepared = await self._run_until_stopped(self._prepare())
+        self.prepared = await run_unless(self._prepare(), self._wait_for_stop_request())
         if self.prepared is None:
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped while it was being prepared")
             return False
         self.tracker.advance(types.TASK_STATE_READY, "ready to start")
         self._is_waiting = True
-        while not self._should_stop() and (
-            self.task.desired_state < types.TASK_STATE_RUNNING or not self._pod.may_start
-        ):
-            self._desired_changed.clear()
-            await self._desired_changed.wait()
+        await wait_until(lambda: self._should_stop() or self._may_start(), self._pod.changed)
         while container_key(self.task) in self._context.open_layers and not self._should_stop():
-            await self._run_until_stopped(self._context.open_layers.wait(container_key(self.task)))
+            await run_unless(self._context.open_layers.wait(container_key(self.task)), self._wait_for_stop_request())
         if self._should_stop():
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
             return False
         self._is_waiting = False
         return True
+
+    def _may_start(self) -> bool:
+        return self.task.desired_state == types.TASK_STATE_RUNNING and self._pod.may_start
 
     async def _prepare(self) -> PreparedTask:
         # Use the recorded dependencies. A restarted agent has no assignments until the leader connects, and a repeated
@@ -321,13 +300,6 @@ class TaskController:
             raise TaskFailure(error, types.FAILURE_REASON_NETWORK)
         self.prepared = await self._prepare()
 
-    def _was_about_to_start(self) -> bool:
-        """Returns whether the previous agent died just before the runtime created the container.
-
-        The runtime records a container before running it, so a container without a record has never run.
-        """
-        return self.status.state == types.TASK_STATE_STARTING and not self.status.container.container_id
-
     async def _start_container(self) -> None:
         assert self.prepared is not None
         if self._device_hooks:
@@ -337,27 +309,15 @@ class TaskController:
             directory = self._context.records.directory(self.task.id)
             await asyncio.to_thread(join_partner, self.task, self.pod_owner, directory, partner.pid)
         try:
-            if self.start_gate.has_clients:
-                await self._context.runtime.run(self.task.id, self.prepared.request, start=False)
-                await self.start_gate.admit_clients()
-                started = await self._context.runtime.start(self.task.id)
-            else:
-                started = await self._context.runtime.run(self.task.id, self.prepared.request)
+            started = await self.start_gate.start(self._context.runtime, self.task.id, self.prepared.request)
         except (InvalidConfig, LinkRefused) as error:
             if is_standalone(self.task) and isinstance(error, LinkRefused) and error.exit_code:
                 self.status.container.exit_code = error.exit_code
             raise TaskFailure(f"cannot start: {error}", types.FAILURE_REASON_START) from error
         self._started = True
-        self.tracker.warnings = started.warnings
+        self.tracker.record_start(started)
         if started.exit is not None:
             self.container_exited(started.exit)
-        self.status.container.CopyFrom(
-            types.ContainerStatus(
-                container_id=self.task.id,
-                pid=started.pid,
-                started_at_unix_ms=started.started_at_unix_ms or now_unix_ms(),
-            )
-        )
         if self._device_hooks:
             await self._device_hooks.after_start(started.pid)
 
@@ -375,7 +335,7 @@ class TaskController:
         if self.prepared is None:
             self.prepared = await self._context.preparer.adopt(self.task)
         if self.status.state < types.TASK_STATE_RUNNING:
-            await self._run_until_stopped(self._run_post_start_hooks())
+            await run_unless(self._run_post_start_hooks(), self._wait_for_stop_request())
         if self.prepared.health is not None and is_standalone(self.task):
             self.status.health.state = self.status.health.state or types.HEALTH_STATE_STARTING
         if (self.prepared.health is None or is_standalone(self.task)) and not self._should_stop():
@@ -419,9 +379,7 @@ class TaskController:
     async def _sync_limits(self) -> None:
         """Applies changes to a running task's resource limits, and to a standalone container's networks."""
         while True:
-            while self.task.limits_version == self.status.limits.version:
-                self._desired_changed.clear()
-                await self._desired_changed.wait()
+            await wait_until(lambda: self.task.limits_version != self.status.limits.version, self._pod.changed)
             task = self.task
             result = await (self._change(task) if is_standalone(task) else set_limits(self._context.runtime, task))
             self.status.limits.CopyFrom(result)
@@ -454,22 +412,7 @@ class TaskController:
         return self.task.desired_state > types.TASK_STATE_RUNNING or self._pod.must_stop
 
     async def _wait_for_stop_request(self) -> None:
-        while not self._should_stop():
-            self._desired_changed.clear()
-            await self._desired_changed.wait()
-
-    async def _run_until_stopped(self, work: Coroutine[Any, Any, _T]) -> _T | None:
-        """Returns the result of `work`, or cancels it and returns None if the task must stop first."""
-        job = asyncio.get_running_loop().create_task(work)
-        stop_requested = asyncio.get_running_loop().create_task(self._wait_for_stop_request())
-        try:
-            await asyncio.wait({job, stop_requested}, return_when=asyncio.FIRST_COMPLETED)
-            return job.result() if job.done() else None
-        finally:
-            stop_requested.cancel()
-            if not job.done():
-                job.cancel()
-                await asyncio.wait({job})
+        await wait_until(self._should_stop, self._pod.changed)
 
     async def _stop(self) -> None:
         """Drains connections and stops the container. Returns once it has exited."""
@@ -478,8 +421,10 @@ class TaskController:
             # Lets a restarted agent recognise the exit as a requested stop.
             self._context.records.write_task(self.task, self._dependencies)
         await self._pod.wait_for_turn()
-        if await self._exited_while_draining():
-            return
+        if self.status.state >= types.TASK_STATE_RUNNING and not self.tracker.paused:
+            await self.drain.delay_stop(self.task, self.status.container.pid, self._exit)
+            if await self._has_exited():
+                return
         self.tracker.record_exit(await self.terminate(self.prepared))
 
     async def terminate(self, settings: PreparedTask) -> ContainerExit:
@@ -488,25 +433,6 @@ class TaskController:
         if self.tracker.paused:
             await thaw(self._context.runtime, self.task.id)
         return await terminate(self._context.runtime, self.task, settings, self._exit, pid=self.status.container.pid)
-
-    async def _exited_while_draining(self) -> bool:
-        """Lets a running task serve for its stop delay, and returns whether its container exited in the meantime."""
-        if self.status.state < types.TASK_STATE_RUNNING or self.tracker.paused:
-            return False
-        timeout_s = longest_stop_delay_ms(self.task) / 1000
-        if fixed_stop_delay_ms(self.task) is not None:
-            await asyncio.wait({self._exit}, timeout=timeout_s)
-            return await self._has_exited()
-        if not self.task.networks:
-            return False
-        draining = asyncio.get_running_loop().create_task(self.drain.wait(self.task, self.status.container.pid))
-        try:
-            waiting: set[asyncio.Future[Any]] = {self._exit, draining}
-            await asyncio.wait(waiting, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            draining.cancel()
-        self._log.info("task.stop_delay_ended", confirmed=self.drain.is_confirmed)
-        return await self._has_exited()
 
     async def _has_exited(self) -> bool:
         await asyncio.wait({self._exit}, timeout=0)
@@ -568,12 +494,4 @@ class TaskController:
             # Until the status is saved, the container is the only record of how the task ended.
             await asyncio.sleep(RECORD_RETRY_S)
             self._is_written = self._context.records.try_write_status(self.task.id, self.status)
-        for attempt in range(5):
-            try:
-                await self._context.runtime.delete(self.task.id)
-                break
-            except LinkLost:
-                continue
-            except LinkRefused as error:
-                self._log.warning("container.not_deleted", why=str(error), attempt=attempt)
-                await asyncio.sleep(0.2 * (attempt + 1))
+        await delete_container(self._context.runtime, self.task)

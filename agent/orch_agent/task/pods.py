@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
 from weakref import WeakValueDictionary
 
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
+from orch_support.waiting import wait_until
 
 #: The links of a node by task ID. A sharer may be assigned before its partner, and then keeps that one's link alive.
 PodLinks = WeakValueDictionary[str, "PodLink"]
@@ -114,17 +114,12 @@ class PodLink:
     async def wait_for_turn(self) -> None:
         """Keeps a sharer serving while its stopping partner drains the pod's connections."""
         if (partner := self.partner) is not None and partner.task.desired_state > types.TASK_STATE_RUNNING:
-            await self._until(lambda: partner.is_closing)
+            await wait_until(lambda: partner.is_closing or self.is_over, self.changed)
 
     async def stop_sharers(self) -> None:
         """Returns once the sharers have stopped, each within its own grace period."""
         self.close()
-        await self._until(lambda: not self.running)
-
-    async def _until(self, condition: Callable[[], Any]) -> None:
-        while not condition() and not self.is_over:
-            self.changed.clear()
-            await self.changed.wait()
+        await wait_until(lambda: not self.running or self.is_over, self.changed)
 
     def notify(self) -> None:
         """Wakes whoever waits for this task, and completes its start if no sharer is awaited."""

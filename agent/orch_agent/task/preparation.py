@@ -179,7 +179,7 @@ class TaskPreparer:
             attaching.cancel()
             raise
         prepared = self._assemble(task, prepared_files, netns_path)
-        if task.spec.container.device_requests and not files_only:
+        if task.spec.container.device_requests:
             hooks = apply_devices(prepared.request.config, task, await asyncio.to_thread(self.cdi.read))
             return replace(prepared, node_hooks=hooks)
         return prepared

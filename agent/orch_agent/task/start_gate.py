@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from orch_agent.runtime import ContainerRequest, ContainerView, Runtime
+
 
 class StartGate:
     """Synchronises a task's controller with clients that connect before the container exists."""
@@ -13,11 +15,6 @@ class StartGate:
     def __init__(self) -> None:
         self._opened = asyncio.Event()
         self._clients: set[asyncio.Future[None]] = set()
-
-    @property
-    def has_clients(self) -> bool:
-        """Whether any client is waiting."""
-        return bool(self._clients)
 
     @asynccontextmanager
     async def hold(self) -> AsyncIterator[asyncio.Event]:
@@ -37,8 +34,12 @@ class StartGate:
         """Lets the clients proceed."""
         self._opened.set()
 
-    async def admit_clients(self) -> None:
-        """Lets the clients proceed, and waits until they have attached."""
+    async def start(self, runtime: Runtime, task_id: str, request: ContainerRequest) -> ContainerView:
+        """Creates and starts a container. Clients that are waiting attach in between. Raises as `Runtime.run`."""
+        if not self._clients:
+            return await runtime.run(task_id, request)
+        await runtime.run(task_id, request, start=False)
         self.open()
         if self._clients:
             await asyncio.wait(self._clients)
+        return await runtime.start(task_id)

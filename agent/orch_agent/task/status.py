@@ -111,6 +111,14 @@ class StatusTracker:
         """Returns the warnings about settings that this node could not apply."""
         return "; ".join(filter(None, (*self.warnings, self._port_problem)))
 
+    def record_start(self, started: ContainerView) -> None:
+        """Records the container that has just started, without reporting it."""
+        self.warnings = started.warnings
+        started_ms = started.started_at_unix_ms or now_unix_ms()
+        self.status.container.CopyFrom(
+            types.ContainerStatus(container_id=self._task_id, pid=started.pid, started_at_unix_ms=started_ms)
+        )
+
     def record_pause(self, *, paused: bool) -> None:
         """Records a pause or resume. A paused container skips health checks and is resumed before it is stopped."""
         self.paused = paused

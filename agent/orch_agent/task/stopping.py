@@ -69,3 +69,17 @@ async def send_signal(runtime: Runtime, task_id: str, number: int) -> None:
         return  # The container has already exited.
     except LinkLost as error:
         log.warning("task.signal_failed", task=task_id, signal=number, why=str(error))
+
+
+async def delete_container(runtime: Runtime, task: objects.Task) -> None:
+    """Deletes the task's container, if it has one, in up to five attempts."""
+    for attempt in range(5):
+        try:
+            await runtime.delete(task.id)
+            break
+        except LinkLost:
+            continue
+        except LinkRefused as error:
+            task_log = log.bind(task=task.id, service=task.service_name, slot=task.slot)
+            task_log.warning("container.not_deleted", why=str(error), attempt=attempt)
+            await asyncio.sleep(0.2 * (attempt + 1))

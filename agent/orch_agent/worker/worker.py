@@ -13,7 +13,8 @@ from orch_agent.faults import FaultBoundary
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import JsonObject
 from orch_agent.runtime import ContainerView, exit_from_event
-from orch_agent.task.controller import TaskContext, TaskController
+from orch_agent.task.context import TaskContext
+from orch_agent.task.controller import TaskController
 from orch_agent.task.open_layers import STAND_IN_PREFIX
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.quota_groups import group_limits

@@ -11,7 +11,8 @@ from typing import Any, cast
 
 from orch_agent.errors import LinkRefused, TaskFailure
 from orch_agent.runtime import ContainerExit, ContainerRequest, ContainerView, Runtime
-from orch_agent.task.controller import TaskContext, TaskController
+from orch_agent.task.context import TaskContext
+from orch_agent.task.controller import TaskController
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.health import HealthPlan

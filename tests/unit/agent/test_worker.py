@@ -13,7 +13,7 @@ import pytest
 from orch_agent.errors import LinkLost
 from orch_agent.network.sync import NetworkSync
 from orch_agent.runtime import ContainerRequest, ContainerView, Runtime
-from orch_agent.task.controller import TaskContext
+from orch_agent.task.context import TaskContext
 from orch_agent.task.dependencies import TaskDependencies, from_bytes, to_bytes
 from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.preparation import TaskPreparer

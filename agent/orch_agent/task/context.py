@@ -1,0 +1,30 @@
+"""What the task controllers of a node share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from orch_agent.runtime import Runtime
+from orch_agent.task.finished_jobs import FinishedJobs
+from orch_agent.task.open_layers import OpenLayers
+from orch_agent.task.pods import PodLinks
+from orch_agent.task.preparation import TaskPreparer
+from orch_agent.task.record import TaskRecords
+from orch_proto import types_pb2 as types
+
+
+@dataclass(frozen=True, slots=True)
+class TaskContext:
+    """The dependencies shared by all task controllers."""
+
+    node_id: str
+    runtime: Runtime
+    preparer: TaskPreparer
+    records: TaskRecords
+    finished_jobs: FinishedJobs
+    report: Callable[[str, types.TaskStatus], None]
+    open_layers: OpenLayers = field(default_factory=OpenLayers)
+    pods: PodLinks = field(default_factory=PodLinks)
+    device_turn: asyncio.Lock = field(default_factory=asyncio.Lock)
