@@ -25,6 +25,7 @@ STOPWATCHES = {
     "faults/scenario.py": "reports how long a recovery took",
     "guest/test_rolling_reboot.py": "prints how long a reboot took",
     "simulation/agents.py": "uses a virtual clock",
+    "simulation/test_autoscale.py": "uses a virtual clock",
 }
 
 
