@@ -15,7 +15,7 @@ from orch_model.services import moves
 from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots, is_active
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, monitor_ms, progress_deadline_ms, slot_of
-from orch_model.services.pods import replacement_reason
+from orch_model.services.pods import partner_of, replacement_reason
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.status.findings import refusal_text
 from orch_model.status.problem import ClusterProblem, with_causes
@@ -201,6 +201,11 @@ def _service_state(snapshot: Snapshot, service: Service) -> str:
 def _service_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) -> Iterator[Step]:
     if service.waits_for:
         yield Step(0, WARNING, f"{service.spec.annotations.name} {service.waits_for}")
+    if partner := partner_of(service.spec.task):
+        yield Step(0, DETAIL, f"it runs one task beside each task of {partner}, whose network it shares")
+    peers = (each.spec for each in snapshot.services.values() if each.stack_id == service.stack_id)
+    if sharers := [each.annotations.name for each in peers if partner_of(each.task) == service.spec.annotations.name]:
+        yield Step(0, DETAIL, f"its tasks are placed and replaced together with {', '.join(sorted(sharers))}, as pods")
     if service.spec.HasField("autoscale") and not service.idle_since_unix_ms:
         bounds, reason = service.spec.autoscale, snapshot.autoscaling.get(service.id, "its usage is not known yet")
         reason = reason if desired_tasks(service) else "autoscaling is suspended while it is scaled to 0"
@@ -263,10 +268,16 @@ def _waits(snapshot: Snapshot, tasks: Sequence[Task]) -> Iterator[Step]:
         elif status.state != TASK_STATE_RUNNING:
             why = status.error or status.health.last_output.strip() or status.message
             yield Step(0, DETAIL, f"{name}{restart} {_state(snapshot, task)}: {why}")
-        elif task.restart_count or task.move.state or task.replaced_for:
-            why = moves.describe(task.move) if task.move.state else replacement_reason(task)
+        elif (why := task_note(task)) or task.restart_count:
             yield Step(0, DETAIL, f"{name}{restart} {_state(snapshot, task)}{why and f': {why}'}")
     yield from (_stranded(snapshot, node_id, count) for node_id, count in stranded.items())
+
+
+def task_note(task: Task) -> str:
+    """Says why a task moves or is replaced, and which devices it holds. Empty for an ordinary task."""
+    devices = ", ".join(device.name for device in task.assigned_devices) if is_on_node(task) else ""
+    why = moves.describe(task.move) if task.move.state else replacement_reason(task)
+    return "; ".join(filter(None, (why, devices and f"has {devices}")))
 
 
 def _stranded(snapshot: Snapshot, node_id: str, count: int) -> Step:

@@ -12,6 +12,7 @@ from orch_model.bounds.kinds import as_size
 from orch_model.job_runs import active_run
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_standalone, slot_of
+from orch_model.services.pods import partner_of
 from orch_model.services.restart import uptime_ms
 from orch_model.services.slots import has_finished_its_work, is_unplaced, not_restarted
 from orch_model.status import findings
@@ -289,6 +290,10 @@ class _Check:
         """Explains replicas that do not even have a task."""
         service = self.service
         expected = max(self._desired, 1) if is_global(service) else self._desired
+        partner = partner_of(service.spec.task)
+        if service.waits_for and partner and partner not in self._snapshot.service_names:
+            cause, advice = f"{partner} was removed", "Deploy both again, or remove this service."
+            return Finding("partner", "has lost its partner", cause, advice, since_unix_ms=service.waits_since_unix_ms)
         if service.waits_for or is_job(service) or len(self._live) >= expected:
             return None
         if is_global(service) and service.HasField("global_nodes") and not self._desired:
@@ -331,6 +336,8 @@ class _Check:
     def dependency_problem(self, found: Mapping[str, list[ClusterProblem]]) -> ClusterProblem | None:
         """Returns a problem if the service waits for one that has a problem, or has waited for too long."""
         service = self.service
+        if any(problem.key.endswith("/partner") for problem in found[self.name]):
+            return None
         cause = next((problem for each in service.spec.depends_on for problem in found.get(each.service, ())), None)
         if cause is None and self._follows_canary():
             return None

@@ -37,6 +37,11 @@ class Snapshot:
     run_trouble_lasts_ms: int = 0
 
     @cached_property
+    def service_names(self) -> frozenset[str]:
+        """The names of all services."""
+        return frozenset(service.spec.annotations.name for service in self.services.values())
+
+    @cached_property
     def groups(self) -> Mapping[str, Mapping[str, Task]]:
         """The `task_groups`, which are made if they were not given. A group's service may be unknown."""
         if self.task_groups is not None:

@@ -17,9 +17,11 @@ from orch_model.nodes import node_availability, node_problems, node_role, node_s
 from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_standalone
+from orch_model.services.pods import partner_of
 from orch_model.services.releases import can_roll_back, version_has_run
 from orch_model.services.runs import awaits_start
 from orch_model.services.task_counts import count_tasks, is_up_to_date
+from orch_model.status.explanation import task_note
 from orch_model.status.problems import Settled, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
@@ -179,7 +181,7 @@ def _stack_row(stack: Stack) -> Json:
 
 def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) -> Json:
     spec, update = service.spec, service.update_status
-    container, resources = spec.task.container, spec.task.resources
+    container, resources, bounds = spec.task.container, spec.task.resources, spec.autoscale
     state = enum_word(types.UpdateState, update.state).replace("_", " ") if update.state else ""
     counts = count_tasks(service, tasks, down)
     ports: Sequence[types.PortConfig | types.PortStatus] = service.endpoint.ports or spec.endpoint.ports
@@ -200,6 +202,9 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "updateMessage": update.message,
         "waitsFor": service.waits_for,
         "schedule": describe_schedule(service) if is_scheduled(service) else "",
+        "cron": f"{spec.schedule.cron} ({spec.schedule.time_zone or 'UTC'})" if is_scheduled(service) else "",
+        "autoscale": f"{bounds.min_replicas} to {bounds.max_replicas} replicas" if bounds.max_replicas else "",
+        "partner": partner_of(spec.task),
         "canRollBack": can_roll_back(service),
         "removing": service.pending_delete,
         "cpuLimit": resources.limits.nano_cpus / 1e9,
@@ -260,7 +265,7 @@ def _task_row(task: Task, service: Service | None, down: Container[str]) -> Json
         created=task.meta.created_at_unix_ms,
         started=container.started_at_unix_ms,
         ended=(container.finished_at_unix_ms or status.timestamp_unix_ms) if has_ended else 0,
-        reason=failure_text(task) if status.state in _FAILED else status.error or status.notice,
+        reason=failure_text(task) if status.state in _FAILED else status.error or status.notice or task_note(task),
         restarts=task.restart_count,
         nextStart=0 if has_ended else task.not_before_unix_ms,
     )

@@ -19,7 +19,7 @@ from orch_model.services import moves
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
-from orch_model.services.pods import replacement_reason
+from orch_model.services.pods import partner_of, replacement_reason
 from orch_model.status.route_problems import failure_summary
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -38,6 +38,8 @@ WARNING: Final = control.EVENT_LEVEL_WARNING
 FAILURE: Final = control.EVENT_LEVEL_FAILURE
 #: An event's position is the index of its log entry, followed by its number within the entry in this many bits.
 _NUMBER_BITS: Final = 20
+#: A scheduled run that starts later than this was queued, or is made up.
+_ON_TIME_MS: Final = 60_000
 #: A level, an action and a reason.
 _Fact = tuple[EventLevel.ValueType, str, str]
 
@@ -234,10 +236,12 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
 
 
 def _run_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fact]:
-    levels = {"running": CHANGE if by_user else DETAIL, "succeeded": SUCCESS, "replaced": WARNING, "skipped": WARNING}
+    levels = {"running": CHANGE, "succeeded": SUCCESS, "replaced": WARNING, "skipped": WARNING}
     for run in (run for run in new.job_status.runs if run not in old.job_status.runs):
         word = outcome_word(run)
-        yield levels.get(word, FAILURE), f"run {word.replace('running', 'started')}", describe_run(run)
+        is_routine = word == "running" and not by_user and run.started_at_unix_ms < run.due_unix_ms + _ON_TIME_MS
+        level = DETAIL if is_routine else levels.get(word, FAILURE)
+        yield level, f"run {word.replace('running', 'started')}", describe_run(run)
 
 
 def _certificate_facts(old: CertificateStatus, new: CertificateStatus, now_ms: int) -> Iterator[_Fact]:
@@ -256,7 +260,8 @@ def _spec_facts(old: ServiceSpec, new: ServiceSpec) -> Iterator[_Fact]:
     old_image, new_image = old.task.container.image, new.task.container.image
     is_same_program = task_states.is_same_program(old, new)
     if old_replicas != new_replicas:
-        yield CHANGE, "scaled", f"from {old_replicas} to {new_replicas}"
+        partner = partner_of(new.task)
+        yield CHANGE, "scaled", f"from {old_replicas} to {new_replicas}{partner and f', with its partner {partner}'}"
     if old.task.force_update != new.task.force_update and is_same_program:
         yield CHANGE, "restarted", ""
     elif old_replicas == new_replicas or not is_same_program:
@@ -284,13 +289,19 @@ def _node_facts(old: Node, new: Node) -> Iterator[_Fact]:
         yield (SUCCESS, "reachable", "") if is_back else (WARNING, "unreachable", "")
 
 
-def _task_facts(old: Task, new: Task) -> Iterator[_Fact]:
-    before, after = old.status, new.status
+def _placement_facts(old: Task, new: Task) -> Iterator[_Fact]:
     if new.move.state != old.move.state and new.move.state in (moves.LEAVING, moves.ABANDONED):
         level, action = (CHANGE, "moving") if new.move.state == moves.LEAVING else (WARNING, "stays")
         yield level, action, moves.describe(new.move)
     if new.replaced_for and not old.replaced_for:
         yield CHANGE, "moving", replacement_reason(new)
+    if new.assigned_devices and not old.assigned_devices:
+        yield CHANGE, "got devices", ", ".join(device.name for device in new.assigned_devices)
+
+
+def _task_facts(old: Task, new: Task) -> Iterator[_Fact]:
+    before, after = old.status, new.status
+    yield from _placement_facts(old, new)
     if after.unschedulable and not before.unschedulable:
         yield WARNING, "pending", after.message
     elif before.state != after.state or not old.id:
@@ -303,7 +314,9 @@ def _task_facts(old: Task, new: Task) -> Iterator[_Fact]:
         elif after.state not in _PASSING_STATES:
             yield DETAIL, action, after.error or after.message
     elif old.desired_state != new.desired_state:
-        yield DETAIL, f"desired {task_states.state_name(new.desired_state)}", after.message
+        leaves_pod = new.partner_task_id and new.desired_state == task_states.SHUTDOWN
+        level = CHANGE if leaves_pod and after.state == task_states.RUNNING else DETAIL
+        yield level, f"desired {task_states.state_name(new.desired_state)}", after.message
     elif before.health.state != after.health.state:
         yield DETAIL, "health changed", after.health.last_output
     elif before.paused != after.paused:

@@ -79,7 +79,7 @@ function Actions({ service }) {
     ["promote-canary", "Promote", service.update === "canary"],
     ["rollback-service", "Roll back", service.canRollBack && !isContainer],
     ["restart", "Restart", !isContainer],
-    ["scale", "Scale", service.mode === "replicated"],
+    ["scale", "Scale", service.mode === "replicated" && !service.partner],
   ];
   return !service.removing && html`<${ActionButtons} name=${service.name} offers=${offers} primary="scale" />`;
 }
@@ -89,6 +89,9 @@ function factsOf(service) {
   return {
     image: service.image,
     mode: service.mode.replace("_", " "),
+    schedule: service.cron,
+    autoscaling: service.autoscale,
+    "in the pod of": service.partner && html`<a href=${link("services", service.partner)}>${service.partner}</a>`,
     "limits per task": resources(service.cpuLimit, service.memoryLimit),
     "reserved per task": resources(service.cpuReserved, service.memoryReserved),
     ports: service.ports.length > 0 && html`<span class="ports"><${PortLinks} service=${service} /></span>`,
