@@ -170,7 +170,7 @@ async def test_a_pod_has_few_members(cluster: PodCluster) -> None:
     chain = [member(f"s{number}", f"s{number - 1}" * bool(number), replicas=0) for number in range(17)]
     star = [member(f"s{number}", "s0" * bool(number), replicas=0) for number in range(17)]
     for specs in (chain, star):
-        with pytest.raises(FailedPrecondition, match="more than 16 services"):
+        with pytest.raises(FailedPrecondition, match="at most 16 services"):
             await cluster.deploy(LIMITED, stack(*specs))
     await cluster.deploy(LIMITED, stack(*chain[:16]))
 

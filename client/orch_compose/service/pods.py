@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 
 from orch_compose.syntax.view import MappingView
-from orch_model.services.pods import count_problem, partner_of, partner_problem, partners_of, sharer_problems
+from orch_model.services.pods import TOO_LARGE, count_problem, partner_of, partner_problem, partners_of, sharer_problems
+from orch_proto import defaults
 from orch_proto.specs_pb2 import ServiceSpec
 
 
@@ -14,9 +16,13 @@ def join_pods(root: MappingView, stack: str, services: Iterable[ServiceSpec]) ->
     specs = {spec.annotations.name: spec for spec in services}
     views = {f"{stack}_{key}": view for key, view in root.named("services")}
     sharers = [spec for spec in specs.values() if partner_of(spec.task)]
+    joined: Counter[str] = Counter()
     for spec in sharers:
         view, partners = views[spec.annotations.name], partners_of(spec, specs)
         owner, deploy = specs.get(partners[-1], spec), view.view("deploy")
+        joined[partners[-1]] += 1
+        if joined[partners[-1]] == defaults.POD_SERVICES:
+            view.error("network_mode", TOO_LARGE)
         for key, problem in sharer_problems(spec):
             inner, _, last = key.rpartition(".")
             _within(view, inner).error(last, problem)

@@ -16,6 +16,7 @@ from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 
 SERVICE_PREFIX: Final = "service:"
+TOO_LARGE: Final = f"a pod has at most {defaults.POD_SERVICES} services: put some of them on a network instead"
 
 
 def partner_of(task: TaskSpec) -> str:

@@ -14,7 +14,7 @@ from orch_model.access.privileges import required_by_container
 from orch_model.access.task_access import socket_access
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.canary import exclusive_volume
-from orch_model.services.pods import count_problem, partner_of, partner_problem, partners_of
+from orch_model.services.pods import TOO_LARGE, count_problem, partner_of, partner_problem, partners_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Volume
 from orch_proto.specs_pb2 import ServiceSpec
@@ -69,8 +69,7 @@ def _pods(
                     raise FailedPrecondition(what, f"service {name}: {problem}")
                 pods.setdefault(partners[-1], []).append(spec)
                 if len(pods[partners[-1]]) >= defaults.POD_SERVICES:
-                    why = f"the pod of service {name} has more than {defaults.POD_SERVICES} services"
-                    raise FailedPrecondition(what, why, "put some of them on a network instead")
+                    raise FailedPrecondition(what, f"service {name}: {TOO_LARGE}")
         yield from ([specs[name], *sharers] for name, sharers in pods.items() if name in specs)
 
 

@@ -57,3 +57,15 @@ def test_a_contradiction_is_refused(app: str, vpn: str, expected: str) -> None:
 def test_a_partner_cannot_wait_for_its_sharer() -> None:
     """Neither would ever start."""
     assert "dependency cycle" in "".join(validation.stack(load(pod(vpn="depends_on: [app]")).spec))
+
+
+@pytest.mark.parametrize("is_chain", [False, True])
+def test_a_pod_that_is_too_large_is_refused_with_its_line(*, is_chain: bool) -> None:
+    """The limit is the manager's. The error is at the last sharer in the order of names."""
+
+    def stack(size: int) -> str:
+        sharers = (f"  s{n}: {{image: a, network_mode: 'service:s{(n - 1) * is_chain}'}}\n" for n in range(1, size))
+        return "services:\n  s0: {image: a}\n" + "".join(sharers)
+
+    assert len(load(stack(16)).spec.services) == 16
+    assert "a.yml:11: services.s9.network_mode: a pod has at most 16 services" in "".join(problems(stack(17)))
