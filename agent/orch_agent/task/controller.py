@@ -213,6 +213,7 @@ class TaskController:
         if self._existing is None:
             if self.status.state == types.TASK_STATE_STARTING and not self.status.container.container_id:
                 # The previous agent died before the runtime recorded the container, so that has never run.
+                await wait_until(lambda: self._should_stop() or self._pod.may_start, self._pod.changed)
                 if self._should_stop():
                     self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
                     return
@@ -305,9 +306,11 @@ class TaskController:
         if self._device_hooks:
             await self._device_hooks.before_start(self.prepared.node_hooks)
         self._pod.started()
-        if (partner := self._pod.partner) is not None and partner.pid:
+        if (partner := self._pod.partner) is not None:
             directory = self._context.records.directory(self.task.id)
             await asyncio.to_thread(join_partner, self.task, self.pod_owner, directory, partner.pid)
+            if self._pod.must_stop:
+                raise TaskFailure("cannot start: its partner is stopping", types.FAILURE_REASON_START)
         try:
             started = await self.start_gate.start(self._context.runtime, self.task.id, self.prepared.request)
         except (InvalidConfig, LinkRefused) as error:

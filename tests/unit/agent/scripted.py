@@ -16,6 +16,7 @@ from orch_agent.task.controller import TaskController
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.health import HealthPlan
+from orch_agent.task.pods import PodLinks
 from orch_agent.task.preparation import PreparedTask, TaskPreparer
 from orch_agent.task.record import TaskRecord, TaskRecords
 from orch_proto import objects_pb2 as objects
@@ -156,6 +157,7 @@ def make_harness(
     existing: ContainerView | None = None,
     remembered: TaskDependencies | None = None,
     record: TaskRecord | None = None,
+    pods: PodLinks | None = None,
 ) -> TaskHarness:
     runtime = runtime or ScriptedRuntime()
     remembered = remembered or TaskDependencies()
@@ -169,6 +171,7 @@ def make_harness(
         records=records,
         finished_jobs=FinishedJobs(directory.parent / "finished-jobs"),
         report=lambda _task_id, status: reported.append(status),
+        pods=PodLinks() if pods is None else pods,
     )
     task = record.task if record else objects.Task(id="t1", desired_state=desired, status=types.TaskStatus(state=known))
     if recorded is not None:
