@@ -11,7 +11,10 @@ from gateway.clients import installed_client
 
 EXAMPLES = Path(__file__).parents[3] / "compose-examples"
 #: `gpu` is missing, because Docker rejects both of the standard keys that ask for a GPU.
-VALID = ("autoscale", "backup", "health-checks", "journald", "pod", "port-forward", "rebalance", "secret-environment")
+VALID = (
+    *("autoscale", "backup", "health-checks", "journald", "kubernetes"),
+    *("pod", "port-forward", "rebalance", "secret-environment"),
+)
 
 
 @pytest.mark.parametrize("example", VALID)
