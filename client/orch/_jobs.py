@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator
 from typing import Final, NamedTuple
 
 from orch._connection.connection import Connection
+from orch._objects import of_services
 from orch._services import Services
 from orch._tasks.handle import Tasks
 from orch_model.job_runs import job_runs
@@ -51,8 +52,10 @@ class Jobs:
     async def list(self) -> list[Job]:
         """Returns all jobs."""
         services = [service for service in await self._services.list() if is_job(service)]
-        tasks = await self._tasks.list(service=[service.id for service in services]) if services else []
-        return [_job(service, tasks) for service in services]
+        tasks: dict[str, list[Task]] = {}
+        for task in await self._tasks.list(*of_services({service.id for service in services})) if services else ():
+            tasks.setdefault(task.service_id, []).append(task)
+        return [_job(service, tasks.get(service.id, [])) for service in services]
 
     async def run(self, reference: str) -> Service:
         """Starts a run, whose number is the ``spec_version`` of the result. `follow` waits for it.
@@ -86,5 +89,5 @@ class Jobs:
 
 
 def _job(service: Service, tasks: list[Task]) -> Job:
-    own = sorted((task for task in tasks if task.service_id == service.id), key=lambda t: t.meta.created_at_unix_ms)
-    return Job(service, job_runs(service, own), own)
+    tasks.sort(key=lambda task: task.meta.created_at_unix_ms)
+    return Job(service, job_runs(service, tasks), tasks)

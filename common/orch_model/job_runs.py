@@ -108,6 +108,12 @@ def describe_schedule(service: Service) -> str:
     return subject + next_run(service)
 
 
+def describe_cron(service: Service) -> str:
+    """Returns a job's cron expression with its time zone, or an empty string if it has no schedule."""
+    schedule = service.spec.schedule
+    return f"{schedule.cron} ({schedule.time_zone or 'UTC'})" if is_scheduled(service) else ""
+
+
 def utc_minute(unix_ms: int) -> str:
     """Formats a due time, such as ``2027-03-28 01:00 UTC``."""
     return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(unix_ms // 1000))

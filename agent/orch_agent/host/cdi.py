@@ -8,6 +8,7 @@ import stat
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,6 +30,8 @@ log = loggers.get("node")
 #: A device in a later directory replaces one with the same name in an earlier one.
 DEFAULT_DIRECTORIES: Final = ("/etc/cdi", "/var/run/cdi")
 _HOOK_NAMES: Final = ("createContainer", "startContainer", "poststart", "poststop")
+#: Each poll reads every file, and parses only those that have changed.
+_CACHED_FILES: Final = 256
 _Json = dict[str, Any]
 
 
@@ -59,8 +62,6 @@ class CdiSpecifications:
 
     def __init__(self, directories: Sequence[str]) -> None:
         self._directories = [Path(each).absolute() for each in directories]
-        #: The content of each file and its devices, or why it is not valid.
-        self._parsed: dict[Path, tuple[bytes, dict[str, tuple[Edits, Edits]] | str]] = {}
         self.catalogue = Catalogue()
         self._replace(self.read())
 
@@ -88,7 +89,7 @@ class CdiSpecifications:
                 problems += [] if isinstance(error, FileNotFoundError) else [f"{directory}: {error.strerror}"]
                 continue
             for path in paths:
-                found = self._read_file(path)
+                found = _read_file(path)
                 if isinstance(found, str):
                     problems.append(f"{path}: {found}")
                 else:
@@ -105,19 +106,21 @@ class CdiSpecifications:
         problems = [each.encode(errors="replace").decode() for each in dict.fromkeys(problems)]  # file names are bytes
         return Catalogue(devices, edits, problems[: defaults.NODE_DEVICES])
 
-    def _read_file(self, path: Path) -> dict[str, tuple[Edits, Edits]] | str:
-        try:
-            if reason := _distrust(path):
-                return reason
-            data = path.read_bytes()
-        except OSError as error:
-            return str(error.strerror)
-        if path not in self._parsed or self._parsed[path][0] != data:
-            try:
-                self._parsed[path] = data, _parse(json.loads(data) if path.suffix == ".json" else yaml.safe_load(data))
-            except (InvalidConfig, ValueError, RecursionError, yaml.YAMLError) as error:
-                self._parsed[path] = data, f"not a valid CDI specification: {' '.join(str(error).split())[:300]}"
-        return self._parsed[path][1]
+
+def _read_file(path: Path) -> dict[str, tuple[Edits, Edits]] | str:
+    """Returns the devices of a file, or why it is ignored."""
+    try:
+        return _distrust(path) or _parse_file(path.read_bytes(), is_json=path.suffix == ".json")
+    except OSError as error:
+        return str(error.strerror)
+
+
+@lru_cache(maxsize=_CACHED_FILES)
+def _parse_file(data: bytes, *, is_json: bool) -> dict[str, tuple[Edits, Edits]] | str:
+    try:
+        return _parse(json.loads(data) if is_json else yaml.safe_load(data))
+    except (InvalidConfig, ValueError, RecursionError, yaml.YAMLError) as error:
+        return f"not a valid CDI specification: {' '.join(str(error).split())[:300]}"
 
 
 def _distrust(path: Path) -> str:

@@ -15,7 +15,7 @@ Connector = Callable[[int], Awaitable[socket.socket]]
 #: These bound the work for a server that floods or drips.
 _MAX_READS: Final = 32
 _READ_BYTES: Final = 4096
-#: A pause follows each later read that is short, so that a body in many small pieces does not use them up.
+#: After this many reads, a pause follows each short one, so that small pieces of a body do not use up the reads.
 _PROMPT_READS: Final = 12
 _PAUSE_S: Final = 0.02
 #: How long the rest of a response may take. Many servers log an error if the client leaves before its end.

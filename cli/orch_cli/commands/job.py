@@ -14,7 +14,7 @@ from orch_cli.errors import EXIT_OK, CliError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, print_listing
 from orch_cli.output.units import format_ago, format_elapsed, format_time
-from orch_model.job_runs import describe_run, describe_schedule, next_run, outcome_word
+from orch_model.job_runs import describe_cron, describe_run, describe_schedule, next_run, outcome_word
 from orch_model.services.modes import is_scheduled
 from orch_model.services.slots import is_unplaced
 from orch_proto.objects_pb2 import RUN_OUTCOME_RUNNING, RUN_OUTCOME_SUCCEEDED, JobRun, Task
@@ -32,11 +32,11 @@ _RUNS: Final = _listing("RUN", "STARTED", "DURATION", "OUTCOME", "EXIT CODE", "T
 
 
 def _job_row(job: orch.Job) -> dict[str, str]:
-    service, schedule = job.service, job.service.spec.schedule
+    service = job.service
     last = next((run for run in reversed(job.runs) if run.number), None)
     return {
         "Name": service.spec.annotations.name,
-        "Schedule": f"{schedule.cron} ({schedule.time_zone or 'UTC'})" if is_scheduled(service) else "",
+        "Schedule": describe_cron(service),
         "NextRun": next_run(service) if is_scheduled(service) else "",
         "LastRun": format_ago(last.started_at_unix_ms) if last else "",
         "Outcome": outcome_word(last) if last else "",

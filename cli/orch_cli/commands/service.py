@@ -98,7 +98,7 @@ async def _run_scale(arguments: argparse.Namespace) -> int:
         for service in services:
             print(f"{service.spec.annotations.name} scaled to {desired_tasks(service)}", flush=True)
             if service.spec.HasField("autoscale"):
-                effect = "continues from this count" if desired_tasks(service) else "rests until you scale it up again"
+                effect = "continues from this count" if desired_tasks(service) else "is suspended until you scale it up"
                 note(f"It is autoscaled: autoscaling {effect}.")
         return await waiter.wait_for_services(cluster, services)
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from orch_compose.kubernetes.translation import DATA_KEY, Table, Translation, compact, seconds, take
+from orch_model.devices import GPU_DRIVERS
 from orch_model.services.container_settings import capability_name
 from orch_model.templates.placeholders import has_placeholder
 from orch_proto import defaults
@@ -20,7 +21,6 @@ _PULL_POLICIES: Final = {
     "if_not_present": "IfNotPresent",
 }
 _NUMERIC_USER: Final = re.compile(r"([0-9]+|root)(?::([0-9]+|root))?")
-_DEFAULT_GPU: Final = "nvidia.com/gpu"
 
 
 def container_of(out: Translation, spec: ServiceSpec) -> Table:
@@ -78,7 +78,7 @@ def _resources(task: TaskSpec) -> Table:
     requests = dict.fromkeys(limits, "0") | amounts(task.resources.reservations)
     for request in task.container.device_requests:
         if request.count:
-            kind = take(request, "kind", _DEFAULT_GPU)
+            kind = take(request, "kind", GPU_DRIVERS["nvidia"])
             limits[kind] = limits.get(kind, 0) + take(request, "count")
     return compact(limits=limits, requests=requests)
 

@@ -9,9 +9,10 @@ from typing import Final
 from orch_compose.kubernetes.pods import pod_of
 from orch_compose.kubernetes.storage import exclusive_claims
 from orch_compose.kubernetes.translation import Table, Translation, compact, seconds, take, take_annotations
+from orch_model.services.autoscale import cpu_basis
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
-from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.specs_pb2 import AutoscaleConfig, ServiceSpec
 
 _CONCURRENCY: Final = {types.OVERLAP_SKIP: "Forbid", types.OVERLAP_QUEUE: "Forbid", types.OVERLAP_REPLACE: "Replace"}
 #: What Kubernetes's cron lacks: the last day, the last or nth weekday, and 7 for Sunday.
@@ -29,6 +30,7 @@ def add_workload(out: Translation, members: Sequence[ServiceSpec], *, is_awaited
     """
     spec, mode = members[0], members[0].mode.WhichOneof("mode") or "replicated"
     name, annotations = out.name("service", spec.annotations.name), take_annotations(spec.annotations)
+    cores = cpu_basis(spec.task)[0]  # before the resources are taken
     template = pod_of(out, members, is_global=mode == "global")
     claims, condition = exclusive_claims(out, template["spec"].get("volumes", [])), spec.task.restart.condition
     # A Deployment would run such a program again and again.
@@ -50,7 +52,7 @@ def add_workload(out: Translation, members: Sequence[ServiceSpec], *, is_awaited
         return claims
     replicas = take(spec.mode.replicated, "replicas")
     if spec.HasField("autoscale") and spec.autoscale.cpu_share:
-        _add_autoscaler(out, spec, template["spec"].get("initContainers", template["spec"]["containers"])[0])
+        _add_autoscaler(out, spec.autoscale, name, cores)
         replicas = None  # Otherwise each `kubectl apply` would reset the count.
     strategy = {"type": "Recreate"} if claims else _rolling_update(spec)
     out.add("apps/v1", "Deployment", name, annotations, spec=compact(replicas=replicas, strategy=strategy, **body))
@@ -90,7 +92,7 @@ def _cron_job(out: Translation, spec: ServiceSpec, job: Table) -> Table:
     schedule = spec.schedule
     cron, overlap = take(schedule, "cron"), take(schedule, "overlap")
     if _OWN_CRON.search(cron):
-        out.note(spec.annotations.name, f"Kubernetes knows no L, # or weekday 7: rewrite the schedule {cron}")
+        out.note(spec.annotations.name, f"Kubernetes does not support L, # or weekday 7: rewrite the schedule {cron}")
     return compact(
         schedule=cron,
         timeZone=take(schedule, "time_zone", "Etc/UTC"),
@@ -101,12 +103,9 @@ def _cron_job(out: Translation, spec: ServiceSpec, job: Table) -> Table:
     )
 
 
-def _add_autoscaler(out: Translation, spec: ServiceSpec, container: Table) -> None:
+def _add_autoscaler(out: Translation, autoscale: AutoscaleConfig, name: str, cores: float) -> None:
     """The target is an amount of CPU, because Kubernetes takes a percentage only of a reservation."""
-    autoscale, name = spec.autoscale, container["name"]
-    amounts = (container.get("resources", {}).get(kind, {}).get("cpu", "0") for kind in ("requests", "limits"))
-    millicores = next((int(amount.removesuffix("m")) for amount in amounts if amount != "0"), 1000)
-    target = {"type": "AverageValue", "averageValue": f"{max(1, round(millicores * take(autoscale, 'cpu_share')))}m"}
+    target = {"type": "AverageValue", "averageValue": f"{max(1, round(1000 * cores * take(autoscale, 'cpu_share')))}m"}
     calm_s = seconds(take(autoscale, "calm_period_ms", defaults.AUTOSCALE_CALM_PERIOD_MS))
     body = {
         "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": name},

@@ -46,14 +46,16 @@ def set_port_check(health: HealthConfig, text: str) -> None:
     if text and (kind not in ("http", "tcp") or not value):
         raise ValueError("expected http=PORT/PATH or tcp=PORT")
     if value in ("", "off"):
-        for field in {"http": ["http"], "tcp": ["tcp_port"], "": ["http", "tcp_port"]}[kind]:
-            health.ClearField(field)  # type: ignore[arg-type]  # the names above are fields
-    elif health.test != ["NONE"]:
-        set_port_check(health, "")
-        del health.test[:]
-        health.MergeFrom(
-            HealthConfig(http=parse_http_check(value)) if kind == "http" else HealthConfig(tcp_port=parse_port(value))
-        )
+        if kind != "tcp":
+            health.ClearField("http")
+        if kind != "http":
+            health.ClearField("tcp_port")
+        return
+    check = HealthConfig(http=parse_http_check(value)) if kind == "http" else HealthConfig(tcp_port=parse_port(value))
+    if health.test != ["NONE"]:
+        for field in ("test", "http", "tcp_port"):
+            health.ClearField(field)
+        health.MergeFrom(check)
 
 
 def unknown_check_port(check: HttpCheck, candidates: Collection[int]) -> str:

@@ -11,7 +11,7 @@ from orch_docker.documents import Json
 from orch_model.enums import enum_word
 from orch_model.events import describe_event, failure_text
 from orch_model.ingress.listing import service_routes
-from orch_model.job_runs import describe_schedule
+from orch_model.job_runs import describe_cron, describe_schedule
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services.canary import awaits_promotion
@@ -202,7 +202,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "updateMessage": update.message,
         "waitsFor": service.waits_for,
         "schedule": describe_schedule(service) if is_scheduled(service) else "",
-        "cron": f"{spec.schedule.cron} ({spec.schedule.time_zone or 'UTC'})" if is_scheduled(service) else "",
+        "cron": describe_cron(service),
         "autoscale": f"{bounds.min_replicas} to {bounds.max_replicas} replicas" if bounds.max_replicas else "",
         "partner": partner_of(spec.task),
         "canRollBack": can_roll_back(service),

@@ -39,7 +39,7 @@ class Client:
 
 @pytest.fixture(autouse=True)
 def short_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(defaults, "STALLED_STREAM_MS", 100, raising=False)
+    monkeypatch.setattr(defaults, "STALLED_STREAM_MS", 100)
 
 
 def test_a_server_that_stops_reading_loses_its_connection() -> None:

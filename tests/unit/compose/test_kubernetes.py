@@ -123,3 +123,10 @@ def test_a_scheduled_run_is_retried_only_on_request(shop: KubernetesManifests) -
     )
     assert spec_of(plain, "CronJob", "mail")["jobTemplate"]["spec"]["backoffLimit"] == 0
     assert spec_of(shop, "CronJob", "backup")["jobTemplate"]["spec"]["backoffLimit"] == 2
+
+
+def test_a_cpu_target_is_a_share_of_the_same_amount() -> None:
+    """A limit that is written as a quota counts, as it does for orch's autoscaler."""
+    text = "services: {web: {image: web, cpu_quota: 50000, x-orch: {autoscale: {max: 2, cpu: 50%}}}}"
+    (metric,) = spec_of(translate(load(text)), "HorizontalPodAutoscaler", "web")["metrics"]
+    assert metric["containerResource"]["target"]["averageValue"] == "250m"

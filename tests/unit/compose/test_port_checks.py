@@ -54,6 +54,7 @@ def test_spellings(check: str, rest: str, expected: HealthConfig) -> None:
         ('{http: {port: 80, path: "/a\\n"}}', "", "printable ASCII"),
         ("{tcp: 65536}", "", "1 to 65535"),
         ("{tcp: 0}", "", "1 to 65535"),
+        ("{tcp: 0}", "healthcheck: {disable: true}", "1 to 65535"),
         ("{tcp: 1, http: 2}", "", "either http or tcp"),
         ("{}", "", "either http or tcp"),
         ("{http: /up}", "expose: [1, 2]", "write 1/up"),
