@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from datetime import UTC, datetime, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -27,10 +27,29 @@ _ZONE: Final = re.compile(r"[A-Z][A-Za-z0-9_+/-]*")
 def due_times(schedule: ScheduleConfig, after_ms: int) -> Iterator[int]:
     """Yields the due times of a valid schedule that are later than `after_ms`, as Unix time in milliseconds."""
     start = datetime.fromtimestamp(after_ms // 1000, _zone(schedule.time_zone))
-    for due in CronSim(_SHORTHANDS.get(schedule.cron, schedule.cron), start):
+    cron = _SHORTHANDS.get(schedule.cron, schedule.cron)
+    is_interval = any(field.startswith("*") for field in cron.split()[:2])
+    for due in _shown_by_the_clock(cron, start) if is_interval else CronSim(cron, start):
         # cronsim names a time twice if several fall into a skipped hour, and looks back within a repeated one.
         if (due_ms := int(due.timestamp()) * 1000) > after_ms:
             yield (after_ms := due_ms)
+
+
+def _shown_by_the_clock(cron: str, start: datetime) -> Iterator[datetime]:
+    """Yields each match twice in a repeated hour, and none in a skipped one. The first may be before `start`.
+
+    cronsim's own search passes over matches where the clock does not change from one full hour to another.
+    """
+    repeats: list[datetime] = []
+    set_back = timedelta(seconds=start.replace(fold=1).timestamp() - start.timestamp())
+    for shown in CronSim(cron, start.replace(tzinfo=None) - set_back):
+        first, second = (shown.replace(tzinfo=start.tzinfo, fold=fold).astimezone(UTC) for fold in (0, 1))
+        while repeats and repeats[0] < first:
+            yield repeats.pop(0)
+        if first <= second:  # in a skipped hour, they are the other way round (PEP 495)
+            yield first
+        if first < second:
+            repeats.append(second)
 
 
 def schedule_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:

@@ -1,9 +1,11 @@
 """``x-orch.schedule``, and the due times that follow from it."""
 
-from datetime import datetime
+from datetime import UTC, datetime
 from itertools import islice
+from zoneinfo import ZoneInfo
 
 import pytest
+from cronsim import CronSim
 
 from orch_compose.export import export_stack
 from orch_model.services.cron import due_times
@@ -59,3 +61,24 @@ def test_daylight_saving(cron: str, after: str, expected: list[str]) -> None:
     """A time of day is due once on the days with 23 and 25 hours, and an interval keeps its length."""
     after_ms, *wanted = (int(datetime.fromisoformat(f"2027-{text}").timestamp()) * 1000 for text in (after, *expected))
     assert list(islice(due_times(ScheduleConfig(cron=cron, time_zone="Europe/Berlin"), after_ms), 2)) == wanted
+
+
+@pytest.mark.parametrize("cron", ["0 */6 * * *", "*/20 1 * * *", "*/20 2 * * *", "*/30 4 * * *", "*/15 * * * *"])
+@pytest.mark.parametrize(
+    ("zone", "day"),
+    [
+        ("Australia/Lord_Howe", "04-03"),
+        ("Australia/Lord_Howe", "10-02"),
+        ("Pacific/Chatham", "09-25"),
+        ("Europe/Berlin", "10-31"),
+    ],
+)
+def test_an_interval_is_due_whenever_the_clock_shows_it(cron: str, zone: str, day: str) -> None:
+    """That holds where the clock changes by half an hour, or at a quarter to the hour."""
+    first_s = int(datetime.fromisoformat(f"2027-{day}T00:00Z").timestamp()) - 86_400
+    moments = range(first_s, first_s + 4 * 86_400, 300)
+    fields, schedule = CronSim(cron, datetime.now(UTC)), ScheduleConfig(cron=cron, time_zone=zone)
+    clock = (datetime.fromtimestamp(at_s, ZoneInfo(zone)) for at_s in moments)
+    wanted = [int(at.timestamp()) * 1000 for at in clock if at.hour in fields.hours and at.minute in fields.minutes]
+    assert list(islice(due_times(schedule, wanted[0]), len(wanted) - 1)) == wanted[1:]
+    assert [next(due_times(schedule, due_ms)) for due_ms in wanted[:-1]] == wanted[1:]
