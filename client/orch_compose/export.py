@@ -99,7 +99,10 @@ class _Writer:
         mode = spec.mode.WhichOneof("mode") or "replicated"
         if mode != "replicated":
             _put(table, "deploy.mode", mode.replace("_", "-"))
-        if mode.startswith("replicated") and "replicas" not in table.get("deploy", ()):
+        if partner_of(task):  # it follows its partner's count
+            deploy = {key: value for key, value in table.pop("deploy", {}).items() if key != "replicas"}
+            table |= {"deploy": deploy} if deploy else {}
+        elif mode.startswith("replicated") and "replicas" not in table.get("deploy", ()):
             _put(table, "deploy.replicas", 0)
         for key, is_set in (("entrypoint", container.entrypoint_set), ("command", container.args_set)):
             if is_set:

@@ -15,8 +15,9 @@ from orch_docker.service_to_docker import service_spec_document, with_defaults
 from orch_model.ingress.one_line import SETTINGS, ignored_labels, set_from_text, setting_label
 from orch_model.ingress.parsing import tcp_targets
 from orch_model.ingress.syntax import route_name
-from orch_model.labels import IMAGE_LABEL
+from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_model.services.container_settings import LOG_DRIVERS, SUPPORTED_LOG_OPTIONS, is_supported_log_option
+from orch_model.services.pods import partner_of
 from orch_model.services.port_checks import has_port_check, set_port_check
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Network
@@ -52,6 +53,11 @@ def read_service_spec(
     document = service_spec_document(stored, insert_defaults=sent == with_defaults(sent))
     seen = _parse(Document(document), network_ids)
     sent.annotations.name = sent.annotations.name or stored.annotations.name
+    if _is_sharer_from_file(stored, sent, network_ids):
+        del sent.task.networks[:]
+        sent.mode.CopyFrom(seen.mode)
+        name, partner = stored.annotations.name, partner_of(stored.task)
+        warnings.append(f"service {name} stays in the pod of {partner}: only `orch deploy` can change network_mode")
     spec = copy.deepcopy(stored)
     apply_changes(spec, seen, sent)
     if spec.task.container.healthcheck.test:  # a new command replaces an HTTP or TCP check, and NONE disables it
@@ -61,6 +67,13 @@ def read_service_spec(
     _update_pin(spec.task, seen.task, sent.task)
     _mark_image_platforms(spec, stored)
     return spec, [*warnings, *_apply_labels(body, spec, stored)]
+
+
+def _is_sharer_from_file(stored: ServiceSpec, sent: ServiceSpec, network_ids: Mapping[str, str]) -> bool:
+    """Recognises ``docker stack deploy``, which drops a sharer's ``network_mode`` and adds the default network."""
+    stack = stored.annotations.labels.get(NAMESPACE_LABEL, "")
+    default = (network_ids.get(f"{stack}_default"), [stored.annotations.name.removeprefix(f"{stack}_")])
+    return bool(partner_of(stored.task)) and [(item.target, item.aliases) for item in sent.task.networks] == [default]
 
 
 def _apply_labels(body: Document, spec: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:

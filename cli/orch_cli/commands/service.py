@@ -18,8 +18,9 @@ from orch_cli.output.routes import canary_table
 from orch_cli.output.services import SERVICE_FILTERS, SERVICES, note_idle, service_rows
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.waiting import Waiter, add_wait_options
+from orch_model.job_runs import active_run
 from orch_model.services.canary import awaits_promotion, has_canary
-from orch_model.services.modes import desired_tasks
+from orch_model.services.modes import desired_tasks, is_scheduled
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import UPDATE_STATE_ROLLBACK_STARTED
@@ -119,7 +120,10 @@ async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
             changed = await (cluster.services.rollback(reference) if rollback else cluster.services.restart(reference))
             services.append(changed.value)
             verb = "is rolling back to its previous version" if rollback else "is restarting"
-            print(f"{changed.value.spec.annotations.name} {verb}", flush=True)
+            name = changed.value.spec.annotations.name
+            if not rollback and is_scheduled(changed.value) and (run := active_run(changed.value)):
+                verb = f"has started run {run.number}: `orch job history {name}` shows how it ends"
+            print(f"{name} {verb}", flush=True)
         status = await waiter.wait_for_services(cluster, services, rolling_back=rollback)
         return await waiter.wait_for_routes(cluster, services) if rollback and not status else status
 

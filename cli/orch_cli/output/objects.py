@@ -63,6 +63,8 @@ def _in_words(key: str, value: object) -> tuple[str, object]:
     if key in ("traffic", "cpu_share", "tolerance") and isinstance(value, float):
         return key, format_share(value)
     for suffix, convert in _UNITS.items():
+        if key.endswith(suffix) and isinstance(value, list):
+            return key.removesuffix(suffix), [_in_words(key, item)[1] for item in value]
         if key.endswith(suffix) and is_decimal(str(value)):
             return key.removesuffix(suffix), convert(int(str(value)))
     return key, _enum_words().get(value, value) if isinstance(value, str) else value

@@ -88,6 +88,7 @@ def _admit_pod(
             )
             raise FailedPrecondition(what, why, _ALL_MEMBERS)
         if spec is owner:
+            _keep_aliases(owner, old, sharers)
             continue
         unchanged = old.mode.replicated.replicas if written[name] else defaults.REPLICAS
         is_scaled = spec.mode != owner.mode and spec.mode.replicated.replicas != unchanged
@@ -108,6 +109,16 @@ def _admit_pod(
             advice = f"remove start-first and canary from {owner.annotations.name}, or set start-first on both"
             raise FailedPrecondition(what, why, advice)
     return warnings
+
+
+def _keep_aliases(owner: ServiceSpec, old: ServiceSpec, sharers: Iterable[ServiceSpec]) -> None:
+    """Keeps the names that lead to the owner's sharers. Docker's clients know nothing of them."""
+    prefix = f"{owner.annotations.labels.get(NAMESPACE_LABEL)}_"
+    names = {spec.annotations.name.removeprefix(prefix) for spec in sharers}
+    earlier = {item.target: item.aliases for item in old.task.networks}
+    for item in owner.task.networks:
+        lost = names.difference(item.aliases)
+        item.aliases.extend(alias for alias in earlier.get(item.target, ()) if alias in lost)
 
 
 def _gaining(reader: StoreReader, pod: Sequence[ServiceSpec], *, with_grants: bool = False) -> set[str]:

@@ -211,6 +211,12 @@ def test_a_paused_update_is_not_repeated_at_each_crash() -> None:
     assert len(stream.getvalue().splitlines()) == 1
 
 
+def test_pretty_lists_have_units(capsys: pytest.CaptureFixture[str]) -> None:
+    """A list of times is not printed as milliseconds."""
+    print_values([{"spans_unix_ms": ["60000"]}], pretty=True)
+    assert capsys.readouterr().out.split() == ["spans:", "-", "1970-01-01T00:01:00Z"]
+
+
 def test_pretty_resources_are_in_cpus_and_rounded(capsys: pytest.CaptureFixture[str]) -> None:
     """A size that someone chose stays as it was written."""
     resources = {"nano_cpus": "2000000000", "memory_bytes": str(24681188 * 1024), "shm_bytes": str(1500 << 20)}

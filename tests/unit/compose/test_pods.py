@@ -30,6 +30,12 @@ def test_a_sharer_takes_the_mode_and_the_network_of_its_partner(deploy: str) -> 
     assert load(export_stack(loaded.spec)).spec == loaded.spec
 
 
+def test_an_exported_pod_is_scaled_in_one_place() -> None:
+    """The web page offers that file for editing."""
+    text = export_stack(load(pod("", "deploy: {replicas: 3}")).spec).replace("replicas: 3", "replicas: 4", 1)
+    assert [spec.mode.replicated.replicas for spec in load(text).spec.services] == [4, 4]
+
+
 @pytest.mark.parametrize(
     ("app", "vpn", "expected"),
     [

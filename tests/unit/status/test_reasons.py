@@ -54,8 +54,8 @@ def test_the_members_of_a_pod_name_each_other() -> None:
 def test_a_sharer_that_stops_with_its_partner_says_so() -> None:
     """The event is more than a detail, because the sharer's own history has no other cause for it."""
     old, new = _task("side"), _task("side", partner_task_id="p")
-    new.desired_state, new.status.message = types.TASK_STATE_SHUTDOWN, "stops with its partner web"
-    assert [reason for level, _, reason in _task_facts(old, new) if level] == ["stops with its partner web"]
+    new.desired_state, new.status.message = types.TASK_STATE_SHUTDOWN, "it follows its partner web"
+    assert [reason for level, _, reason in _task_facts(old, new) if level] == ["it follows its partner web"]
 
 
 def test_a_sharer_without_its_partner_is_a_problem_at_once() -> None:

@@ -69,8 +69,11 @@ function Stepper({ value, onChange }) {
   </p>`;
 }
 
-function Preview({ action, plan }) {
+function Preview({ action, name, plan }) {
   const { note, ifEmpty = NO_TASKS } = ACTIONS[action];
+  if (action === "restart" && named(services, name)?.mode.endsWith("job")) {
+    return html`<${Plan} plan=${{ ...plan, changes: [] }} /><p>A run starts now, and replaces any in progress.</p>`;
+  }
   if (action === "pause") {
     const held = plural(Number(plan.placements[0]?.replaced ?? 0), "task");
     return html`<p>Replacements that have begun go on. ${held} will keep the old version until you resume.</p>`;
@@ -145,7 +148,7 @@ function Question({ onClose, onDone, ...request }) {
       ${action === "scale" && html`<${Stepper} value=${replicas} onChange=${setReplicas} />`}
       <div class="preview" aria-live="polite">
         ${error ? html`<${Failure} error=${error} />`
-          : plan ? html`<${Preview} action=${action} plan=${plan} />`
+          : plan ? html`<${Preview} action=${action} name=${name} plan=${plan} />`
           : replicas !== "" && html`<${Loading} what="the preview" />`}
       </div>
       ${plan && html`<${Risks} risks=${plan.risks} isAccepted=${isAccepted}

@@ -40,7 +40,7 @@ def decide(context: ServiceContext, partners: Sequence[Task], first_open_version
     for task in context.tasks:
         state = task_states.SHUTDOWN if slot_of(task) in kept else task_states.REMOVE
         if task.partner_task_id not in live and task.desired_state < state:
-            decisions.actions.append(SetDesired(task, state, f"stops with its partner {name}"))
+            decisions.actions.append(SetDesired(task, state, f"it follows its partner {name}"))
     service = context.service
     has_stand_in = service.has_run or service.HasField("previous_spec")
     for partner in (partner for partner in live.values() if partner.spec_version >= first_open_version):
