@@ -73,7 +73,8 @@ def _is_sharer_from_file(stored: ServiceSpec, sent: ServiceSpec, network_ids: Ma
     """Recognises ``docker stack deploy``, which drops a sharer's ``network_mode`` and adds the default network."""
     stack = stored.annotations.labels.get(NAMESPACE_LABEL, "")
     default = (network_ids.get(f"{stack}_default"), [stored.annotations.name.removeprefix(f"{stack}_")])
-    return bool(partner_of(stored.task)) and [(item.target, item.aliases) for item in sent.task.networks] == [default]
+    networks = [(item.target, list(item.aliases)) for item in sent.task.networks]
+    return bool(partner_of(stored.task)) and networks == [default]
 
 
 def _apply_labels(body: Document, spec: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
