@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import stat
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import cache, lru_cache
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any, Final
 
@@ -94,12 +96,16 @@ class CdiSpecifications:
                     problems.append(f"{path}: {found}")
                 else:
                     edits |= found
-        nodes = {}
+        nodes, exists = {}, cache(os.path.exists)
         for name, (common, own) in edits.items():
+            kind = name.partition("=")[0]
+            if missing := next(filterfalse(exists, _host_files(common) + _host_files(own)), None):
+                problems.append(f"{kind}: {missing} does not exist; generate the specification again")
+                continue
             try:
                 nodes[name] = _numbers(own) - _numbers(common)
             except LookupError as error:
-                problems.append(f"{name.partition('=')[0]}: {error}")
+                problems.append(f"{kind}: {error}")
         if len(nodes) > defaults.NODE_DEVICES:
             problems.append(f"only the first {defaults.NODE_DEVICES} of {len(nodes)} CDI devices are offered")
         devices = identify(dict(list(nodes.items())[: defaults.NODE_DEVICES]))
@@ -221,6 +227,12 @@ def device_nodes(edits: Edits) -> list[_Json]:
         del device["source"]
         found.append(device | {"fileMode": device["fileMode"] & 0o777})
     return found
+
+
+def _host_files(edits: Edits) -> list[str]:
+    """Returns the files without which no task can start. An upgrade of a driver may remove them."""
+    sources = [mount["source"] for mount in edits.mounts if mount["source"].startswith("/")]
+    return sources + [hook["path"] for name, hook in edits.hooks if name == "createContainer"]
 
 
 def _numbers(edits: Edits) -> frozenset[str]:

@@ -202,7 +202,8 @@ class TaskController:
             self.tracker.advance(types.TASK_STATE_FAILED, "failed")
             self._context.records.try_write_status(self.task.id, self.status)
         with FaultBoundary(self.task.id):
-            await self._context.runtime.delete(self.task.id)
+            async with self._device_hooks.deleting() if self._device_hooks else nullcontext():
+                await self._context.runtime.delete(self.task.id)
         await self._context.preparer.release(self.task)
         self.is_cleaned_up = True
 
@@ -439,10 +440,9 @@ class TaskController:
 
     async def _has_exited(self) -> bool:
         await asyncio.wait({self._exit}, timeout=0)
-        if not self._exit.done():
-            return False
-        self.tracker.record_exit(self._exit.result())
-        return True
+        if self._exit.done():
+            self.tracker.record_exit(self._exit.result())
+        return self._exit.done()
 
     # ---- states ------------------------------------------------------------------------------------
 

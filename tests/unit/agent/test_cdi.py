@@ -102,6 +102,20 @@ def test_numbers_that_the_device_no_longer_has_are_refused(tmp_path: Path, stale
 
 
 @as_root
+@pytest.mark.parametrize("name", ["libcuda.so.570.1", "nvidia-cdi-hook"])
+def test_devices_whose_files_are_gone_are_not_offered(tmp_path: Path, name: str) -> None:
+    """An upgrade of the driver renames its libraries, and no task could start."""
+    (tmp_path / "nvidia.yaml").write_text(yaml.safe_dump(gpu_specification(tmp_path)))
+    specifications = CdiSpecifications([str(tmp_path)])
+    assert specifications.read().devices
+    (tmp_path / name).unlink()
+    assert not specifications.read().devices
+    assert specifications.read().problems == [
+        f"nvidia.com/gpu: {tmp_path / name} does not exist; generate the specification again"
+    ]
+
+
+@as_root
 @pytest.mark.parametrize("target", ["top/cdi/a.json", "top/cdi", "top", "elsewhere/a.json", "elsewhere"])
 @pytest.mark.parametrize(("owner", "mode"), [(1000, 0o755), (0, 0o775), (0, 0o757)])
 def test_only_what_root_controls_is_read(tmp_path: Path, target: str, owner: int, mode: int) -> None:

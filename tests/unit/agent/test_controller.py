@@ -13,6 +13,7 @@ from orch_agent.errors import TaskFailure
 from orch_agent.runtime import ContainerExit, ContainerView
 from orch_agent.task import controller, record
 from orch_agent.task.dependencies import TaskDependencies
+from orch_agent.task.device_hooks import DeviceHooks
 from orch_agent.task.health import HealthPlan
 from orch_agent.task.record import TaskRecords
 from orch_proto import objects_pb2 as objects
@@ -395,3 +396,20 @@ def test_hooks_run_after_start_and_before_stop(tmp_path: Path) -> None:
     on_success, on_failure = asyncio.run(scenario([0, 9])), asyncio.run(scenario([4, 0]))
     assert on_success == ["RUNNING", "SHUTDOWN", ""]
     assert on_failure == ["STARTING", "FAILED", "post_start hook 1: exit code 4: probe returned 4"]
+
+
+def test_devices_are_reset_after_the_agent_has_failed(tmp_path: Path) -> None:
+    """The next task must not get a device whose `poststop` hook has not run."""
+
+    async def scenario() -> None:
+        task = objects.Task(id="t1", desired_state=types.TASK_STATE_RUNNING)
+        task.spec.container.device_requests.add(count=1)
+        records = TaskRecords(tmp_path)
+        records.write_task(task, TaskDependencies())
+        hooks = {"poststop": [{"path": "/bin/sh", "args": ["sh", "-c", f">{tmp_path}/reset"], "timeout": 20}]}
+        await DeviceHooks(task.id, records.directory(task.id), asyncio.Lock()).before_start(hooks)
+        harness = make_harness(tmp_path, record=record.TaskRecord(task, task.status, TaskDependencies()))
+        await harness.controller.give_up(RuntimeError("a bug"))
+        assert (tmp_path / "reset").exists()
+
+    play(scenario)
