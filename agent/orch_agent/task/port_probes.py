@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from typing import Final
 
 from orch_agent.task.connections import describe_failure
@@ -20,6 +21,8 @@ _PROMPT_READS: Final = 12
 _PAUSE_S: Final = 0.02
 #: How long the rest of a response may take. Many servers log an error if the client leaves before its end.
 _BODY_WAIT_S: Final = 0.5
+#: A stall of the agent uses up one of this many parts of a timeout.
+_TIMEOUT_STEPS: Final = 10
 #: The final status line, after any interim responses (RFC 9112, section 4).
 _STATUS: Final = re.compile(rb"(?:HTTP/1\.1 1\d\d[^\r\n]*\r\n(?:[^\r\n]+\r\n)*\r\n)*HTTP/1\.[01] ([2-9]\d\d)\s")
 
@@ -30,7 +33,7 @@ async def probe_port(connect: Connector, port: int, path: str, timeout_s: float)
         return False, f"the port is unknown, because the image was not available at the deploy: write PORT{path}"
     status = 0
     try:
-        async with asyncio.timeout(timeout_s) as deadline:
+        async with _timeout_without_stalls(timeout_s) as deadline:
             with await connect(port) as connection:
                 if not path:
                     return True, f"port {port} accepts connections"
@@ -51,3 +54,24 @@ async def probe_port(connect: Connector, port: int, path: str, timeout_s: float)
     except OSError as error:
         failure = describe_failure(error, port)
     return 200 <= status < 400, f"GET {path} on port {port} returned status {status}" if status else failure
+
+
+@asynccontextmanager
+async def _timeout_without_stalls(timeout_s: float) -> AsyncIterator[asyncio.Timeout]:
+    """Like `asyncio.timeout`, but counts down in steps, so that a task is not blamed while the agent stands still."""
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
+
+    def count_down(steps: int) -> None:
+        nonlocal timer
+        if steps:
+            timer = loop.call_later(timeout_s / _TIMEOUT_STEPS, count_down, steps - 1)
+        elif not deadline.expired():
+            deadline.reschedule(loop.time())
+
+    async with asyncio.timeout(None) as deadline:
+        timer = loop.call_later(timeout_s / _TIMEOUT_STEPS, count_down, _TIMEOUT_STEPS - 1)
+        try:
+            yield deadline
+        finally:
+            timer.cancel()

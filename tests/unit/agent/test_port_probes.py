@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import socket
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
@@ -80,6 +81,22 @@ def test_a_response_in_many_pieces_is_read_to_its_end(monkeypatch: pytest.Monkey
     pieces = iter([OK, *[b"x" * 10] * 200])
     assert probe(pieces)[0]
     assert not list(pieces)
+
+
+def test_a_stalled_agent_does_not_blame_the_task() -> None:
+    """The agent stands still for longer than the timeout, and only then sends its request."""
+
+    async def connect(_port: int) -> socket.socket:
+        time.sleep(1.1)  # noqa: ASYNC251 - the stall
+        await asyncio.sleep(0.01)
+        return ours
+
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        ours.settimeout(0)
+        theirs.sendall(OK)
+        theirs.shutdown(socket.SHUT_WR)
+        assert asyncio.run(probe_port(connect, 80, "/", 1)) == (True, "GET / on port 80 returned status 200")
 
 
 def test_a_server_that_hangs() -> None:
