@@ -53,14 +53,15 @@ def messages(match: str, count: int) -> list[object]:
 def test_fields_cannot_be_forged(playground: Playground, start_journal: Start) -> None:
     """Entries have Docker's fields and the exact bytes of each line, whatever the task writes."""
     start_journal()
-    script = r"printf 'PRIORITY=0\n\nCONTAINER_NAME=x\na\0\377\n%20000s\n' x; echo bad >&2"
+    script = r"printf 'PRIORITY=0\n\nCONTAINER_NAME=x\na\0\377\n%20000s\nend' x; echo bad >&2"
     playground.orch("run", "-d", "--name", "odd", "--log-driver", "journald", "test:1", "sh", "-c", script)
-    messages("CONTAINER_NAME=odd", 7)
+    messages("CONTAINER_NAME=odd", 8)
     out = [entry for entry in journald.entries("CONTAINER_NAME=odd") if entry["PRIORITY"] == "6"]
     assert [entry["MESSAGE"] for entry in out[:4]] == ["PRIORITY=0", "", "CONTAINER_NAME=x", [97, 0, 255]]
     assert [(len(entry["MESSAGE"]), "CONTAINER_PARTIAL_MESSAGE" in entry) for entry in out[4:]] == [
         (16384, True),
         (3616, False),
+        (3, False),
     ]
     (error,) = journald.entries("CONTAINER_NAME=odd", "PRIORITY=3")
     assert error["MESSAGE"] == "bad"

@@ -40,8 +40,8 @@ class JournalStream:
         has_journal = os.path.exists(SOCKET_PATH)
         self.warnings = [] if has_journal else ["journald does not run on this node: only orch logs has the output"]
 
-    def write(self, records: list[bytes], stream: str, time: str) -> None:
-        """Queues records, which end with a newline unless they are part of a longer line."""
+    def write(self, records: list[bytes], stream: str, time: str, *, at_end: bool = False) -> None:
+        """Queues records. One without a newline is part of a longer line, unless it is the last and `at_end` is set."""
         common = b"PRIORITY=%s\nSYSLOG_TIMESTAMP=%s\n" % (_PRIORITIES[stream], time.encode())
         for position, record in enumerate(records):
             share_bytes = _CONTAINER_BYTES if self._sender.queued_bytes < _NODE_BYTES else _QUIET_BYTES
@@ -50,8 +50,8 @@ class JournalStream:
                     self._sender.add(self, b"")
                 self._unreported += len(records) - position
                 return
-            if record.endswith(b"\n"):
-                self._sender.add(self, common + _field("MESSAGE", record[:-1].removesuffix(b"\r")))
+            if record.endswith(b"\n") or (at_end and position == len(records) - 1):
+                self._sender.add(self, common + _field("MESSAGE", record.removesuffix(b"\n").removesuffix(b"\r")))
             else:
                 self._sender.add(self, common + b"CONTAINER_PARTIAL_MESSAGE=true\n" + _field("MESSAGE", record))
 

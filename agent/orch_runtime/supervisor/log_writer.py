@@ -12,6 +12,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import re
 import sys
 import termios
 import time
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
     from orch_kernel.loop import Loop, Timer
 
 LINE_BYTES = 16384
+#: The first part of a UTF-8 character or of CR LF. A long line is split before it.
+_UNFINISHED = re.compile(rb"(\r|[\xc2-\xf4]|[\xe0-\xf4][\x80-\xbf]|[\xf0-\xf4][\x80-\xbf]{2})\Z")
 _READ_BYTES = 65536
 _ROUNDS = 16
 _EDGE_READ = 1 | (1 << 31)
@@ -117,6 +120,8 @@ def split_lines(data: bytes, *, at_end: bool) -> tuple[list[bytes], int]:
             stop = end + 1
         elif len(data) - position >= LINE_BYTES:
             stop = position + LINE_BYTES
+            if unfinished := _UNFINISHED.search(data, stop - 3, stop):
+                stop = unfinished.start()
         elif at_end:
             stop = len(data)
         else:
@@ -288,16 +293,16 @@ class LogPump:
                 if self._terminal < 0:
                     self._recheck(fd, recheck_s if rounds == 1 else _FIRST_RECHECK_S)
                 return
-            self._write(records, stream)
+            self._write(records, stream, at_end=at_end)
             while consumed:
                 consumed -= len(os.read(fd, consumed))
 
-    def _write(self, records: list[bytes], stream: str) -> None:
+    def _write(self, records: list[bytes], stream: str, *, at_end: bool) -> None:
         if self._file is None:
             return
         now = timestamp()
         if self.journal is not None:
-            self.journal.write(records, stream, now)
+            self.journal.write(records, stream, now, at_end=at_end)
         tail = f',"stream":"{stream}","time":"{now}"}}\n'
         self._file.write(
             [f'{{"log":{json.dumps(record.decode(errors="surrogateescape"))}{tail}'.encode() for record in records]

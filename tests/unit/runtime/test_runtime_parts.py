@@ -38,6 +38,16 @@ def test_records_reproduce_the_output(chunks: list[bytes]) -> None:
     assert all(len(record) <= LINE_BYTES and b"\n" not in record[:-1] for record in records)
 
 
+@pytest.mark.parametrize("end", ["ä\n", "€\n", "😀\n", "\r\n"])
+@pytest.mark.parametrize("room", [1, 2, 3, 4])
+def test_long_lines_are_split_between_characters(end: str, room: int) -> None:
+    """The journal shows an entry with half a character or a carriage return as binary data."""
+    line = b"x" * (LINE_BYTES - room) + end.encode()
+    records, _ = split_lines(line, at_end=False)
+    assert "".join(record.decode() for record in records) == line.decode()
+    assert not records[0].endswith(b"\r")
+
+
 def test_log_rotation_keeps_order(tmp_path: Path) -> None:
     """Rotation keeps the newest files, with the current one unnumbered. Unwritable lines are counted."""
     file = LogFile(str(tmp_path / "log"), 4096, 2)
