@@ -43,11 +43,11 @@ _SPELLINGS: Final[Mapping[str, Callable[[Any], object]]] = {
 
 
 class QuotingDumper(yaml.SafeDumper):
-    """Also quotes the strings that only YAML 1.2 reads as numbers, such as ``1e3``."""
+    """Also quotes the strings that only YAML 1.2 or Go reads as numbers, such as ``1e3`` and ``0X1F``."""
 
 
 QuotingDumper.add_implicit_resolver(
-    "tag:yaml.org,2002:float", re.compile(r"[-+.\d][\da-fA-Fox.+-]*$"), list("-+.0123456789")
+    "tag:yaml.org,2002:float", re.compile(r"[-+.\d][\da-fA-FoOxX_.+-]*$"), list("-+.0123456789")
 )
 
 
@@ -96,14 +96,7 @@ class _Writer:
     def _service(self, spec: ServiceSpec) -> _Table:
         task, container = spec.task, spec.task.container
         table = {"image": container.image, **_table(spec)}
-        mode = spec.mode.WhichOneof("mode") or "replicated"
-        if mode != "replicated":
-            _put(table, "deploy.mode", mode.replace("_", "-"))
-        if partner_of(task):  # it follows its partner's count
-            deploy = {key: value for key, value in table.pop("deploy", {}).items() if key != "replicas"}
-            table |= {"deploy": deploy} if deploy else {}
-        elif mode.startswith("replicated") and "replicas" not in table.get("deploy", ()):
-            _put(table, "deploy.replicas", 0)
+        _put_mode(table, spec)
         for key, is_set in (("entrypoint", container.entrypoint_set), ("command", container.args_set)):
             if is_set:
                 table.setdefault(key, [])
@@ -188,6 +181,17 @@ def _plain(field: Any, value: Any) -> object:
     if field.name.endswith(("_ms", "_bytes")):
         return format_duration_ms(value) if field.name.endswith("_ms") else format_size_bytes(value)
     return f"0{value:o}" if field.name == "mode" else value
+
+
+def _put_mode(table: _Table, spec: ServiceSpec) -> None:
+    mode = spec.mode.WhichOneof("mode") or "replicated"
+    if mode != "replicated":
+        _put(table, "deploy.mode", mode.replace("_", "-"))
+    if partner_of(spec.task):  # it follows its partner's count
+        deploy = {key: value for key, value in table.pop("deploy", {}).items() if key != "replicas"}
+        table |= {"deploy": deploy} if deploy else {}
+    elif mode.startswith("replicated") and "replicas" not in table.get("deploy", ()):
+        _put(table, "deploy.replicas", 0)
 
 
 def _put(table: _Table, key: str, value: object) -> None:

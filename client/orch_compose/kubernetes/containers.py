@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final
 
-from orch_compose.kubernetes.translation import DATA_KEY, Table, Translation, compact, seconds, take
+from orch_compose.kubernetes.translation import DATA_KEY, LARGEST_ID, Table, Translation, compact, seconds, take
 from orch_model.devices import GPU_DRIVERS
 from orch_model.services.container_settings import capability_name
 from orch_model.templates.placeholders import has_placeholder
@@ -94,12 +94,10 @@ def quantity(size_bytes: int) -> str:
 def _security(container: ContainerSpec) -> Table:
     privileges, ids = container.privileges, {}
     if match := _NUMERIC_USER.fullmatch(container.user):
-        take(container, "user")
-        ids = {
-            key: int(text.replace("root", "0"))
-            for key, text in zip(("runAsUser", "runAsGroup"), match.groups(), strict=True)
-            if text
-        }
+        numbers = [int(text.replace("root", "0")) for text in match.groups() if text]
+        if max(numbers) <= LARGEST_ID:
+            take(container, "user")
+            ids = dict(zip(("runAsUser", "runAsGroup"), numbers, strict=False))
     added, dropped = (list(map(capability_name, take(container, field))) for field in ("cap_add", "cap_drop"))
     privileged, may_escalate = take(privileges, "privileged"), take(privileges, "allow_new_privileges", default=True)
     if not may_escalate and (privileged or "SYS_ADMIN" in added):  # Kubernetes refuses this combination.

@@ -30,19 +30,20 @@ def add_names(out: Translation, members: Sequence[ServiceSpec], selector: Table)
 
 def add_ports(out: Translation, spec: ServiceSpec, selector: Table) -> list[Table]:
     """Adds a load balancer for the ports that all nodes publish. Returns the ports that a pod takes on its own node."""
-    balanced, own = [], []
-    for port in spec.endpoint.ports:
+    balanced, own, taken = [], [], set()
+    for port in sorted(spec.endpoint.ports, key=lambda port: not port.published_port):  # chosen numbers first
         protocol = enum_word(types.PortProtocol, take(port, "protocol", types.PORT_PROTOCOL_TCP)).upper()
         target = take(port, "target_port")
         published = take(port, "published_port", target)
-        # A port on one address, such as 127.0.0.1, must not become public.
-        if take(port, "mode") == types.PUBLISH_MODE_HOST or port.host_ip:
-            own.append(
-                compact(containerPort=target, hostPort=published, protocol=protocol, hostIP=take(port, "host_ip"))
-            )
+        mode, address = take(port, "mode"), take(port, "host_ip")
+        if (key := (address, published, protocol)) in taken:
+            out.note(spec.annotations.name, f"only one port can be published as {published}/{protocol.lower()}")
+        elif mode == types.PUBLISH_MODE_HOST or address:  # A port on 127.0.0.1 must not become public.
+            own.append(compact(containerPort=target, hostPort=published, protocol=protocol, hostIP=address))
         else:
             entry = {"name": f"{protocol.lower()}-{published}", "port": published, "targetPort": target}
             balanced.append(compact(**entry, protocol=protocol, appProtocol=take(port, "app_protocol")))
+        taken.add(key)
     if balanced:
         name = out.name("service", f"{spec.annotations.name}:published")
         out.add("v1", "Service", name, spec={"type": "LoadBalancer", "selector": selector, "ports": balanced})

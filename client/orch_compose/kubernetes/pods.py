@@ -11,6 +11,7 @@ from orch_compose.kubernetes.storage import mounts_of
 from orch_compose.kubernetes.translation import (
     LABEL_KEY,
     LABEL_VALUE,
+    LARGEST_ID,
     Table,
     Translation,
     compact,
@@ -82,10 +83,14 @@ def _settings(container: ContainerSpec) -> Table:
         for key, field in keys.items()
         if getattr(modes, field) in ("host", "private")
     }
-    groups = [int(group) for group in container.groups if group.isdecimal()]
-    container.groups[:] = [group for group in container.groups if not group.isdecimal()]
+    groups = [int(group) for group in container.groups if group.isdecimal() and int(group) <= LARGEST_ID]
+    container.groups[:] = [group for group in container.groups if not (group.isdecimal() and int(group) in groups)]
     hosts = [item for item in container.hosts if item.address != HOST_GATEWAY]
-    sysctls = [{"name": name, "value": value} for name, value in sorted(take(container, "sysctls").items())]
+    # Kubernetes refuses the sysctls of a namespace that is the node's.
+    names = [
+        name for name in container.sysctls if not shared.get("hostNetwork" if name.startswith("net.") else "hostIPC")
+    ]
+    sysctls = [{"name": name, "value": container.sysctls.pop(name)} for name in sorted(names)]
     return compact(
         **shared,
         dnsPolicy="ClusterFirstWithHostNet" if shared.get("hostNetwork") else None,

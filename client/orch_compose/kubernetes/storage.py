@@ -14,6 +14,7 @@ from orch_model.volumes.drivers import NETWORK_TYPES, file_system_of
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ServiceSpec
 
+_SHM: Final = "/dev/shm"  # noqa: S108 - a mount target
 _CLAIM_SIZE: Final = "10Gi"
 #: Where a claim has the volume's files. Its root may contain lost+found, which databases refuse.
 _CLAIM_DIRECTORY: Final = "data"
@@ -51,8 +52,8 @@ def mounts_of(out: Translation, spec: ServiceSpec, volumes: list[Table], *, is_g
         if "persistentVolumeClaim" in source and not has_own_storage:
             subpath = posixpath.join(_CLAIM_DIRECTORY, subpath).rstrip("/")
         mount(source, take(item, "target"), subpath, read_only=take(item, "read_only"))
-    if size := quantity(take(container, "shm_size_bytes")):
-        mount({"emptyDir": {"medium": "Memory", "sizeLimit": size}}, "/dev/shm")  # noqa: S108 - a mount target
+    if all(item["mountPath"] != _SHM for item in mounts) and (size := quantity(take(container, "shm_size_bytes"))):
+        mount({"emptyDir": {"medium": "Memory", "sizeLimit": size}}, _SHM)
     for secret in container.secrets:
         source = compact(secretName=out.secret(take(secret, "secret_name")), defaultMode=_mode(secret.file))
         mount(
@@ -69,7 +70,8 @@ def mounts_of(out: Translation, spec: ServiceSpec, volumes: list[Table], *, is_g
 
 def _mode(file: types.FileTarget) -> int | None:
     """The file will belong to root, so a mode for another owner would lock the program out."""
-    return take(file, "mode") if file.HasField("mode") and {file.uid, file.gid} <= {"", "0"} else None
+    is_plain = file.HasField("mode") and not file.mode & ~0o777
+    return take(file, "mode") if is_plain and {file.uid, file.gid} <= {"", "0"} else None
 
 
 def _source(out: Translation, service: str, mount: types.Mount, *, is_global: bool) -> Table:

@@ -23,6 +23,8 @@ LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?"
 LABEL_KEY: Final = re.compile(
     rf"([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?{LABEL_VALUE.pattern}"
 )
+#: That of a user or group.
+LARGEST_ID: Final = 2**31 - 1
 #: That of a CronJob. Other objects may have 63 characters.
 _LONGEST_NAME: Final = 52
 

@@ -130,3 +130,29 @@ def test_a_cpu_target_is_a_share_of_the_same_amount() -> None:
     text = "services: {web: {image: web, cpu_quota: 50000, x-orch: {autoscale: {max: 2, cpu: 50%}}}}"
     (metric,) = spec_of(translate(load(text)), "HorizontalPodAutoscaler", "web")["metrics"]
     assert metric["containerResource"]["target"]["averageValue"] == "250m"
+
+
+@pytest.mark.parametrize(
+    ("settings", "refused", "note"),
+    [
+        ("ports: ['80', '80:8080']", "targetPort: 80\n", "only one port can be published as 80/tcp"),
+        ("shm_size: 1g, volumes: ['/dev/shm:/dev/shm']", "sizeLimit", "left out: shm_size"),
+        ("configs: [{source: c, mode: 04755}]", "defaultMode", "left out: configs.mode"),
+        ("user: '4294967294'", "runAsUser", "left out: user"),
+        ("user: '1:2147483648'", "runAsGroup", "left out: user"),
+        ("group_add: ['4000000000']", "supplementalGroups", "left out: group_add"),
+        ("ipc: host, sysctls: {kernel.shmmax: 100}", "kernel.shmmax", "left out: sysctls"),
+    ],
+)
+def test_what_the_api_server_refuses_is_listed_instead(settings: str, refused: str, note: str) -> None:
+    """The schemas allow all of these, but kube-apiserver 1.34 does not."""
+    manifests = translate(load(f"services: {{web: {{image: web, {settings}}}}}\nconfigs: {{c: {{content: c}}}}"))
+    assert refused not in yaml.safe_dump(list(manifests.objects))
+    assert [each for each in manifests.notes if note in each]
+
+
+@pytest.mark.parametrize("value", ["0X1F", "0O17", "0B1", "0_8", "1_e3"])
+def test_what_go_reads_as_a_number_is_quoted(value: str) -> None:
+    """Kubernetes and Docker parse integers by the rules of Go."""
+    manifests = translate(load(f"services: {{web: {{image: web, environment: {{A: '{value}'}}}}}}"))
+    assert f"value: '{value}'" in manifests.to_yaml()
