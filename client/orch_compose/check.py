@@ -5,7 +5,7 @@ Each file is checked before merging, so that every message points to a line that
 
 from __future__ import annotations
 
-from orch_compose.attributes import TOP, X_ORCH
+from orch_compose.attributes import HEALTHCHECK, PORT_CHECK, TOP, X_ORCH
 from orch_compose.schema import Attribute, Shape, Support, Table, find
 from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null, to_plain
 from orch_compose.syntax.report import Report
@@ -43,15 +43,25 @@ def check_table(node: MapNode, table: Table, path: str, report: Report) -> None:
         attribute = find(table, key)
         mark = node.mark_of(key)
         if attribute is None:
-            known = [name for name in table if name != "x-"]
-            hint = did_you_mean(key, known) or ("remove it" if len(known) > 12 else f"known keys: {', '.join(known)}")
-            hint = "move it to the service's x-orch" if key in X_ORCH else hint
-            report.error(mark, where, "the key is unknown", "Compose has no such attribute here", hint)
+            report.error(mark, where, "the key is unknown", "Compose has no such attribute here", _advice(key, table))
             continue
         if key == "x-orch" and key not in table:
             report.warn(mark, where, "has no effect here", "", "move it into a service, beside `image`")
         if _check_support(attribute, value, where, mark, report) and not is_null(value):
             check_shape(value, attribute, where, mark, report)
+
+
+def _advice(key: str, table: Table) -> str:
+    """Says what to do about a key that the table lacks."""
+    if key in X_ORCH:
+        return "move it to the service's x-orch"
+    if table is HEALTHCHECK and key in PORT_CHECK:
+        return "move it to x-orch.healthcheck"
+    if table is PORT_CHECK and key in HEALTHCHECK:
+        return "move it to the service's healthcheck, outside x-orch"
+    known = [name for name in table if name != "x-"]
+    is_long = len(known) > 12 and table is not X_ORCH
+    return did_you_mean(key, known) or ("remove it" if is_long else f"known keys: {', '.join(known)}")
 
 
 def _check_support(attribute: Attribute, value: Node, path: str, mark: Mark, report: Report) -> bool:

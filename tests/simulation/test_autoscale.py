@@ -32,6 +32,7 @@ from simulation.test_events import story
 from simulation.test_idleness import HOST, PERIOD_S, ROUTE
 from simulation.test_manager_simulation import set_drained
 from simulation.test_pods import member
+from simulation.test_stack_rollback import roll_back
 from simulation.test_status import problems
 from simulation.virtual_time import run
 
@@ -233,6 +234,20 @@ def test_a_pod_grows_as_a_whole() -> None:
         await cluster.apply(with_sharer(scaled(REQUESTS)))
         assert cluster.store.index == index
         assert not diff(cluster.store, DiffStackRequest(name="shop", from_version=1)).changes
+
+    simulate(scenario, with_sharer(scaled(REQUESTS)))
+
+
+def test_a_stack_rollback_undoes_only_the_new_settings() -> None:
+    """The release before them stays, and the sharer does not count as scaled by hand."""
+
+    async def scenario(cluster: Loaded) -> None:
+        await cluster.deploy(with_sharer(scaled(REQUESTS, V2)))
+        await cluster.deploy(with_sharer(scaled(REQUESTS, V2, most=6)))
+        await cluster.scale("shop_web", 4)
+        response = await roll_back(cluster)
+        assert (response.restored_version, cluster.web.spec.autoscale.max_replicas) == (2, 5)
+        assert (response.warnings, len(cluster.running())) == ([], 8)
 
     simulate(scenario, with_sharer(scaled(REQUESTS)))
 

@@ -8,12 +8,13 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from orch._convergence.evaluation import ServiceConvergence, evaluate_service
+from orch_manager.control.stacks.rollback import diff
 from orch_manager.state import task_states
 from orch_model.events import describe_event
 from orch_model.job_runs import job_runs, outcome_word
 from orch_model.status.problems import find_problems
 from orch_proto import defaults
-from orch_proto.control_pb2 import UpdateRequest
+from orch_proto.control_pb2 import CHANGE_KIND_UPDATE, ApplyStackRequest, DiffStackRequest, UpdateRequest
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, ScheduleConfig, ServiceSpec
 from orch_proto.types_pb2 import (
@@ -96,6 +97,19 @@ async def test_a_deploy_neither_starts_nor_stops_a_run(cluster: ScheduleCluster)
     assert {task.spec.container.image for task in cluster.running()} == {"web:1", "job:2"}
     assert cluster.outcomes() == ["succeeded", "running"]
     assert cluster.store.all(Stack)[0].current.number == 2
+
+
+@simulated
+async def test_a_stack_rollback_undoes_only_the_new_schedule(cluster: ScheduleCluster) -> None:
+    """The release before it stays. The diff of that release does not claim to replace tasks."""
+    for cron, image in (("@daily", "job:1"), ("@daily", "job:2"), ("@weekly", "job:2")):
+        spec = scheduled(cron)
+        spec.task.container.image = image
+        await cluster.deploy(spec)
+    await cluster.manager.control._stacks.apply(ApplyStackRequest(spec={"name": "shop"}, rollback={}))
+    assert (cluster.job.spec.schedule.cron, cluster.job.spec.task.container.image) == ("@daily", "job:2")
+    (change,) = diff(cluster.store, DiffStackRequest(name="shop", from_version=1)).changes
+    assert (change.change, {field.restarts_tasks for field in change.fields}) == (CHANGE_KIND_UPDATE, {False})
 
 
 @simulated

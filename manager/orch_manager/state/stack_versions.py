@@ -55,9 +55,11 @@ def _is_stopped(spec: ServiceSpec) -> bool:
 
 
 def has_same_programs(one: StackVersion, other: StackVersion) -> bool:
-    """Returns whether two versions have the same services, with the same tasks."""
+    """Returns whether two versions have the same services, with the same tasks, schedules and autoscaling."""
     return len(one.spec.services) == len(other.spec.services) and all(
-        left.annotations.name == right.annotations.name and task_states.is_same_program(left, right)
+        left.annotations.name == right.annotations.name
+        and task_states.is_same_program(left, right)
+        and (left.schedule, left.autoscale) == (right.schedule, right.autoscale)
         for left, right in zip(one.spec.services, other.spec.services, strict=True)
     )
 

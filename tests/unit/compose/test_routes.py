@@ -140,3 +140,17 @@ def test_a_key_outside_x_orch_is_sent_there(text: str) -> None:
     """The usual advice for an unknown key is to remove it."""
     (problem,) = service_problems(text)
     assert "move it to the service's x-orch" in problem
+
+
+@pytest.mark.parametrize(
+    ("text", "hint"),
+    [
+        ("x-orch: {cron: '@daily'}", "schedule"),
+        ("healthcheck: {http: /healthz}", "move it to x-orch.healthcheck"),
+        ("x-orch: {healthcheck: {tcp: 80, interval: 2s}}", "move it to the service's healthcheck"),
+    ],
+)
+def test_an_unknown_key_leads_to_the_right_one(text: str, hint: str) -> None:
+    """A health check's settings are in two places."""
+    (problem,) = service_problems(text)
+    assert hint in problem

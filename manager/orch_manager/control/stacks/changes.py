@@ -88,9 +88,11 @@ def field_changes(old: Message, new: Message, names: Mapping[str, str] = Mapping
         names: the names of networks, by ID.
     """
     changes = []
+    is_scheduled = isinstance(new, ServiceSpec) and new.HasField("schedule")  # a run in progress keeps its tasks
     for path, key, *values in _differences("", "", old, new, names):
         before, after = _shortened(values)
-        changes.append(FieldChange(path=key, old_value=before, new_value=after, restarts_tasks=restarts_tasks(path)))
+        restarts = restarts_tasks(path) and not is_scheduled
+        changes.append(FieldChange(path=key, old_value=before, new_value=after, restarts_tasks=restarts))
     return changes
 
 

@@ -49,6 +49,7 @@ from orch_manager.store.transaction import PendingState
 from orch_model.labels import SUPERSEDED_LABEL
 from orch_model.limits import stack_size_problems
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
+from orch_model.services.pods import partner_of
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange, Grant, ObjectChange
 from orch_proto.objects_pb2 import (
@@ -385,7 +386,8 @@ class DeploymentPlanner:
         find = partial(self._find_declared, name)
         spec = completed_spec(self._reader, desired, current, find, defined_volumes=self._volume_names)
         if self._restored is not None:
-            is_scaled = current is not None and current.scaled and not spec.HasField("autoscale")
+            is_derived = spec.HasField("autoscale") or partner_of(spec.task)
+            is_scaled = current is not None and current.scaled and not is_derived
             if current is not None and is_scaled and current.spec.mode != spec.mode and self._changes_programs:
                 spec.mode.CopyFrom(current.spec.mode)
                 kept, earlier = (

@@ -96,7 +96,7 @@ def _changes(kind: Any, old: StackVersion, new: StackVersion) -> Iterator[Object
         else:
             change.fields.extend(field_changes(before[name], after[name]))
             if kind is Service and task_states.needs_new_tasks(before[name], after[name]):
-                in_place = task_states.only_limits_differ(before[name], after[name])
+                in_place = task_states.only_limits_differ(before[name], after[name]) or after[name].HasField("schedule")
                 change.change = control.CHANGE_KIND_UPDATE if in_place else control.CHANGE_KIND_REPLACE
         yield change
 
