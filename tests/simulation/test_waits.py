@@ -21,11 +21,12 @@ from orch_gateway.docker.swarm import tasks as docker_tasks
 from orch_gateway.mirror import MirroredState
 from orch_model.services.task_counts import count_tasks, down_nodes
 from orch_proto.objects_pb2 import Node, Task
-from orch_proto.types_pb2 import UPDATE_STATE_COMPLETED
+from orch_proto.types_pb2 import FAILURE_ACTION_PAUSE, UPDATE_STATE_COMPLETED
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL
 from simulation.cluster import service, stack
 from simulation.test_deploy_changes import FIRST, GLOBAL, JOB, ONE_PER_NODE, START_FIRST, V2, Cluster, deployed, shop
+from simulation.test_pods import member
 from simulation.test_slots_and_clocks import programs
 from simulation.virtual_time import LoopClock, run
 
@@ -244,5 +245,25 @@ def test_a_wait_reports_a_fallback_to_stop_first_once() -> None:
             assert "max replicas per node reached" in progress.stop_first_reasons["shop_web"]
             assert sum("stop-first used: max replicas" in task_reason(task) for task in cluster.store.all(Task)) == 3
             assert not (await api.stacks.wait_converged(await api.stacks.deploy(loaded))).stop_first_reasons
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("is_update", [False, True])
+@pytest.mark.parametrize(("broken", "other"), [("vpn", "app"), ("app", "vpn")])
+def test_a_broken_member_of_a_pod_ends_the_wait(broken: str, other: str, *, is_update: bool) -> None:
+    """The other member cannot start either, but the deploy does not wait for it until its time limit."""
+
+    async def scenario() -> None:
+        specs = {"vpn": member("vpn"), "app": member("app", "vpn")}
+        async with deployed(*[stack(*specs.values())] * is_update) as cluster:
+            cluster.behaviour.broken_env = "BROKEN=1"
+            specs[broken].task.container.env.append("BROKEN=1")
+            specs[broken].update.failure_action, specs[broken].update.max_failure_ratio = FAILURE_ACTION_PAUSE, 0
+            api = client(cluster)
+            loaded = orch.LoadedStack(stack(*specs.values()), (), (), "", orch.NameSource.COMMAND_LINE)
+            last = await last_progress(api.stacks.wait(await api.stacks.deploy(loaded), timeout_s=40))
+            assert last.outcome is (orch.Outcome.ROLLED_BACK if is_update else orch.Outcome.FAILED)
+            assert f"shop_{other}: waits for shop_{broken}, which is in its pod" in last.reasons
 
     run(scenario())

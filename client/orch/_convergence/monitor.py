@@ -17,11 +17,11 @@ from orch._convergence.evaluation import (
     NONE_DOWN,
     ServiceConvergence,
     ServiceProgress,
-    apply_dependencies,
     evaluate_services,
     may_be_one_shot,
     short_name,
 )
+from orch._convergence.pods import apply_pods, awaited_members
 from orch_model.services.modes import Slot, is_job, is_scheduled, monitor_ms, slot_of
 from orch_model.services.restart import was_lost
 from orch_model.services.slots import is_current
@@ -115,7 +115,7 @@ class TaskMonitor:
         """
         found = evaluate_services(services, tasks, down)
         restarting: list[tuple[Service, list[_Restart]]] = []
-        others_starting = False
+        starting: set[str] = set()
         for service in filterfalse(is_scheduled, services):
             name = service.spec.annotations.name
             own = [task for task in tasks.get(service.id, ()) if is_current(task, service)]
@@ -141,7 +141,11 @@ class TaskMonitor:
             if restarts := _restarts(own, unstable):
                 restarting.append((service, restarts))
             elif found[name].verdict is ServiceConvergence.WORKING and (unstable or not found[name].stopping):
-                others_starting = True
+                starting.add(name)
+        # A member of a pod that waits for a broken one must not earn that one more attempts.
+        members = awaited_members(services, found)
+        sound = starting | {name for name, each in found.items() if each.verdict is ServiceConvergence.CONVERGED}
+        others_starting = any(sound.issuperset(members.get(name, ())) for name in starting)
         for service, restarts in restarting:
             name = service.spec.annotations.name
             if others_starting or self._is_first:
@@ -149,7 +153,7 @@ class TaskMonitor:
                 self._tolerated.update({each.ended.id: wait_ms for each in restarts})
             found[name] = self._evaluate_restarts(service, found[name], restarts)
         self._is_first = False
-        return apply_dependencies(services, found)
+        return apply_pods(services, found)
 
     def _note_running(self, tasks: Sequence[Task], now_s: float, now_unix_s: float) -> None:
         for task in tasks:

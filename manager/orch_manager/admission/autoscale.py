@@ -20,7 +20,7 @@ def keep_count(spec: ServiceSpec, current: Service | None) -> str:
     spec.mode.replicated.replicas, name = count, spec.annotations.name
     if current is None or wanted in (count, current.spec.mode.replicated.replicas):
         return ""
-    return f"service {name} is autoscaled, so its replica count is {count}, not {wanted}: see `orch explain {name}`"
+    return f"service {name} is autoscaled, so its replica count is {count}, not {wanted}: `orch service scale` sets it"
 
 
 def check_count(spec: ServiceSpec, what: str) -> None:

@@ -1,0 +1,47 @@
+"""The members of a pod wait for each other, so one that cannot start holds up the rest. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from orch._convergence.evaluation import STALLED, ServiceConvergence, ServiceProgress, apply_dependencies
+from orch_model.services.pods import partners_of
+from orch_proto.objects_pb2 import Service
+
+_HOLDS_UP: Final = STALLED - {ServiceConvergence.ROLLED_BACK}
+
+
+def awaited_members(services: Sequence[Service], found: Mapping[str, ServiceProgress]) -> dict[str, list[str]]:
+    """Returns the partners and sharers of each member of a pod that still lacks tasks, by name."""
+    specs = {each.spec.annotations.name: each.spec for each in services}
+    members: dict[str, list[str]] = {}
+    for name in found:
+        for partner in filter(found.__contains__, partners_of(specs[name], specs)):
+            for one, other in ((name, partner), (partner, name)):
+                if found[one].verdict is ServiceConvergence.WORKING and found[one].up_to_date < found[one].desired:
+                    members.setdefault(one, []).append(other)
+    return members
+
+
+def apply_pods(services: Sequence[Service], own: Mapping[str, ServiceProgress]) -> list[ServiceProgress]:
+    """Like `apply_dependencies`, but also ends the wait for members of a pod that another member holds up."""
+    own = dict(own)
+    while True:
+        found = {each.name: each for each in apply_dependencies(services, own)}
+        if not (held := dict(_held_up(services, found))):
+            return list(found.values())
+        own |= held
+
+
+def _held_up(
+    services: Sequence[Service], found: Mapping[str, ServiceProgress]
+) -> Iterator[tuple[str, ServiceProgress]]:
+    for name, members in awaited_members(services, found).items():
+        for other in (found[member] for member in members if not found[name].stopping):
+            is_behind_canary = other.verdict is ServiceConvergence.AWAITS_PROMOTION and other.canaries is None
+            if is_behind_canary or other.verdict in _HOLDS_UP:
+                verdict = other.verdict if is_behind_canary else ServiceConvergence.BLOCKED
+                reason = f"waits for {other.name}, which is in its pod"
+                yield name, replace(found[name], verdict=verdict, reason=reason, failing_task="")
