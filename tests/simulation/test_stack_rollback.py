@@ -195,3 +195,15 @@ def test_a_service_that_stays_without_replicas_does_not_prevent_a_rollback() -> 
             assert not diff(cluster.store, DiffStackRequest(name="shop")).changes
 
     run(scenario())
+
+
+@pytest.mark.parametrize("later", ["endpoint {routes {host: 'b.example.com' port: 80}}", "idle_after_ms: 3600000"])
+def test_a_change_of_routes_is_undone_by_itself(later: str) -> None:
+    """The release before it stays."""
+
+    async def scenario() -> None:
+        routed = V2 + " endpoint {routes {host: 'a.example.com' port: 80}} "
+        async with deployed(shop(), shop(routed), shop(routed + later)) as cluster:
+            assert (await roll_back(cluster)).restored_version == 2
+
+    run(scenario())

@@ -55,11 +55,12 @@ def _is_stopped(spec: ServiceSpec) -> bool:
 
 
 def has_same_programs(one: StackVersion, other: StackVersion) -> bool:
-    """Returns whether two versions have the same services, with the same tasks, schedules and autoscaling."""
+    """Returns whether two versions have the same services, with the same tasks, routes and rules for running them."""
     return len(one.spec.services) == len(other.spec.services) and all(
         left.annotations.name == right.annotations.name
         and task_states.is_same_program(left, right)
-        and (left.schedule, left.autoscale) == (right.schedule, right.autoscale)
+        and left.endpoint.routes == right.endpoint.routes
+        and all(getattr(left, name) == getattr(right, name) for name in ("schedule", "autoscale", "idle_after_ms"))
         for left, right in zip(one.spec.services, other.spec.services, strict=True)
     )
 
