@@ -12,7 +12,15 @@ from orch_docker.service_fields import ENDPOINT, GENERIC_RESOURCE, PORT_STATUS, 
 from orch_model.enums import enum_word
 from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState
-from orch_model.services.modes import JOB_MODES, concurrent_tasks, desired_tasks, is_global, is_job, monitor_ms
+from orch_model.services.modes import (
+    JOB_MODES,
+    concurrent_tasks,
+    desired_tasks,
+    is_global,
+    is_job,
+    is_scheduled,
+    monitor_ms,
+)
 from orch_model.services.releases import can_roll_back
 from orch_model.templates.placeholders import container_id
 from orch_proto import defaults
@@ -55,6 +63,9 @@ def service_document(service: Service, networks: Mapping[str, Network], *, inser
         )
     if awaits_promotion(service):
         document["UpdateStatus"]["State"] = "paused"
+    if is_scheduled(service):
+        # Docker's client would otherwise wait for a run, which no change starts.
+        document["UpdateStatus"] = {"State": "completed", "Message": "the job runs on its schedule"}
     if service.fault:
         # Docker's client stops waiting for a paused update, and prints its message.
         document["UpdateStatus"] = {"State": "paused", "Message": service.fault}

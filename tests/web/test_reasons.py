@@ -103,3 +103,12 @@ def test_a_deploy_with_docker_loses_nothing(shop: Playground) -> None:
     assert not shop.tasks("shop_backup")
     refused = DockerCli(shop)("service", "update", "--detach", "--network-add=shop_default", "shop_stats", ok=False)
     assert "cannot have networks" in refused.stderr
+
+
+def test_docker_does_not_wait_for_a_scheduled_run(shop: Playground) -> None:
+    """The next one is years away."""
+    docker = DockerCli(shop)
+    docker("service", "update", "--env-add=A=1", "--no-resolve-image", "shop_backup")
+    docker("service", "scale", "shop_backup=2")
+    docker("stack", "deploy", "--detach=false", "--resolve-image=never", "-c", shop.file(STACK), "shop")
+    assert not shop.tasks("shop_backup")

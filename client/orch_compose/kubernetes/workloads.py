@@ -64,6 +64,8 @@ def add_workload(out: Translation, members: Sequence[ServiceSpec], *, is_awaited
 def _rolling_update(spec: ServiceSpec) -> Table:
     count = take(spec.update, "parallelism", defaults.UPDATE_PARALLELISM) or "100%"
     surges = take(spec.update, "order") == types.UPDATE_ORDER_START_FIRST
+    if spec.update.failure_action == types.FAILURE_ACTION_PAUSE:  # A rollout stalls at a pod that is not ready.
+        take(spec.update, "failure_action")
     return {
         "type": "RollingUpdate",
         "rollingUpdate": {"maxSurge": count if surges else 0, "maxUnavailable": 0 if surges else count},

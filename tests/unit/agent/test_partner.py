@@ -75,3 +75,10 @@ def test_a_sharer_does_not_start_beside_a_tunnel_that_would_vanish(monkeypatch: 
         monkeypatch.setattr(partner, "pidfd_getfd", deny)
         with pytest.raises(TaskFailure, match="pidfd_getfd"):
             partner.keep_tunnels(Task(), os.getpid())
+
+
+def test_a_partner_that_has_exited_is_named_as_the_cause(tmp_path: Path) -> None:
+    """Its files are gone with it, which is not what went wrong."""
+    (tmp_path / "hostname").write_text("app\n")
+    with pytest.raises(TaskFailure, match="is not running"):
+        partner.join_partner(Task(), Task(), tmp_path, 2**22 + 1)

@@ -156,3 +156,10 @@ def test_what_go_reads_as_a_number_is_quoted(value: str) -> None:
     """Kubernetes and Docker parse integers by the rules of Go."""
     manifests = translate(load(f"services: {{web: {{image: web, environment: {{A: '{value}'}}}}}}"))
     assert f"value: '{value}'" in manifests.to_yaml()
+
+
+@pytest.mark.parametrize(("setting", "count"), [("parallelism: 2", 0), ("failure_action: rollback", 1)])
+def test_a_failed_update_pauses_on_kubernetes_too(setting: str, count: int) -> None:
+    """So the default is not listed."""
+    text = f"services: {{web: {{image: web, deploy: {{update_config: {{{setting}}}}}}}}}"
+    assert len(translate(load(text)).notes) == count

@@ -47,6 +47,7 @@ def join_partner(task: Task, owner: Task, directory: Path, partner_pid: int) -> 
                 with Path(f"/proc/self/fd/{found}").open("rb") as file:
                     content = file.read(COPIED_FILES_BYTES // 4)
         except OSError as error:
+            _namespace_of(task, partner_pid)  # The files go when the partner exits.
             raise TaskFailure(f"{what}: {error.strerror}", types.FAILURE_REASON_NETWORK) from error
         (directory / name).write_bytes(content + suffix)
     keep_tunnels(task, partner_pid)
@@ -60,16 +61,21 @@ def keep_tunnels(task: Task, partner_pid: int) -> None:
     Raises:
         TaskFailure: the partner has exited, or the kernel refuses.
     """
-    try:
-        namespace = Path(f"/proc/{partner_pid}/ns/net").readlink()
-    except OSError as error:
-        raise TaskFailure(f"{partner_of(task.spec)} is not running", types.FAILURE_REASON_NETWORK) from error
+    namespace = _namespace_of(task, partner_pid)
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # it has exited
             for descriptor in (process / "fd").iterdir() if (process / "ns/net").readlink() == namespace else ():
                 with suppress(OSError):  # it was closed
                     if descriptor.readlink().name == "tun":
                         _persist(task, int(process.name), int(descriptor.name))
+
+
+def _namespace_of(task: Task, partner_pid: int) -> Path:
+    """Returns the name of the partner's network namespace. Raises TaskFailure if the partner has exited."""
+    try:
+        return Path(f"/proc/{partner_pid}/ns/net").readlink()
+    except OSError as error:
+        raise TaskFailure(f"{partner_of(task.spec)} is not running", types.FAILURE_REASON_NETWORK) from error
 
 
 def _persist(task: Task, pid: int, number: int) -> None:
