@@ -99,8 +99,9 @@ class World:
     async def roll_back(self, name: str = "shop_web", user: Caller = ADMIN) -> Any:
         return await self.call("Update", control.UpdateRequest(kind=SERVICE, id=name, rollback=True), user)
 
-    async def roll_back_stack(self, user: Caller = ADMIN) -> Any:
-        return await self.call("ApplyStack", control.ApplyStackRequest(spec={"name": "shop"}, rollback={}), user)
+    async def roll_back_stack(self, user: Caller = ADMIN, *, to: int = 0) -> Any:
+        request = control.ApplyStackRequest(spec={"name": "shop"}, rollback={"to_version": to})
+        return await self.call("ApplyStack", request, user)
 
     async def configure(self, user: Caller = ADMIN, **fields: Any) -> None:
         (cluster,) = self.cluster.store.all(Cluster)
@@ -251,7 +252,7 @@ async def test_a_rollback_keeps_later_routes_and_takes_no_host(world: World) -> 
         await world.deploy(web=web(routes, image="web:2").replace("8080", "9090"))
         await world.settle()
     await world.deploy("blog", web=web("old.test"))
-    for attempt in (world.roll_back(), world.roll_back_stack()):
+    for attempt in (world.roll_back(), world.roll_back_stack(to=1)):
         with pytest.raises(FailedPrecondition, match="belongs to stack blog"):
             await attempt
     await world.cluster.remove("blog")
