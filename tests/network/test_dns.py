@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
+import select
 import socket
+import struct
 import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -10,7 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from network.conftest import Lab
-from network.netlab import BACK, FRONT, addresses, resolve, service, task, udp_socket, until
+from network.netlab import BACK, FRONT, addresses, resolve, service, task, tool, udp_socket, until
 from orch_network import limits
 from orch_network.client import NetworkClient
 from orch_network.protocol import NamedPort, Network, Task, TaskAddress
@@ -219,6 +223,45 @@ def test_task_can_have_custom_name_servers(upstream: UpstreamServer, net: Networ
     finally:
         server.close()
     assert (server.seen, upstream.seen) == (["own.example."], ["far.example."])
+
+
+@pytest.fixture
+def tunnel(path: str) -> Iterator[int]:
+    """Yields the descriptor of the task's device tun0, which has no routes yet."""
+    if not os.access("/dev/net/tun", os.R_OK):
+        pytest.skip("it needs /dev/net/tun")
+    device = in_network_namespace(path, os.open, "/dev/net/tun", os.O_RDWR)
+    fcntl.ioctl(device, 0x400454CA, struct.pack("16sH", b"tun0", 0x1001))  # TUNSETIFF; IFF_TUN | IFF_NO_PI
+    tool(path, "ip", "link", "set", "tun0", "up")
+    yield device
+    os.close(device)
+
+
+@pytest.mark.parametrize("routed", ["128.0.0.0/1", Lab.CLIENT_ADDRESS])
+def test_queries_take_the_tunnel_of_a_task(upstream: UpstreamServer, path: str, tunnel: int, routed: str) -> None:
+    """That starts with the first query after the route. A VPN server's own subnet changes nothing."""
+    tool(path, "ip", "route", "add", "10.8.0.0/24", "dev", "tun0")
+    assert addresses(resolve(path, "before.example")) == ["198.51.100.7"]
+    tool(path, "ip", "route", "add", routed, "dev", "tun0")
+    with udp_socket(path) as client:
+        client.sendto(b"\0\1" + _EXAMPLE, ("127.0.0.11", 53))
+        until(lambda: select.select([tunnel], [], [], 0)[0] and os.read(tunnel, 2048).endswith(_EXAMPLE))
+    assert addresses(resolve(path, "web")) == ["10.0.1.2"]
+    assert upstream.seen == ["before.example."]
+
+
+@pytest.mark.usefixtures("tunnel")
+def test_the_nodes_own_resolver_is_no_way_around_a_tunnel(lab: Lab, path: str) -> None:
+    """No tunnel reaches the address of systemd-resolved, so the query fails."""
+    lab.resolv_conf.write_text("nameserver 127.0.0.53\n")
+    server = UpstreamServer(lab.node_path, "127.0.0.53")
+    try:
+        assert addresses(resolve(path, "before.example")) == ["198.51.100.7"]
+        tool(path, "ip", "route", "replace", "default", "dev", "tun0")
+        assert resolve(path, "example.com").header.rcode == SERVFAIL
+    finally:
+        server.close()
+    assert server.seen == ["before.example."]
 
 
 def test_forwarded_queries_are_limited_per_task(upstream: UpstreamServer, net: NetworkClient, path: str) -> None:

@@ -13,7 +13,7 @@ from typing import Final
 from orch_kernel import KernelError
 from orch_kernel.buffers import enlarge_buffers
 from orch_network import limits
-from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of
+from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of, parse_address
 from orch_network.datapath.router import Router
 from orch_network.datapath.rules import task_ruleset
 from orch_network.datapath.tables import install, repair_ruleset
@@ -28,6 +28,8 @@ FIRST_LINK: Final = "eth0"
 _FIRST_INDEX = 100
 _LOOPBACK_INDEX = 1
 _IPV6_SETTINGS = (("addr_gen_mode", "1"), ("accept_ra", "0"), ("disable_ipv6", "0"))
+#: Public addresses, which stand for the internet in route lookups. Nothing is sent to them.
+_INTERNET = ("198.41.0.4", "2001:503:ba3e::2:30")
 _RULE_MAIN, _FIRST_RULE, _FIRST_TABLE = 100, 101, 101
 
 
@@ -344,12 +346,35 @@ def desired_routes(plan: Sequence[InterfacePlan]) -> list[rt.Route]:
 
 def update_routes(namespaces: netns.Namespaces, path: str, plan: Sequence[InterfacePlan]) -> None:
     """Installs the routes of a running task. A damaged namespace is left to the next reconciliation."""
-    with contextlib.suppress(KernelError, OSError), contextlib.ExitStack() as cleanup:
-        fd = netns.open_namespace(path)
-        cleanup.callback(os.close, fd)
-        with namespaces.inside(fd):
-            link = cleanup.enter_context(contextlib.closing(NetlinkSocket(NETLINK_ROUTE)))
+    with contextlib.suppress(KernelError, OSError), _link_in(namespaces, path) as link:
         link.execute([rt.replace_route(route) for route in desired_routes(plan)])
+
+
+def uses_tunnel(namespaces: netns.Namespaces, path: str, link_count: int, servers: Sequence[str]) -> bool:
+    """Returns whether a task routes the internet, or one of these addresses, through a link that it has made itself.
+
+    Args:
+        namespaces: enters the task's namespace.
+        path: where that is mounted.
+        link_count: how many links orch has given the task.
+        servers: IPv4 or IPv6 addresses, with or without a zone ID.
+    """
+    own = (0, _LOOPBACK_INDEX, *range(_FIRST_INDEX, _FIRST_INDEX + link_count))
+    addresses = (parse_address(text.partition("%")[0], "address") for text in (*_INTERNET, *servers))
+    try:
+        with _link_in(namespaces, path) as link:
+            return any(rt.outgoing_link(link, address) not in own for address in addresses)
+    except KernelError:
+        return True  # In doubt, nothing goes around it.
+
+
+def _link_in(namespaces: netns.Namespaces, path: str) -> contextlib.closing[NetlinkSocket]:
+    fd = netns.open_namespace(path)
+    try:
+        with namespaces.inside(fd):
+            return contextlib.closing(NetlinkSocket(NETLINK_ROUTE))
+    finally:
+        os.close(fd)
 
 
 def missing_configuration(link: NetlinkSocket, plan: Sequence[InterfacePlan]) -> list[str]:

@@ -35,7 +35,12 @@ class DnsView:
     task_id: str
     zones: Sequence[zone.Zone]
     may_forward: bool
-    own_servers: UpstreamServers | None = None
+    #: The task's own name servers, if it has any.
+    own_servers: tuple[str, ...]
+    #: Opens a socket in the task's namespace.
+    open_socket: Callable[[int, int], socket.socket]
+    #: Returns whether the task has a tunnel that queries to these servers must take.
+    uses_tunnel: Callable[[Sequence[str]], bool]
     stack_id: str = ""
     cache: DnsCache = field(init=False)
 
@@ -157,10 +162,21 @@ class DnsServer:
             send(response or message.build_answer(query, message.SERVFAIL, limit_bytes=limit))
 
         if view.may_forward or view.own_servers:
-            self._upstream.forward(view.task_id, query, data, reply, over_tcp=over_tcp, task_servers=view.own_servers)
+            self._upstream.forward(view.task_id, self._servers_of(view), query, data, reply, over_tcp=over_tcp)
         else:
             self._counters.dns("not_forwarded")
             send(message.build_answer(query, message.NXDOMAIN, limit_bytes=limit))
+
+    def _servers_of(self, view: DnsView) -> UpstreamServers:
+        if view.own_servers:
+            return UpstreamServers(view.own_servers, view.open_socket)
+        servers = self._upstream.servers
+        if not (servers and view.uses_tunnel(servers)):
+            return UpstreamServers(servers)
+        # Inside the task, a loopback address is not the node's resolver.
+        return UpstreamServers(
+            tuple(each for each in servers if not each.startswith(("127.", "::1"))), view.open_socket
+        )
 
     def _answer_locally(self, view: DnsView, query: Query, limit: int | None) -> tuple[bytes, str, int] | None:
         """Answers a query from the task's zones.

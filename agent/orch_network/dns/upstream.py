@@ -1,7 +1,7 @@
 """Forwards queries for external names to upstream DNS servers.
 
 Each query gets a new socket and a random ID, which makes responses hard to forge. Servers are tried in order, and the
-number of queries in flight is limited. Queries to the node's servers are sent from the host namespace.
+number of queries in flight is limited.
 """
 
 # pathlib is avoided to save memory.
@@ -59,12 +59,14 @@ class Upstream:
         self._path = resolv_conf
         self._port = port
         self._stamp: tuple[int, int] | None = None
-        self._servers = UpstreamServers(())
+        self._servers: tuple[str, ...] = ()
         self._in_flight: dict[str, int] = {}
         self._total = 0
         self._reread_at_s = 0.0
 
-    def _node_servers(self) -> UpstreamServers:
+    @property
+    def servers(self) -> tuple[str, ...]:
+        """The node's current name servers."""
         if time.monotonic() < self._reread_at_s:
             return self._servers
         self._reread_at_s = time.monotonic() + _REREAD_EVERY_S
@@ -73,16 +75,11 @@ class Upstream:
             stamp = (status.st_mtime_ns, status.st_ino)
             if stamp != self._stamp:
                 with open(self._path, encoding="utf-8", errors="replace") as file:
-                    self._servers = UpstreamServers(parse_resolv_conf(file.read(1 << 16)))
+                    self._servers = parse_resolv_conf(file.read(1 << 16))
                 self._stamp = stamp
         except OSError:
-            self._servers, self._stamp = UpstreamServers(()), None
+            self._servers, self._stamp = (), None
         return self._servers
-
-    @property
-    def servers(self) -> tuple[str, ...]:
-        """The node's current name servers."""
-        return self._node_servers().addresses
 
     @property
     def in_flight(self) -> int:
@@ -90,20 +87,9 @@ class Upstream:
         return self._total
 
     def forward(
-        self,
-        task_id: str,
-        query: Query,
-        data: bytes,
-        reply: Reply,
-        *,
-        over_tcp: bool,
-        task_servers: UpstreamServers | None = None,
+        self, task_id: str, servers: UpstreamServers, query: Query, data: bytes, reply: Reply, *, over_tcp: bool
     ) -> None:
-        """Forwards a query to the task's own servers if it has any, and otherwise to the node's.
-
-        ``reply`` is called immediately if there are no servers or too many queries are in flight.
-        """
-        servers = task_servers or self._node_servers()
+        """Forwards a query. ``reply`` is called immediately if there are no servers or too many queries in flight."""
         if not servers.addresses:
             reply(None, "no_upstream")
             return

@@ -11,6 +11,7 @@ import errno
 import struct
 from dataclasses import dataclass
 
+from orch_kernel import KernelError
 from orch_network.addresses import IPV4, IPV6, Family, family_of, format_address
 from orch_network.kernel.netlink import (
     NLM_F_CREATE,
@@ -296,6 +297,17 @@ def read_address(body: bytes) -> tuple[int, bytes, int]:
 def list_routes(family: Family = IPV4) -> Request:
     """Builds a dump request for a family's routes. Parse the results with ``read_route``."""
     return Request("list routes", RTM_GETROUTE, 0, _ROUTE.pack(family.number, 0, 0, 0, 0, 0, 0, 0, 0))
+
+
+def outgoing_link(link: NetlinkSocket, address: bytes) -> int:
+    """Returns the index of the link that packets to an address take, like ``ip route get``. 0 if there is no route."""
+    family = family_of(address)
+    body = _ROUTE.pack(family.number, family.bits, 0, 0, 0, 0, 0, 0, 0) + attribute(RTA_DST, address)
+    try:
+        (route,) = link.query(Request("find a route", RTM_GETROUTE, 0, body))
+    except KernelError:
+        return 0
+    return int(_U32.unpack(parse_attributes(route, _ROUTE.size).get(RTA_OIF, bytes(4)))[0])
 
 
 def read_destination(body: bytes) -> tuple[bytes, int] | None:

@@ -39,9 +39,9 @@ from orch_network.datapath.task_namespace import (
     enable_ipv6,
     families,
     update_routes,
+    uses_tunnel,
 )
 from orch_network.dns.server import DnsServer, DnsView
-from orch_network.dns.upstream import UpstreamServers
 from orch_network.dns.zone import Zone
 from orch_network.errors import Conflict, InvalidRequest, NetworkLimitExceeded, UnknownObject
 from orch_network.host.node import HostNetwork, free_uplink, uplink_name
@@ -401,8 +401,10 @@ class NetworkController:
         zones = [self.zones[network.id] for network in networks if not network.isolated]
         may_forward = any(not network.internal for network in networks)
         path = self.paths.task(task.task_id)
-        own = UpstreamServers(task.resolvers, partial(self.namespaces.open_socket, path)) if task.resolvers else None
-        self.resolver.serve(DnsView(task.task_id, zones, may_forward, own, task.stack_id), sockets)
+        open_socket = partial(self.namespaces.open_socket, path)
+        has_tunnel = partial(uses_tunnel, self.namespaces, path, len(networks))
+        view = DnsView(task.task_id, zones, may_forward, task.resolvers, open_socket, has_tunnel, task.stack_id)
+        self.resolver.serve(view, sockets)
         self.loop.soon(lambda: self._store_sockets(task.task_id))
 
     def _store_sockets(self, task_id: str) -> None:
