@@ -9,7 +9,8 @@ import sys
 from collections.abc import Iterator
 from typing import Final
 
-from orch_compose.attributes import SERVICE, TOP
+from orch_compose.attributes.service import SERVICE
+from orch_compose.attributes.top import TOP
 from orch_compose.schema import Attribute, Support, Table
 
 BEGIN: Final = "<!-- generated from the loader's table: begin -->"

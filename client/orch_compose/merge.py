@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import posixpath
 
-from orch_compose.attributes import SERVICE, TOP
+from orch_compose.attributes.service import SERVICE
+from orch_compose.attributes.top import TOP
 from orch_compose.schema import Attribute, Merge, Shape, Table, find
 from orch_compose.syntax.nodes import ListNode, MapNode, Node, ScalarNode, is_null
 from orch_compose.syntax.short_forms import parse_ports, split_extra_host

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from tools.support_matrix import replace
 
-from orch_compose.attributes import TOP
+from orch_compose.attributes.top import TOP
 from orch_compose.schema import Attribute, Shape, Support, Table
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "compose.md"

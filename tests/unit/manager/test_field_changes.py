@@ -6,7 +6,8 @@ import re
 
 import pytest
 
-from orch_compose import attributes
+from orch_compose.attributes.service import SERVICE
+from orch_compose.attributes.top import CONFIG, NETWORK, VOLUME
 from orch_manager.control.stacks.changes import field_changes
 from orch_model.bounds.keys import INTERNAL_FIELDS, with_key
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, ServiceSpec, VolumeSpec
@@ -133,10 +134,10 @@ def test_a_long_value_keeps_the_part_that_differs() -> None:
 @pytest.mark.parametrize(
     ("kind", "table"),
     [
-        (ServiceSpec, attributes.SERVICE),
-        (NetworkSpec, attributes.NETWORK),
-        (VolumeSpec, attributes.VOLUME),
-        (ConfigSpec, attributes.CONFIG),
+        (ServiceSpec, SERVICE),
+        (NetworkSpec, NETWORK),
+        (VolumeSpec, VOLUME),
+        (ConfigSpec, CONFIG),
     ],
 )
 def test_every_field_has_a_key_of_the_stack_file(kind: type[ServiceSpec], table: dict[str, object]) -> None:

@@ -1,0 +1,5 @@
+"""The tables of Compose attributes and their level of support.
+
+They drive validation, merging and the support matrix in ``docs/compose.md``. Sources: the Compose Specification's
+schema and docker/cli's stack loader.
+"""
