@@ -19,7 +19,6 @@ from pathlib import Path
 from orch_agent.daemon import certificate_renewal
 from orch_agent.daemon.address_change import AddressTracker
 from orch_agent.daemon.addresses import AddressRequest, NodeAddresses, node_addresses
-from orch_agent.daemon.agent import NodePaths
 from orch_agent.daemon.api import DaemonService
 from orch_agent.daemon.bootstrap import create_trust, initial_objects
 from orch_agent.daemon.cluster_node import READY_POLL_S, READY_WAIT_S, ClusterNode, NodeOptions
@@ -28,6 +27,7 @@ from orch_agent.daemon.leave import step_down
 from orch_agent.daemon.manager_process import ManagerStartup
 from orch_agent.daemon.manager_state import create_state, restore_state, uses_etcd
 from orch_agent.daemon.options import DaemonOptions, read_options
+from orch_agent.daemon.paths import NodePaths
 from orch_agent.daemon.shutdown import is_host_shutting_down
 from orch_agent.gateway.activation import GatewayActivator, gateway_command
 from orch_agent.gateway.node_sockets import open_node_sockets, remove_node_sockets

@@ -9,14 +9,13 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
-from pathlib import Path
 from typing import Protocol
 
 import grpc
 
 from orch_agent.assignments import AssignedObjects
 from orch_agent.containers.file_calls import FileCalls
+from orch_agent.daemon.paths import NodePaths
 from orch_agent.daemon.shutdown import NodeShutdown
 from orch_agent.doctor.network_check import NetworkDoctor
 from orch_agent.errors import LinkLost, LinkRefused
@@ -28,7 +27,7 @@ from orch_agent.host.health import NodeHealth
 from orch_agent.host.membership import NodeMembership
 from orch_agent.host.routes import watch_routes
 from orch_agent.image_jobs.build_server import BuildServer
-from orch_agent.image_jobs.gc import ImageGarbageCollector, Watermarks
+from orch_agent.image_jobs.gc import ImageGarbageCollector
 from orch_agent.image_jobs.peers import ImagePeers
 from orch_agent.image_jobs.pool import ImageWorkers
 from orch_agent.image_jobs.pulls import ImagePulls
@@ -63,11 +62,11 @@ from orch_agent.task.networks import TaskNetworks
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
-from orch_agent.task.setup.mounts import mounts_volume
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.volumes.transfers import VolumeTransfers
 from orch_agent.worker.disk_limits import enforce_disk_limits
+from orch_agent.worker.in_use import InUse
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
 from orch_builder.callbacks.server import SOCKET_NAME as CALLBACK_SOCKET
@@ -77,48 +76,20 @@ from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore
 from orch_model.access.node_policy import Policy
 from orch_model.builds.session import SOCKET_NAME
-from orch_model.templates.placeholders import NodeFacts, container_key, slot_name
+from orch_model.templates.placeholders import NodeFacts
 from orch_network import limits as network_limits
 from orch_network import protocol
 from orch_network.host.features import can_encrypt
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto.daemon_pb2 import HostSummary
-from orch_proto.types_pb2 import GenericResource, TaskStatus
+from orch_proto.types_pb2 import TaskStatus
 from orch_proto.version import VERSION
 from orch_rpc.metrics_server import serve_metrics
 from orch_runtime import names as runtime_names
 from orch_support import loggers
 
 log = loggers.get("agent")
-
-
-@dataclass(frozen=True, slots=True)
-class NodePaths:
-    """The node's directories, sockets and local settings."""
-
-    state_dir: Path
-    run_dir: Path
-    runtime_root: Path
-    network_root: Path
-    manager_socket: Path
-    #: The slirp4netns API socket in rootless mode, otherwise None.
-    slirp_socket: Path | None = None
-    #: The privileges that this node allows containers to have. See `orch_model.access.privileges`.
-    policies: tuple[str, ...] = ()
-    #: The resources that the node offers besides CPU and memory.
-    generic_resources: tuple[GenericResource, ...] = ()
-    #: The directories with CDI specifications.
-    cdi_dirs: tuple[str, ...] = ()
-    #: The disk usage thresholds for image garbage collection. None disables automatic collection.
-    image_marks: Watermarks | None = None
-    #: The port of the web page, or 0 if it is off.
-    page_port: int = 0
-
-    @property
-    def ingress_dir(self) -> Path:
-        """The directory of HAProxy's files."""
-        return self.run_dir / "ingress"
 
 
 class NodeEvents(Protocol):
@@ -176,6 +147,7 @@ class Agent:
         self._volumes = VolumeStore(paths.state_dir / "volumes")
         self._containers = KeptContainers(paths.state_dir / "containers")
         self._mount_points = MountPoints(paths.run_dir / "mounts")
+        in_use = InUse(self._node, lambda: self._worker, self._containers, self._mount_points)
         self._records = TaskRecords(paths.run_dir / "tasks")
         self._reporter = StatusReporter()
         self._runtime_link = PacketLink(
@@ -229,7 +201,7 @@ class Agent:
             snapshots=self._snapshots,
             volumes=self._volumes,
             containers=self._containers,
-            volume_users=self._volume_users,
+            volume_users=in_use.volume_users,
             mount_points=self._mount_points,
             records=self._records,
             sockets=TaskSockets(gateway, self._records.directory),
@@ -279,7 +251,7 @@ class Agent:
         self._collection = ImageGarbageCollector(
             membership.node_id,
             self._images,
-            self._images_in_use,
+            in_use.images,
             lambda: self._session.channel,
             marks=paths.image_marks,
             secrets_dir=paths.runtime_root,
@@ -295,7 +267,7 @@ class Agent:
             builds=self._builds,
             peers=peers,
             collection=self._collection,
-            volumes=VolumeTransfers(self._volumes, self._mounting_tasks),
+            volumes=VolumeTransfers(self._volumes, in_use.mounting_tasks),
             files=FileCalls(self._worker, context, self._node, self._record_file_event),
             record_event=self._record_event,
         )
@@ -310,10 +282,10 @@ class Agent:
             images=self._images,
             volumes=self._volumes,
             stats=self._stats,
-            images_in_use=self._images_in_use,
-            volume_users=self._volume_users,
+            images_in_use=in_use.images,
+            volume_users=in_use.volume_users,
             snapshots=self._snapshots,
-            tasks=self._live_tasks,
+            tasks=in_use.containers,
             wait_for_removals=self._containers.wait_for_removals,
         )
         self.local_view: LocalView = LocalView(
@@ -530,25 +502,3 @@ class Agent:
             image_bytes_freed=lambda: self._collection.freed_bytes,
             routes=self._traffic.metrics,
         )
-
-    def _images_in_use(self) -> set[str]:
-        kept = {container.image_id for container in list(self._containers.records.values())}
-        live = {each.image_id for each in list(self._worker.controllers.values()) if not each.is_cleaned_up}
-        return (self._mount_points.image_ids() | kept | live) - {""}
-
-    def _live_tasks(self) -> set[str]:
-        return {container_key(each.task) for each in list(self._worker.controllers.values()) if not each.is_cleaned_up}
-
-    def _volume_users(self, volume: str) -> list[str]:
-        kept = self._containers.users(volume)
-        for task in list(self._worker.assigned.tasks.values()) if kept else ():
-            if task.service_id in kept:
-                kept[task.service_id] = task.service_name  # it may have been renamed
-        return sorted({*self._mounting_tasks(volume), *kept.values()})
-
-    def _mounting_tasks(self, volume: str) -> list[str]:
-        # A stack is reported as removed before its finished tasks are cleaned up, so those do not count as users.
-        tasks = [
-            controller.task for controller in list(self._worker.controllers.values()) if not controller.is_finished
-        ]
-        return sorted(slot_name(task) for task in tasks if mounts_volume(task, volume, self._node))

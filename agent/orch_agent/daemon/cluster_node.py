@@ -15,10 +15,11 @@ from pathlib import Path
 
 import grpc
 
-from orch_agent.daemon.agent import Agent, NodePaths
+from orch_agent.daemon.agent import Agent
 from orch_agent.daemon.certificate_renewal import CertificateRenewer
 from orch_agent.daemon.manager_process import ManagerRunner, ManagerSettings, ManagerStartup
 from orch_agent.daemon.manager_state import erase_state
+from orch_agent.daemon.paths import NodePaths
 from orch_agent.daemon.upgrade import replace_outdated_network_processes
 from orch_agent.gateway.activation import GatewayActivator
 from orch_agent.gateway.page_socket import PageOptions, PageSocket

@@ -1,0 +1,48 @@
+"""Finds what the node's tasks still need, so that nothing removes it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from orch_agent.task.kept_containers import KeptContainers
+from orch_agent.task.setup.mounts import mounts_volume
+from orch_agent.volumes.mount_points import MountPoints
+from orch_agent.worker.worker import Worker
+from orch_model.templates.placeholders import NodeFacts, container_key, slot_name
+
+
+class InUse:
+    """Answers from the present tasks, on any thread. `worker` returns the worker, which is created later."""
+
+    def __init__(
+        self, node: NodeFacts, worker: Callable[[], Worker], containers: KeptContainers, mount_points: MountPoints
+    ) -> None:
+        self._node, self._worker, self._containers, self._mount_points = node, worker, containers, mount_points
+
+    def images(self) -> set[str]:
+        """Returns the IDs of the images that containers and mounts need."""
+        kept = {container.image_id for container in list(self._containers.records.values())}
+        live = {each.image_id for each in list(self._worker().controllers.values()) if not each.is_cleaned_up}
+        return (self._mount_points.image_ids() | kept | live) - {""}
+
+    def containers(self) -> set[str]:
+        """Returns the keys of the containers whose tasks have not been cleaned up."""
+        return {
+            container_key(each.task) for each in list(self._worker().controllers.values()) if not each.is_cleaned_up
+        }
+
+    def volume_users(self, volume: str) -> list[str]:
+        """Returns the names of the tasks and standalone containers that have a volume."""
+        kept = self._containers.users(volume)
+        for task in list(self._worker().assigned.tasks.values()) if kept else ():
+            if task.service_id in kept:
+                kept[task.service_id] = task.service_name  # it may have been renamed
+        return sorted({*self.mounting_tasks(volume), *kept.values()})
+
+    def mounting_tasks(self, volume: str) -> list[str]:
+        """Returns the names of the unfinished tasks that mount a volume."""
+        # A stack is reported as removed before its finished tasks are cleaned up, so those do not count as users.
+        tasks = [
+            controller.task for controller in list(self._worker().controllers.values()) if not controller.is_finished
+        ]
+        return sorted(slot_name(task) for task in tasks if mounts_volume(task, volume, self._node))
