@@ -18,12 +18,12 @@ _UNSUCCESSFUL = (objects.RELEASE_OUTCOME_FAILED, objects.RELEASE_OUTCOME_PAUSED,
 def rollback_target(current: StackVersion, earlier: Sequence[StackVersion]) -> StackVersion | None:
     """Returns the last version that ran before `current`, or None. `earlier` has the newest first.
 
-    Scaling and label changes do not use up the step: unless `current` has failed, versions with its programs are
+    Scaling and label changes do not use up the step: unless `current` has failed, versions of the same release are
     skipped if another one ran.
     """
     ran = _proven(earlier, current)
     is_any = current.outcome in _UNSUCCESSFUL
-    return next((each for each in ran if is_any or not has_same_programs(each, current)), next(iter(ran), None))
+    return next((each for each in ran if is_any or not is_same_release(each, current)), next(iter(ran), None))
 
 
 def last_that_ran(stack: Stack, new: StackVersion | None = None) -> StackVersion | None:
@@ -54,7 +54,7 @@ def _is_stopped(spec: ServiceSpec) -> bool:
     return spec.mode.HasField("replicated") and not spec.mode.replicated.replicas
 
 
-def has_same_programs(one: StackVersion, other: StackVersion) -> bool:
+def is_same_release(one: StackVersion, other: StackVersion) -> bool:
     """Returns whether two versions have the same services, with the same tasks, routes and rules for running them."""
     return len(one.spec.services) == len(other.spec.services) and all(
         left.annotations.name == right.annotations.name

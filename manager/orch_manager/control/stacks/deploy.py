@@ -40,7 +40,7 @@ from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.registry_credentials import check_mountable
 from orch_manager.state.routes import note_last_route
-from orch_manager.state.stack_versions import has_same_programs, last_that_ran
+from orch_manager.state.stack_versions import is_same_release, last_that_ran
 from orch_manager.state.volume_copies import current_copies
 from orch_manager.state.volume_options import with_passwords
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
@@ -388,7 +388,7 @@ class DeploymentPlanner:
         if self._restored is not None:
             is_derived = spec.HasField("autoscale") or partner_of(spec.task)
             is_scaled = current is not None and current.scaled and not is_derived
-            if current is not None and is_scaled and current.spec.mode != spec.mode and self._changes_programs:
+            if current is not None and is_scaled and current.spec.mode != spec.mode and self._changes_release:
                 spec.mode.CopyFrom(current.spec.mode)
                 kept, earlier = (
                     item.mode.replicated.replicas or item.mode.replicated_job.total_completions
@@ -404,9 +404,9 @@ class DeploymentPlanner:
         return ServiceWrite(respelled(spec, current), current, from_file=True)
 
     @cached_property
-    def _changes_programs(self) -> bool:
+    def _changes_release(self) -> bool:
         """Whether a rollback is about more than replica counts and labels."""
-        return bool(self._stack and self._restored and not has_same_programs(self._stack.current, self._restored))
+        return bool(self._stack and self._restored and not is_same_release(self._stack.current, self._restored))
 
     def _find_declared(self, service: str, kind: Any, object_id: str, name: str) -> tuple[str, str]:
         """Resolves a reference by name. A stack's services may use only what the stack declares."""
