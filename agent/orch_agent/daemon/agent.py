@@ -146,8 +146,7 @@ class Agent:
         self._snapshots = Snapshots(paths.state_dir / "snapshots")
         self._volumes = VolumeStore(paths.state_dir / "volumes")
         self._containers = KeptContainers(paths.state_dir / "containers")
-        self._mount_points = MountPoints(paths.run_dir / "mounts")
-        in_use = InUse(self._node, lambda: self._worker, self._containers, self._mount_points)
+        in_use = InUse(self._node, lambda: self._worker, self._containers, MountPoints(paths.run_dir / "mounts"))
         self._records = TaskRecords(paths.run_dir / "tasks")
         self._reporter = StatusReporter()
         self._runtime_link = PacketLink(
@@ -168,7 +167,12 @@ class Agent:
         local_node = (
             LocalNode(membership.node_id) if is_rootless else LocalNode.on_this_host(membership.node_id, data_path)
         )
-        self._network = NetworkSync(self._network_link, local_node, self._network_users, forwarded=is_rootless)
+        self._network = NetworkSync(
+            self._network_link,
+            local_node,
+            lambda: [*in_use.attached_tasks(), *self._doctor.task_ids],
+            forwarded=is_rootless,
+        )
         self._ingress = Ingress(
             HaproxyProcess(
                 paths.ingress_dir,
@@ -186,7 +190,7 @@ class Agent:
             self._network_link,
             lambda: self._data_path.local_node,
             self._assigned_objects,
-            self._attached_tasks,
+            in_use.attached_tasks,
             namespaces := paths.network_root / "netns",
         )
         self._stats = StatsReader(self._runtime)
@@ -202,7 +206,7 @@ class Agent:
             volumes=self._volumes,
             containers=self._containers,
             volume_users=in_use.volume_users,
-            mount_points=self._mount_points,
+            mount_points=in_use.mount_points,
             records=self._records,
             sockets=TaskSockets(gateway, self._records.directory),
             log_dir=paths.state_dir / "logs",
@@ -481,12 +485,6 @@ class Agent:
             response = await self._network_link.call(protocol.OP_KEY, timeout_s=5.0)
             return bytes.fromhex(response["key"])
         return self._data_path.local_node.key
-
-    def _attached_tasks(self) -> list[str]:
-        return [task_id for task_id, controller in self._worker.controllers.items() if not controller.is_finished]
-
-    def _network_users(self) -> list[str]:
-        return [*self._attached_tasks(), *self._doctor.task_ids]
 
     def _assigned_objects(self) -> AssignedObjects:
         return self._worker.assigned

@@ -17,19 +17,23 @@ class InUse:
     def __init__(
         self, node: NodeFacts, worker: Callable[[], Worker], containers: KeptContainers, mount_points: MountPoints
     ) -> None:
-        self._node, self._worker, self._containers, self._mount_points = node, worker, containers, mount_points
+        self._node, self._worker, self._containers, self.mount_points = node, worker, containers, mount_points
 
     def images(self) -> set[str]:
         """Returns the IDs of the images that containers and mounts need."""
         kept = {container.image_id for container in list(self._containers.records.values())}
         live = {each.image_id for each in list(self._worker().controllers.values()) if not each.is_cleaned_up}
-        return (self._mount_points.image_ids() | kept | live) - {""}
+        return (self.mount_points.image_ids() | kept | live) - {""}
 
     def containers(self) -> set[str]:
         """Returns the keys of the containers whose tasks have not been cleaned up."""
         return {
             container_key(each.task) for each in list(self._worker().controllers.values()) if not each.is_cleaned_up
         }
+
+    def attached_tasks(self) -> list[str]:
+        """Returns the IDs of the tasks that need their networks."""
+        return [task_id for task_id, each in list(self._worker().controllers.items()) if not each.is_finished]
 
     def volume_users(self, volume: str) -> list[str]:
         """Returns the names of the tasks and standalone containers that have a volume."""
