@@ -293,7 +293,7 @@ class LogPump:
                 if self._terminal < 0:
                     self._recheck(fd, recheck_s if rounds == 1 else _FIRST_RECHECK_S)
                 return
-            self._write(records, stream, at_end=at_end)
+            self._write(records, stream, at_end=at_end and self._terminal < 0)  # an open terminal may continue the line
             while consumed:
                 consumed -= len(os.read(fd, consumed))
 
