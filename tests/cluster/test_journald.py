@@ -121,16 +121,3 @@ def test_floods_leave_room_for_a_quiet_task(playground: Playground, start_journa
     playground.orch(*run, "tag=quiet", "test:1", "echo", "heard")
     journal.send_signal(signal.SIGCONT)
     assert messages("SYSLOG_IDENTIFIER=quiet", 1) == ["heard"]
-
-
-def test_a_line_that_a_terminal_writes_bit_by_bit_is_marked_as_partial(
-    playground: Playground, start_journal: Start
-) -> None:
-    """A progress bar is logged in pieces before it ends. Only the last piece is complete."""
-    start_journal()
-    script = "for i in $(seq 100); do printf .; usleep 20000; done; printf end"
-    playground.orch("run", "-dt", "--name", "bar", "--log-driver", "journald", "test:1", "sh", "-c", script)
-    wait_for(lambda: "".join(each["MESSAGE"] for each in journald.entries("CONTAINER_NAME=bar"))[100:], "the end")
-    *pieces, last = ("CONTAINER_PARTIAL_MESSAGE" in each for each in journald.entries("CONTAINER_NAME=bar"))
-    playground.orch("rm", "-f", "bar")
-    assert (set(pieces), last) == ({True}, False)

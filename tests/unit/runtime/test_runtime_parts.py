@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
+import select
 from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from orch_kernel.loop import Loop
 from orch_model.services.container_settings import signal_number
 from orch_runtime import errors
 from orch_runtime.cgroups.v2 import CgroupV2, shares_to_weight
 from orch_runtime.keeper import parse_arguments
+from orch_runtime.supervisor import journal
 from orch_runtime.supervisor.exits import ExitJournal
-from orch_runtime.supervisor.log_writer import LINE_BYTES, LogFile, split_lines
+from orch_runtime.supervisor.log_writer import LINE_BYTES, LogFile, LogPump, split_lines
 from orch_runtime.supervisor.usage import network_usage
 
 
@@ -46,6 +50,26 @@ def test_long_lines_are_split_between_characters(end: str, room: int) -> None:
     records, _ = split_lines(line, at_end=False)
     assert "".join(record.decode() for record in records) == line.decode()
     assert not records[0].endswith(b"\r")
+
+
+def test_a_line_that_fills_a_terminals_pipe_stays_partial(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its start is written out to make room. The kernel gives small pipes to a user who has many."""
+    entries: list[bytes] = []
+    monkeypatch.setattr(journal._Sender, "add", lambda _sender, _stream, body: entries.append(body))
+    loop, scratch, (terminal, program), (pipe, unused) = Loop(print), os.pipe(), os.openpty(), os.pipe()
+    fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, 1)
+    options: dict[str, object] = {"path": str(tmp_path / "log"), "max_bytes": 1 << 20, "max_files": 1, "journal": {}}
+    pump = LogPump(loop, scratch, [pipe], options, has_terminal=True)
+    pump.follow_terminal(terminal)
+    for _ in range(os.sysconf("SC_PAGE_SIZE") // 1000 + 1):
+        os.write(program, b"x" * 1000)
+        select.select([terminal], [], [], 20)
+        pump._read_terminal(1)
+    pump.finish()
+    loop.close()
+    for fd in (*scratch, terminal, program, unused):
+        os.close(fd)
+    assert [b"PARTIAL" in entry for entry in entries] == [True, False]
 
 
 def test_log_rotation_keeps_order(tmp_path: Path) -> None:
