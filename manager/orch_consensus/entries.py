@@ -5,7 +5,7 @@ from enum import IntEnum
 
 
 class EntryKind(IntEnum):
-    """The entry types. The values match `RaftEntryType` in raft.proto."""
+    """The entry types. The values are stored in the log."""
 
     COMMAND = 1
     MEMBERSHIP = 2

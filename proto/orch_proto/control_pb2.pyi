@@ -573,10 +573,8 @@ class PlanStackResponse(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     PLACEMENTS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
-    BASE_VERSION_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
     RESTORED_VERSION_FIELD_NUMBER: _builtins.int
-    base_version: _builtins.int
     restored_version: _builtins.int
     """Rollbacks only: the version that would be restored."""
     @_builtins.property
@@ -593,13 +591,12 @@ class PlanStackResponse(_message.Message):
         changes: _abc.Iterable[Global___ObjectChange] | None = ...,
         placements: _abc.Iterable[Global___PlacementPlan] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
-        base_version: _builtins.int = ...,
         grants: _abc.Iterable[Global___Grant] | None = ...,
         restored_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_version", b"base_version", "changes", b"changes", "grants", b"grants", "placements", b"placements", "restored_version", b"restored_version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "grants", b"grants", "placements", b"placements", "restored_version", b"restored_version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

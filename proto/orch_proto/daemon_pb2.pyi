@@ -171,7 +171,6 @@ class InitClusterRequest(_message.Message):
     DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
     AVAILABILITY_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
-    FORCE_NEW_CLUSTER_FIELD_NUMBER: _builtins.int
     DATASTORE_FIELD_NUMBER: _builtins.int
     OVERWRITE_DATASTORE_FIELD_NUMBER: _builtins.int
     advertise_address: _builtins.str
@@ -179,7 +178,6 @@ class InitClusterRequest(_message.Message):
     listen_address: _builtins.str
     data_path_address: _builtins.str
     availability: _specs_pb2.NodeAvailability.ValueType
-    force_new_cluster: _builtins.bool
     overwrite_datastore: _builtins.bool
     """Replaces the state of a former cluster at the datastore's prefix."""
     @_builtins.property
@@ -196,13 +194,12 @@ class InitClusterRequest(_message.Message):
         data_path_address: _builtins.str = ...,
         availability: _specs_pb2.NodeAvailability.ValueType = ...,
         spec: _specs_pb2.ClusterSpec | None = ...,
-        force_new_cluster: _builtins.bool = ...,
         datastore: _datastore_pb2.DatastoreSpec | None = ...,
         overwrite_datastore: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["datastore", b"datastore", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "availability", b"availability", "data_path_address", b"data_path_address", "datastore", b"datastore", "force_new_cluster", b"force_new_cluster", "listen_address", b"listen_address", "overwrite_datastore", b"overwrite_datastore", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "availability", b"availability", "data_path_address", b"data_path_address", "datastore", b"datastore", "listen_address", b"listen_address", "overwrite_datastore", b"overwrite_datastore", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

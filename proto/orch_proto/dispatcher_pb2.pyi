@@ -508,14 +508,11 @@ class SessionOpen(_message.Message):
 
     NODE_ID_FIELD_NUMBER: _builtins.int
     DESCRIPTION_FIELD_NUMBER: _builtins.int
-    HOLDS_ASSIGNMENTS_FIELD_NUMBER: _builtins.int
     HIGHEST_TERM_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     RUNNING_TASKS_FIELD_NUMBER: _builtins.int
     DETACHED_FOR_MS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
-    holds_assignments: _builtins.str
-    """`results_in` of the agent's last assignment set, if any. Reserved for resuming without a COMPLETE set."""
     highest_term: _builtins.int
     """The highest leader term that this agent has accepted."""
     version: _builtins.str
@@ -532,7 +529,6 @@ class SessionOpen(_message.Message):
         *,
         node_id: _builtins.str = ...,
         description: _objects_pb2.NodeDescription | None = ...,
-        holds_assignments: _builtins.str = ...,
         highest_term: _builtins.int = ...,
         version: _builtins.str = ...,
         running_tasks: _abc.Iterable[_builtins.str] | None = ...,
@@ -540,7 +536,7 @@ class SessionOpen(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "detached_for_ms", b"detached_for_ms", "highest_term", b"highest_term", "holds_assignments", b"holds_assignments", "node_id", b"node_id", "running_tasks", b"running_tasks", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "detached_for_ms", b"detached_for_ms", "highest_term", b"highest_term", "node_id", b"node_id", "running_tasks", b"running_tasks", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

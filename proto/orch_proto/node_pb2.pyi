@@ -1569,7 +1569,6 @@ class NetworkExamineResult(_message.Message):
     INTERFACE_FIELD_NUMBER: _builtins.int
     DRIVER_FIELD_NUMBER: _builtins.int
     MTU_BYTES_FIELD_NUMBER: _builtins.int
-    OVERLAY_MTU_BYTES_FIELD_NUMBER: _builtins.int
     COMPLAINTS_FIELD_NUMBER: _builtins.int
     PROBES_FIELD_NUMBER: _builtins.int
     clock_unix_ms: _builtins.int
@@ -1578,8 +1577,6 @@ class NetworkExamineResult(_message.Message):
     """The interface with the data-path address, its driver, and its MTU."""
     driver: _builtins.str
     mtu_bytes: _builtins.int
-    overlay_mtu_bytes: _builtins.int
-    """The MTU of networks that do not specify one."""
     @_builtins.property
     def complaints(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeFinding]: ...
     @_builtins.property
@@ -1591,13 +1588,12 @@ class NetworkExamineResult(_message.Message):
         interface: _builtins.str = ...,
         driver: _builtins.str = ...,
         mtu_bytes: _builtins.int = ...,
-        overlay_mtu_bytes: _builtins.int = ...,
         complaints: _abc.Iterable[Global___NodeFinding] | None = ...,
         probes: _abc.Iterable[Global___PeerProbe] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_unix_ms", b"clock_unix_ms", "complaints", b"complaints", "driver", b"driver", "interface", b"interface", "mtu_bytes", b"mtu_bytes", "overlay_mtu_bytes", b"overlay_mtu_bytes", "probes", b"probes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_unix_ms", b"clock_unix_ms", "complaints", b"complaints", "driver", b"driver", "interface", b"interface", "mtu_bytes", b"mtu_bytes", "probes", b"probes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2494,17 +2490,12 @@ class TransferredVolume(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
-    RESTARTED_SERVICES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     source: _builtins.str
     """The node that was read, or whose copy is now superseded. Empty if there is none."""
     target: _builtins.str
     """The node that was written. Empty for an export."""
     size_bytes: _builtins.int
-    @_builtins.property
-    def restarted_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The services and containers that were stopped and started again."""
-
     def __init__(
         self,
         *,
@@ -2512,11 +2503,10 @@ class TransferredVolume(_message.Message):
         source: _builtins.str = ...,
         target: _builtins.str = ...,
         size_bytes: _builtins.int = ...,
-        restarted_services: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "restarted_services", b"restarted_services", "size_bytes", b"size_bytes", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "size_bytes", b"size_bytes", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3099,7 +3089,6 @@ class RelayOutput(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    LOG_LINE_FIELD_NUMBER: _builtins.int
     EXEC_OUTPUT_FIELD_NUMBER: _builtins.int
     BUILD_PROGRESS_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
@@ -3121,8 +3110,6 @@ class RelayOutput(_message.Message):
     warning: _builtins.str
     end_of_data: _builtins.bool
     """the task has closed its side of a forwarded connection"""
-    @_builtins.property
-    def log_line(self) -> Global___LogLine: ...
     @_builtins.property
     def exec_output(self) -> Global___ExecOutput: ...
     @_builtins.property
@@ -3148,7 +3135,6 @@ class RelayOutput(_message.Message):
     def __init__(
         self,
         *,
-        log_line: Global___LogLine | None = ...,
         exec_output: Global___ExecOutput | None = ...,
         build_progress: Global___BuildProgress | None = ...,
         result: Global___RelayResult | None = ...,
@@ -3164,11 +3150,11 @@ class RelayOutput(_message.Message):
         warning: _builtins.str = ...,
         end_of_data: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_line", b"log_line", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_line", b"log_line", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_output: _TypeAlias = _typing.Literal["log_line", "exec_output", "build_progress", "result", "error", "ready", "log_lines", "data", "attached", "image_transfer", "pushed", "volume", "transferred", "warning", "end_of_data"]  # noqa: Y015
+    _WhichOneofReturnType_output: _TypeAlias = _typing.Literal["exec_output", "build_progress", "result", "error", "ready", "log_lines", "data", "attached", "image_transfer", "pushed", "volume", "transferred", "warning", "end_of_data"]  # noqa: Y015
     _WhichOneofArgType_output: _TypeAlias = _typing.Literal["output", b"output"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_output) -> _WhichOneofReturnType_output | None: ...
 

@@ -51,14 +51,12 @@ class _NodeStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NodeState.V
     NODE_STATE_UNKNOWN: _NodeState.ValueType  # 0
     NODE_STATE_DOWN: _NodeState.ValueType  # 1
     NODE_STATE_READY: _NodeState.ValueType  # 2
-    NODE_STATE_DISCONNECTED: _NodeState.ValueType  # 3
 
 class NodeState(_NodeState, metaclass=_NodeStateEnumTypeWrapper): ...
 
 NODE_STATE_UNKNOWN: NodeState.ValueType  # 0
 NODE_STATE_DOWN: NodeState.ValueType  # 1
 NODE_STATE_READY: NodeState.ValueType  # 2
-NODE_STATE_DISCONNECTED: NodeState.ValueType  # 3
 Global___NodeState: _TypeAlias = NodeState  # noqa: Y015
 
 class _Reachability:
@@ -85,17 +83,13 @@ class _IssuanceState:
 class _IssuanceStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_IssuanceState.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     ISSUANCE_STATE_UNKNOWN: _IssuanceState.ValueType  # 0
-    ISSUANCE_STATE_PENDING: _IssuanceState.ValueType  # 1
     ISSUANCE_STATE_ISSUED: _IssuanceState.ValueType  # 2
-    ISSUANCE_STATE_FAILED: _IssuanceState.ValueType  # 3
     ISSUANCE_STATE_ROTATE: _IssuanceState.ValueType  # 4
 
 class IssuanceState(_IssuanceState, metaclass=_IssuanceStateEnumTypeWrapper): ...
 
 ISSUANCE_STATE_UNKNOWN: IssuanceState.ValueType  # 0
-ISSUANCE_STATE_PENDING: IssuanceState.ValueType  # 1
 ISSUANCE_STATE_ISSUED: IssuanceState.ValueType  # 2
-ISSUANCE_STATE_FAILED: IssuanceState.ValueType  # 3
 ISSUANCE_STATE_ROTATE: IssuanceState.ValueType  # 4
 Global___IssuanceState: _TypeAlias = IssuanceState  # noqa: Y015
 
@@ -364,72 +358,6 @@ class RootRotation(_message.Message):
 Global___RootRotation: _TypeAlias = RootRotation  # noqa: Y015
 
 @_typing.final
-class UnlockKey(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SUBSYSTEM_FIELD_NUMBER: _builtins.int
-    KEY_FIELD_NUMBER: _builtins.int
-    subsystem: _builtins.str
-    key: _builtins.bytes
-    def __init__(
-        self,
-        *,
-        subsystem: _builtins.str = ...,
-        key: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "subsystem", b"subsystem"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___UnlockKey: _TypeAlias = UnlockKey  # noqa: Y015
-
-@_typing.final
-class EncryptionKey(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    KEY_FIELD_NUMBER: _builtins.int
-    LAMPORT_TIME_FIELD_NUMBER: _builtins.int
-    key: _builtins.bytes
-    lamport_time: _builtins.int
-    def __init__(
-        self,
-        *,
-        key: _builtins.bytes = ...,
-        lamport_time: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "lamport_time", b"lamport_time"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___EncryptionKey: _TypeAlias = EncryptionKey  # noqa: Y015
-
-@_typing.final
-class RemovedMember(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    RAFT_ID_FIELD_NUMBER: _builtins.int
-    NODE_ID_FIELD_NUMBER: _builtins.int
-    raft_id: _builtins.int
-    node_id: _builtins.str
-    def __init__(
-        self,
-        *,
-        raft_id: _builtins.int = ...,
-        node_id: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "raft_id", b"raft_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RemovedMember: _TypeAlias = RemovedMember  # noqa: Y015
-
-@_typing.final
 class RemovedNode(_message.Message):
     """Revokes the unexpired certificate of a removed node."""
 
@@ -566,9 +494,7 @@ class Cluster(_message.Message):
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     ROOT_CA_FIELD_NUMBER: _builtins.int
-    UNLOCK_KEYS_FIELD_NUMBER: _builtins.int
-    NETWORK_KEYS_FIELD_NUMBER: _builtins.int
-    REMOVED_MEMBERS_FIELD_NUMBER: _builtins.int
+    UNLOCK_KEY_FIELD_NUMBER: _builtins.int
     REMOVED_NODES_FIELD_NUMBER: _builtins.int
     SCHEMA_VERSION_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
@@ -578,6 +504,8 @@ class Cluster(_message.Message):
     ACME_THUMBPRINT_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
+    unlock_key: _builtins.bytes
+    """Set while autolock is on. Only `Control.UnlockKey` returns it."""
     schema_version: _builtins.int
     """The version of the stored data. A manager rejects versions newer than its own."""
     event_key: _builtins.bytes
@@ -595,12 +523,6 @@ class Cluster(_message.Message):
     @_builtins.property
     def root_ca(self) -> Global___RootCa: ...
     @_builtins.property
-    def unlock_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnlockKey]: ...
-    @_builtins.property
-    def network_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___EncryptionKey]: ...
-    @_builtins.property
-    def removed_members(self) -> _containers.RepeatedCompositeFieldContainer[Global___RemovedMember]: ...
-    @_builtins.property
     def removed_nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RemovedNode]: ...
     @_builtins.property
     def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]:
@@ -617,9 +539,7 @@ class Cluster(_message.Message):
         meta: _types_pb2.Meta | None = ...,
         spec: _specs_pb2.ClusterSpec | None = ...,
         root_ca: Global___RootCa | None = ...,
-        unlock_keys: _abc.Iterable[Global___UnlockKey] | None = ...,
-        network_keys: _abc.Iterable[Global___EncryptionKey] | None = ...,
-        removed_members: _abc.Iterable[Global___RemovedMember] | None = ...,
+        unlock_key: _builtins.bytes = ...,
         removed_nodes: _abc.Iterable[Global___RemovedNode] | None = ...,
         schema_version: _builtins.int = ...,
         users: _abc.Iterable[Global___User] | None = ...,
@@ -631,7 +551,7 @@ class Cluster(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_thumbprint", b"acme_thumbprint", "event_key", b"event_key", "fault", b"fault", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "network_keys", b"network_keys", "page_sessions", b"page_sessions", "removed_members", b"removed_members", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "unlock_keys", b"unlock_keys", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_thumbprint", b"acme_thumbprint", "event_key", b"event_key", "fault", b"fault", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "page_sessions", b"page_sessions", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -855,18 +775,14 @@ class NodeCertificate(_message.Message):
     ROLE_FIELD_NUMBER: _builtins.int
     CSR_PEM_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
-    ERROR_FIELD_NUMBER: _builtins.int
     CERTIFICATE_PEM_FIELD_NUMBER: _builtins.int
-    COMMON_NAME_FIELD_NUMBER: _builtins.int
     NOT_AFTER_UNIX_MS_FIELD_NUMBER: _builtins.int
     ISSUER_KEY_ID_FIELD_NUMBER: _builtins.int
     ROOTS_DIGEST_FIELD_NUMBER: _builtins.int
     role: _specs_pb2.NodeRole.ValueType
     csr_pem: _builtins.bytes
     state: Global___IssuanceState.ValueType
-    error: _builtins.str
     certificate_pem: _builtins.bytes
-    common_name: _builtins.str
     not_after_unix_ms: _builtins.int
     issuer_key_id: _builtins.str
     """Identifier of the key that signed it."""
@@ -878,16 +794,14 @@ class NodeCertificate(_message.Message):
         role: _specs_pb2.NodeRole.ValueType = ...,
         csr_pem: _builtins.bytes = ...,
         state: Global___IssuanceState.ValueType = ...,
-        error: _builtins.str = ...,
         certificate_pem: _builtins.bytes = ...,
-        common_name: _builtins.str = ...,
         not_after_unix_ms: _builtins.int = ...,
         issuer_key_id: _builtins.str = ...,
         roots_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_pem", b"certificate_pem", "common_name", b"common_name", "csr_pem", b"csr_pem", "error", b"error", "issuer_key_id", b"issuer_key_id", "not_after_unix_ms", b"not_after_unix_ms", "role", b"role", "roots_digest", b"roots_digest", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_pem", b"certificate_pem", "csr_pem", b"csr_pem", "issuer_key_id", b"issuer_key_id", "not_after_unix_ms", b"not_after_unix_ms", "role", b"role", "roots_digest", b"roots_digest", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,27 +20,6 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
-class _RaftEntryType:
-    ValueType = _typing.NewType("ValueType", _builtins.int)
-    V: _TypeAlias = ValueType  # noqa: Y015
-
-class _RaftEntryTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RaftEntryType.ValueType], _builtins.type):
-    DESCRIPTOR: _descriptor.EnumDescriptor
-    RAFT_ENTRY_TYPE_UNSPECIFIED: _RaftEntryType.ValueType  # 0
-    RAFT_ENTRY_TYPE_NORMAL: _RaftEntryType.ValueType  # 1
-    RAFT_ENTRY_TYPE_MEMBERSHIP: _RaftEntryType.ValueType  # 2
-    RAFT_ENTRY_TYPE_EMPTY: _RaftEntryType.ValueType  # 3
-    """the first entry of a new leader"""
-
-class RaftEntryType(_RaftEntryType, metaclass=_RaftEntryTypeEnumTypeWrapper): ...
-
-RAFT_ENTRY_TYPE_UNSPECIFIED: RaftEntryType.ValueType  # 0
-RAFT_ENTRY_TYPE_NORMAL: RaftEntryType.ValueType  # 1
-RAFT_ENTRY_TYPE_MEMBERSHIP: RaftEntryType.ValueType  # 2
-RAFT_ENTRY_TYPE_EMPTY: RaftEntryType.ValueType  # 3
-"""the first entry of a new leader"""
-Global___RaftEntryType: _TypeAlias = RaftEntryType  # noqa: Y015
-
 class _RaftMessageType:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -481,18 +460,16 @@ Global___RaftMessageBatch: _TypeAlias = RaftMessageBatch  # noqa: Y015
 
 @_typing.final
 class RaftStreamAck(_message.Message):
+    """Never sent."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
-    RECEIVED_FIELD_NUMBER: _builtins.int
-    received: _builtins.int
     def __init__(
         self,
-        *,
-        received: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["received", b"received"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -537,16 +514,12 @@ Global___RaftSnapshotChunk: _TypeAlias = RaftSnapshotChunk  # noqa: Y015
 class RaftSnapshotAck(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    INDEX_FIELD_NUMBER: _builtins.int
-    index: _builtins.int
     def __init__(
         self,
-        *,
-        index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

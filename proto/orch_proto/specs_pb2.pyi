@@ -62,40 +62,9 @@ NODE_AVAILABILITY_DRAIN: NodeAvailability.ValueType  # 3
 Global___NodeAvailability: _TypeAlias = NodeAvailability  # noqa: Y015
 
 @_typing.final
-class RaftConfig(_message.Message):
+class DispatcherConfig(_message.Message):
     """---- cluster ---------------------------------------------------------------------------------------"""
 
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SNAPSHOT_INTERVAL_ENTRIES_FIELD_NUMBER: _builtins.int
-    KEEP_ENTRIES_FOR_SLOW_FOLLOWERS_FIELD_NUMBER: _builtins.int
-    HEARTBEAT_TICKS_FIELD_NUMBER: _builtins.int
-    ELECTION_TICKS_FIELD_NUMBER: _builtins.int
-    TICK_MS_FIELD_NUMBER: _builtins.int
-    snapshot_interval_entries: _builtins.int
-    keep_entries_for_slow_followers: _builtins.int
-    heartbeat_ticks: _builtins.int
-    election_ticks: _builtins.int
-    tick_ms: _builtins.int
-    def __init__(
-        self,
-        *,
-        snapshot_interval_entries: _builtins.int = ...,
-        keep_entries_for_slow_followers: _builtins.int = ...,
-        heartbeat_ticks: _builtins.int = ...,
-        election_ticks: _builtins.int = ...,
-        tick_ms: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["election_ticks", b"election_ticks", "heartbeat_ticks", b"heartbeat_ticks", "keep_entries_for_slow_followers", b"keep_entries_for_slow_followers", "snapshot_interval_entries", b"snapshot_interval_entries", "tick_ms", b"tick_ms"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RaftConfig: _TypeAlias = RaftConfig  # noqa: Y015
-
-@_typing.final
-class DispatcherConfig(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HEARTBEAT_PERIOD_MS_FIELD_NUMBER: _builtins.int
@@ -251,32 +220,6 @@ class PortRange(_message.Message):
 Global___PortRange: _TypeAlias = PortRange  # noqa: Y015
 
 @_typing.final
-class TaskDefaults(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    LOG_DRIVER_FIELD_NUMBER: _builtins.int
-    PIDS_LIMIT_FIELD_NUMBER: _builtins.int
-    PLACEMENT_STRATEGY_FIELD_NUMBER: _builtins.int
-    pids_limit: _builtins.int
-    placement_strategy: _types_pb2.PlacementStrategy.ValueType
-    @_builtins.property
-    def log_driver(self) -> _types_pb2.LogDriver: ...
-    def __init__(
-        self,
-        *,
-        log_driver: _types_pb2.LogDriver | None = ...,
-        pids_limit: _builtins.int = ...,
-        placement_strategy: _types_pb2.PlacementStrategy.ValueType = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["log_driver", b"log_driver"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["log_driver", b"log_driver", "pids_limit", b"pids_limit", "placement_strategy", b"placement_strategy"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___TaskDefaults: _TypeAlias = TaskDefaults  # noqa: Y015
-
-@_typing.final
 class IngressConfig(_message.Message):
     """How the cluster serves routes."""
 
@@ -325,13 +268,11 @@ class ClusterSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ANNOTATIONS_FIELD_NUMBER: _builtins.int
-    RAFT_FIELD_NUMBER: _builtins.int
     DISPATCHER_FIELD_NUMBER: _builtins.int
     CA_FIELD_NUMBER: _builtins.int
     ORCHESTRATION_FIELD_NUMBER: _builtins.int
     NETWORK_FIELD_NUMBER: _builtins.int
     QUOTAS_FIELD_NUMBER: _builtins.int
-    TASK_DEFAULTS_FIELD_NUMBER: _builtins.int
     AUTOLOCK_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
     INGRESS_FIELD_NUMBER: _builtins.int
@@ -339,8 +280,6 @@ class ClusterSpec(_message.Message):
     autolock: _builtins.bool
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
-    @_builtins.property
-    def raft(self) -> Global___RaftConfig: ...
     @_builtins.property
     def dispatcher(self) -> Global___DispatcherConfig: ...
     @_builtins.property
@@ -351,8 +290,6 @@ class ClusterSpec(_message.Message):
     def network(self) -> Global___NetworkDefaults: ...
     @_builtins.property
     def quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Quota]: ...
-    @_builtins.property
-    def task_defaults(self) -> Global___TaskDefaults: ...
     @_builtins.property
     def policy(self) -> Global___PolicyRules:
         """The policy of all nodes."""
@@ -365,21 +302,19 @@ class ClusterSpec(_message.Message):
         self,
         *,
         annotations: _types_pb2.Annotations | None = ...,
-        raft: Global___RaftConfig | None = ...,
         dispatcher: Global___DispatcherConfig | None = ...,
         ca: Global___CaConfig | None = ...,
         orchestration: Global___OrchestrationConfig | None = ...,
         network: Global___NetworkDefaults | None = ...,
         quotas: _abc.Iterable[Global___Quota] | None = ...,
-        task_defaults: Global___TaskDefaults | None = ...,
         autolock: _builtins.bool = ...,
         policy: Global___PolicyRules | None = ...,
         ingress: Global___IngressConfig | None = ...,
         domain_grants: _abc.Iterable[Global___DomainGrant] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "ca", b"ca", "dispatcher", b"dispatcher", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration", "policy", b"policy", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "ca", b"ca", "dispatcher", b"dispatcher", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autolock", b"autolock", "ca", b"ca", "dispatcher", b"dispatcher", "domain_grants", b"domain_grants", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration", "policy", b"policy", "quotas", b"quotas", "raft", b"raft", "task_defaults", b"task_defaults"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autolock", b"autolock", "ca", b"ca", "dispatcher", b"dispatcher", "domain_grants", b"domain_grants", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration", "policy", b"policy", "quotas", b"quotas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,7 +7,7 @@ Conventions for all .proto files:
 - Timestamps are Unix milliseconds (`*_unix_ms`), durations are milliseconds (`*_ms`), sizes are bytes (`*_bytes`),
   and CPU is in billionths of a core (`nano_cpus`).
 - `optional` marks a field for which unset differs from zero. Its default is in `orch_proto.defaults`.
-- After the first release, field numbers are never reused. Removed ones are listed as `reserved`.
+- Released fields, enum values and methods keep their names, numbers and types. See docs/compatibility.md.
 """
 
 from collections import abc as _abc
@@ -190,8 +190,6 @@ class _FailureReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure
     FAILURE_REASON_START: _FailureReason.ValueType  # 8
     """the runtime could not start the program"""
     FAILURE_REASON_NODE_DOWN: _FailureReason.ValueType  # 9
-    FAILURE_REASON_EVICTED: _FailureReason.ValueType  # 10
-    """no longer fits its node"""
     FAILURE_REASON_LOST: _FailureReason.ValueType  # 11
     """the node does not know how it exited"""
     FAILURE_REASON_DEPENDENCY: _FailureReason.ValueType  # 12
@@ -216,8 +214,6 @@ FAILURE_REASON_NETWORK: FailureReason.ValueType  # 7
 FAILURE_REASON_START: FailureReason.ValueType  # 8
 """the runtime could not start the program"""
 FAILURE_REASON_NODE_DOWN: FailureReason.ValueType  # 9
-FAILURE_REASON_EVICTED: FailureReason.ValueType  # 10
-"""no longer fits its node"""
 FAILURE_REASON_LOST: FailureReason.ValueType  # 11
 """the node does not know how it exited"""
 FAILURE_REASON_DEPENDENCY: FailureReason.ValueType  # 12
@@ -371,23 +367,6 @@ CANARY_STAGE_WAITING: CanaryStage.ValueType  # 2
 CANARY_STAGE_WITHDRAWN: CanaryStage.ValueType  # 3
 """The service is returning to the version before its canaries, which get no more requests."""
 Global___CanaryStage: _TypeAlias = CanaryStage  # noqa: Y015
-
-class _PlacementStrategy:
-    ValueType = _typing.NewType("ValueType", _builtins.int)
-    V: _TypeAlias = ValueType  # noqa: Y015
-
-class _PlacementStrategyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PlacementStrategy.ValueType], _builtins.type):
-    DESCRIPTOR: _descriptor.EnumDescriptor
-    PLACEMENT_STRATEGY_UNSPECIFIED: _PlacementStrategy.ValueType  # 0
-    PLACEMENT_STRATEGY_SPREAD: _PlacementStrategy.ValueType  # 1
-    PLACEMENT_STRATEGY_BINPACK: _PlacementStrategy.ValueType  # 2
-
-class PlacementStrategy(_PlacementStrategy, metaclass=_PlacementStrategyEnumTypeWrapper): ...
-
-PLACEMENT_STRATEGY_UNSPECIFIED: PlacementStrategy.ValueType  # 0
-PLACEMENT_STRATEGY_SPREAD: PlacementStrategy.ValueType  # 1
-PLACEMENT_STRATEGY_BINPACK: PlacementStrategy.ValueType  # 2
-Global___PlacementStrategy: _TypeAlias = PlacementStrategy  # noqa: Y015
 
 class _PortProtocol:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -855,7 +834,7 @@ class Limits(_message.Message):
     nano_cpus: _builtins.int
     memory_bytes: _builtins.int
     pids: _builtins.int
-    """Unset means the cluster default, and 0 means unlimited."""
+    """Unset means the default, and 0 means unlimited."""
     memory_swap_bytes: _builtins.int
     """Memory plus swap, or -1 for unlimited. If unset, swap equals the memory limit, as in Docker."""
     cpu_shares: _builtins.int
@@ -1149,13 +1128,11 @@ class Placement(_message.Message):
     PREFERENCES_FIELD_NUMBER: _builtins.int
     MAX_REPLICAS_PER_NODE_FIELD_NUMBER: _builtins.int
     PLATFORMS_FIELD_NUMBER: _builtins.int
-    STRATEGY_FIELD_NUMBER: _builtins.int
     IMAGE_ARCHITECTURE_FIELD_NUMBER: _builtins.int
     IGNORE_VOLUME_LOCATION_FIELD_NUMBER: _builtins.int
     PLATFORMS_FROM_IMAGE_FIELD_NUMBER: _builtins.int
     max_replicas_per_node: _builtins.int
     """0: no limit."""
-    strategy: Global___PlacementStrategy.ValueType
     image_architecture: _builtins.str
     """The architecture of the pinned image. Set together with the digest, unless that covers several architectures."""
     ignore_volume_location: _builtins.bool
@@ -1179,14 +1156,13 @@ class Placement(_message.Message):
         preferences: _abc.Iterable[Global___PlacementPreference] | None = ...,
         max_replicas_per_node: _builtins.int = ...,
         platforms: _abc.Iterable[Global___Platform] | None = ...,
-        strategy: Global___PlacementStrategy.ValueType = ...,
         image_architecture: _builtins.str = ...,
         ignore_volume_location: _builtins.bool = ...,
         platforms_from_image: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints", "ignore_volume_location", b"ignore_volume_location", "image_architecture", b"image_architecture", "max_replicas_per_node", b"max_replicas_per_node", "platforms", b"platforms", "platforms_from_image", b"platforms_from_image", "preferences", b"preferences", "strategy", b"strategy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints", "ignore_volume_location", b"ignore_volume_location", "image_architecture", b"image_architecture", "max_replicas_per_node", b"max_replicas_per_node", "platforms", b"platforms", "platforms_from_image", b"platforms_from_image", "preferences", b"preferences"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2046,7 +2022,7 @@ class LogDriver(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """json-file, local, journald, none; empty: the cluster's default."""
+    """json-file, local, journald or none. Empty for the default."""
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(

@@ -138,7 +138,7 @@ class Node:
     async def session(self, call: grpc.aio.StreamStreamCall, workers: list[asyncio.Task[None]]) -> str:
         """Serves one session and returns why it ended."""
         counts = self.seen.counts
-        opening = wire.SessionOpen(node_id=self.id, description=self.description, holds_assignments=self.holds)
+        opening = wire.SessionOpen(node_id=self.id, description=self.description)
         async with asyncio.timeout(self.timing.attach_wait_s(is_connected=False)):
             await call.write(wire.AgentMessage(open=opening))
         async with asyncio.timeout(self.timing.attach_wait_s(is_connected=True)):

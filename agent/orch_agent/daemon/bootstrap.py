@@ -54,10 +54,6 @@ def initial_objects(
     spec = specs.ClusterSpec()
     spec.CopyFrom(request.spec)
     spec.annotations.name = spec.annotations.name or "default"
-    if not spec.raft.snapshot_interval_entries:
-        spec.raft.snapshot_interval_entries = defaults.SNAPSHOT_INTERVAL_ENTRIES
-    if not spec.raft.keep_entries_for_slow_followers:
-        spec.raft.keep_entries_for_slow_followers = defaults.KEEP_ENTRIES
     if not spec.dispatcher.heartbeat_period_ms:
         spec.dispatcher.heartbeat_period_ms = defaults.HEARTBEAT_PERIOD_MS
     if not spec.orchestration.HasField("task_history_limit"):
@@ -120,7 +116,6 @@ class FirstNodeTrust:
             role=specs.NODE_ROLE_MANAGER,
             state=objects.ISSUANCE_STATE_ISSUED,
             certificate_pem=self.identity.certificate_pem,
-            common_name=self.identity.name,
             not_after_unix_ms=facts.not_after_unix_ms,
             issuer_key_id=facts.issuer_key_id,
             roots_digest=self.identity.roots_digest,

@@ -116,7 +116,6 @@ class NetworkDoctor:
         if interface is not None:
             result.interface, result.mtu_bytes = interface
             result.driver = local_checks.interface_driver(result.interface)
-            result.overlay_mtu_bytes = self._local_node.mtu
         found = await asyncio.gather(
             self._join(call), local_checks.check_resolvers(), self._check_names(), self._check_network_process(call)
         )

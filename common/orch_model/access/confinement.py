@@ -221,7 +221,7 @@ _SERVICES: Final[_Table] = {
         ),
     },
     "Placement": {
-        **_allowed("constraints preferences max_replicas_per_node strategy ignore_volume_location"),
+        **_allowed("constraints preferences max_replicas_per_node ignore_volume_location"),
         **_allowed("platforms platforms_from_image image_architecture"),
     },
     "PlacementPreference": _allowed("spread_descriptor"),

@@ -212,10 +212,6 @@ _OTHER_SPECS: Final[Table] = {
         "constraints": Many(256, REFERENCE),
     },
     "PortRange": fields(PORT, "first last"),
-    "RaftConfig": {
-        **fields(COUNT, "snapshot_interval_entries keep_entries_for_slow_followers"),
-        **fields(UINT32, "heartbeat_ticks election_ticks tick_ms"),
-    },
     "DispatcherConfig": {
         "heartbeat_period_ms": Number(
             defaults.HEARTBEAT_PERIOD_MIN_MS, defaults.HEARTBEAT_PERIOD_MAX_MS, as_duration, (0,)
@@ -233,6 +229,5 @@ _OTHER_SPECS: Final[Table] = {
         "subnet_prefix_length": Number(0, 32),
         "data_path_port": PORT,
     },
-    "TaskDefaults": {"pids_limit": PIDS},
 }
 SPECS: Final[Table] = {**_SERVICES, **_CONTAINERS, **_OTHER_SPECS}

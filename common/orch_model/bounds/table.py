@@ -184,7 +184,6 @@ _RESULTS: Final[Table] = {
     "TransferredVolume": {
         **fields(QUOTED, "name source target"),
         "size_bytes": SIZE,
-        "restarted_services": QUOTED_LIST,
     },
     "TaskStatsResult": {"stats": FOUND},
     "TaskStats": {
@@ -220,7 +219,7 @@ _RESULTS: Final[Table] = {
     "NetworkExamineResult": {
         "clock_unix_ms": TIME,
         **fields(QUOTED, "interface driver"),
-        **fields(UINT32, "mtu_bytes overlay_mtu_bytes"),
+        "mtu_bytes": UINT32,
         **fields(FOUND, "complaints probes"),
     },
     "NodeFinding": fields(QUOTED, "subject what why advice"),
@@ -247,7 +246,7 @@ _RESULTS: Final[Table] = {
 }
 _NODES: Final[Table] = {
     "SessionOpen": {
-        **fields(WORD, "node_id holds_assignments version"),
+        **fields(WORD, "node_id version"),
         "highest_term": SERIAL,
         "detached_for_ms": DURATION,
         "running_tasks": Many(defaults.REQUEST_VALUES, WORD),

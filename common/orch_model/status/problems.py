@@ -166,7 +166,7 @@ def _certificates(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> It
                 "node",
                 name,
                 f"has a certificate that {f'expires in {duration(left_ms)}' if left_ms > 0 else 'has expired'}",
-                node.certificate.error or "the node has not renewed it",
+                "the node has not renewed it",
                 "Check its clock, its network and orchd's log. With an expired certificate, it must join again.",
                 f"orch node inspect {quote(name)}",
                 caused_by=nodes[node.id].key if node.id in nodes else "",

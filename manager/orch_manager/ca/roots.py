@@ -164,7 +164,6 @@ def issue_to_node(cluster: Cluster, node: Node, request_pem: bytes, now_unix_ms:
         csr_pem=request_pem,
         state=IssuanceState.ISSUANCE_STATE_ISSUED,
         certificate_pem=issued,
-        common_name=node.id,
         not_after_unix_ms=details.not_after_unix_ms,
         issuer_key_id=details.issuer_key_id,
         roots_digest=bundle_digest(trusted_roots(cluster.root_ca)),

@@ -16,12 +16,11 @@ from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.enums import enum_word
 from orch_proto.control_pb2 import UnlockKeyAction
-from orch_proto.objects_pb2 import Cluster, UnlockKey
+from orch_proto.objects_pb2 import Cluster
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from orch_support import loggers
 
 _log = loggers.get("control")
-SUBSYSTEM: Final = "manager"
 KEY_BYTES: Final = 32
 _PREFIX: Final = "ORCHKEY-1-"
 
@@ -53,12 +52,7 @@ def parse_key(text: str) -> bytes:
 
 def current_key(clusters: list[Cluster]) -> bytes:
     """Returns the current unlock key, which is empty if autolock is off."""
-    for cluster in clusters[:1]:
-        if cluster.spec.autolock:
-            return next(
-                (unlock_key.key for unlock_key in cluster.unlock_keys if unlock_key.subsystem == SUBSYSTEM), b""
-            )
-    return b""
+    return clusters[0].unlock_key if clusters else b""
 
 
 class UnlockKeys:
@@ -100,9 +94,7 @@ class UnlockKeys:
             else:
                 key = key or new
             edited.spec.autolock = bool(key)
-            del edited.unlock_keys[:]
-            if key:
-                edited.unlock_keys.append(UnlockKey(subsystem=SUBSYSTEM, key=key))
+            edited.unlock_key = key
             transaction.update(edited)
             return key
 

@@ -140,7 +140,7 @@ class StreamApi:
                 call = RelayCall(logs=LogsCall(task_ids=task_ids, options=options))
                 async with self._broker.open(node_id, call) as relay:
                     async for output in relay.outputs():
-                        lines = [output.log_line] if output.HasField("log_line") else output.log_lines.lines
+                        lines = output.log_lines.lines
                         for start in range(0, len(lines), _LINES_PER_TURN):
                             await asyncio.sleep(0)
                             turn = lines[start : start + _LINES_PER_TURN]

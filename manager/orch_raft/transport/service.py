@@ -95,7 +95,7 @@ class RaftService:
             await self._receiver.receive_snapshot(message, _chunk_data(first, chunks))
         except SnapshotRefused as error:
             raise Unavailable("cannot accept the snapshot", str(error), "send it again later") from error
-        return raft_pb2.RaftSnapshotAck(index=meta.index)
+        return raft_pb2.RaftSnapshotAck()
 
     def _check_sender(self, sender: int, node_id: str) -> None:
         """Rejects a Raft ID that was removed or belongs to a different node."""

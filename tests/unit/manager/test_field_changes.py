@@ -26,7 +26,7 @@ LONG = "x" * 300
 #: Fields that no stack file sets, and keys below which the loader's table does not list the names.
 NOT_IN_FILES = re.compile(
     r"name|standalone|security_opt|blkio_config"
-    r"|ulimits|extra_hosts|devices|platform\b|generic_resources|strategy|max_delay|progress_deadline"
+    r"|ulimits|extra_hosts|devices|platform\b|generic_resources|max_delay|progress_deadline"
     r"|volume\.driver|tmpfs\.options|networks\.target|depends_on\.service|storage_opt|driver_opts|ingress"
 )
 

@@ -278,7 +278,7 @@ def test_a_worker_cannot_act_as_another_node(tmp_path: Path) -> None:
             with pytest.raises(PermissionDenied, match="may only act for itself"), rpc_errors("status"):
                 await authority.NodeCertificateStatus(ca.NodeCertificateStatusRequest(node_id=other.name))
             own = await authority.NodeCertificateStatus(ca.NodeCertificateStatusRequest(node_id=mine.name))
-            assert own.certificate.common_name == mine.name
+            assert own.certificate.certificate_pem == mine.certificate_pem
 
     with_manager(tmp_path, scenario)
 

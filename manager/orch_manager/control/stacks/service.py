@@ -140,12 +140,10 @@ class StackApi:
         if not read_only:
             written = (*deployment.updates, *deployment.creates)
             Protection(state, current_call().caller).check_writes((item.id, item) for item in written)
-        stack = next(iter(self._store.find(Stack, name=request.spec.name)), None)
         return PlanStackResponse(
             changes=deployment.changes,
             placements=self._dry_run(state, deployment),
             warnings=[*facts.warnings, *deployment.warnings],
-            base_version=stack.current.number if stack is not None else 0,
             grants=deployment.grants,
             restored_version=restored.number if restored else 0,
         )

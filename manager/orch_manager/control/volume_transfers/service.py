@@ -358,12 +358,9 @@ class _Transfer:
     async def _finish(self, plan: Plan, sizes: dict[str, int], replaced: Sequence[tuple[Task, str]]) -> None:
         """Reports the result, and waits until the tasks that were running run again."""
         source, target = self._name(plan.source) if plan.source != plan.target else "", self._name(plan.target)
-        services = sorted({task.service_name for task, _ in replaced})
         for name, size_bytes in sizes.items():
             _log.info("volume.switched", volume=name, source=source, target=target, bytes=size_bytes, by=self._verb)
-            result = TransferredVolume(
-                name=name, source=source, target=target, size_bytes=size_bytes, restarted_services=services
-            )
+            result = TransferredVolume(name=name, source=source, target=target, size_bytes=size_bytes)
             await self._streams.send(RelayOutput(transferred=result))
         awaited = [(task, new) for task, new in replaced if task.status.state == task_states.RUNNING]
         if awaited:
