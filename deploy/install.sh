@@ -10,18 +10,18 @@ set -euo pipefail
 # Every user must be able to run the programs, whatever the administrator's umask.
 umask 022
 export PATH="$PATH:/usr/sbin:/sbin"
-cd "$(dirname "$0")/.."
 
 start=yes
 stage=
 while [ $# -gt 0 ]; do
   case "$1" in
     --no-start) start= ;;
-    --stage) stage=${2:?--stage needs a directory}; start=; shift ;;
+    --stage) stage=$(realpath -m "${2:?--stage needs a directory}"); start=; shift ;;
     *) printf 'install: unknown option %s: use --no-start or --stage DIR\n' "$1" >&2; exit 2 ;;
   esac
   shift
 done
+cd "$(dirname "$0")/.."
 
 fail() { printf 'install: %s\n' "$*" >&2; exit 1; }
 if [ -z "$stage" ]; then
@@ -38,14 +38,31 @@ install -d "$stage/opt/orch/share" "$stage/usr/local/bin" "$stage/etc/systemd/sy
 if ! "$venv/bin/python" -I -c 'import pip' 2>/dev/null || { [ -n "${PYTHON:-}" ] && [ ! "$venv/bin/python" -ef "$python" ]; }; then
   "$python" -I -m venv --clear "$venv"
 fi
-quiet=(--quiet --quiet --disable-pip-version-check --no-input)
-# The lock file includes development packages. Using it as constraints avoids installing them.
-scratch=$(mktemp -d)
-trap 'rm -rf "$scratch"' EXIT
-constraints=$scratch/constraints
-sed -n 's/^\([a-z0-9-]*==[^ ]*\).*/\1/p' requirements-dev.lock >"$constraints"
-"$venv/bin/python" -I -m pip install "${quiet[@]}" --compile --upgrade --constraint "$constraints" . argparse-manpage
+pip() { "$venv/bin/python" -I -m pip "$1" --quiet --quiet --disable-pip-version-check --no-input "${@:2}"; }
+# The stamp covers every input of the environment. It is written last, so an interrupted installation is redone.
+stamp=$(find agent cli client common gateway manager proto deploy docs tools/build_hook.py tools/man_page.py pyproject.toml \
+  requirements-dev.lock \( -name __pycache__ -o -name '.*' \) -prune -o -type f -exec sha256sum {} + | LC_ALL=C sort | sha256sum)
+if [ "$(cat "$venv/orch-stamp" 2>/dev/null)" != "$stamp" ]; then
+  rm -f "$venv/orch-stamp"
+  scratch=$(mktemp -d)
+  trap 'rm -rf "$scratch"' EXIT
+  # The lock file includes development packages. Using it as constraints avoids installing them.
+  sed -n 's/^\([a-z0-9-]*==[^\\]*\).*/\1/p' requirements-dev.lock >"$scratch/constraints"
+  "$python" -I -c 'import sys, tomllib; project = tomllib.load(sys.stdin.buffer)
+print(*project["project"]["dependencies"], *project["build-system"]["requires"], sep="\n")' <pyproject.toml >"$scratch/needs"
+  pip install --no-compile --constraint "$scratch/constraints" --requirement "$scratch/needs"
+  # pip would compile on one core. Like pip, ignore files that are not valid Python.
+  compile() { "$venv/bin/python" -I -W ignore -m compileall -qq -j 0 "$venv/lib" || true; }
+  compile
+  pip wheel --no-index --no-deps --no-build-isolation --wheel-dir "$scratch" .
+  # Before 0.1.0 the distribution was called orch. Both would own the same files.
+  if compgen -G "$venv/lib/*/site-packages/orch-[0-9]*.dist-info" >/dev/null; then pip uninstall --yes orch; fi
+  pip install --no-compile --no-index --no-deps --force-reinstall "$scratch"/*.whl
+  compile
+  printf '%s' "$stamp" >"$venv/orch-stamp"
+fi
 
+rm -rf "$stage"/opt/orch/share/{docs,prometheus,grafana}
 cp -r docs deploy/prometheus deploy/grafana "$stage/opt/orch/share/"
 # Copies keep the modes of the source tree, and an earlier installation may have used a stricter umask.
 chmod -R go+rX "$stage/opt/orch"
@@ -59,16 +76,11 @@ if [ ! -e "$stub" ] && [ ! -L "$stub" ] && { [ -n "$stage" ] || ! PATH=$PATH:/us
   install -m 755 deploy/docker-stub.sh "$stub"
 fi
 
-# Installs the output of a command as the file $1. A failure leaves the previous file in place.
-install_output() {
-  "${@:2}" >"$scratch/output"
-  install -D -m 644 "$scratch/output" "$stage$1"
-}
-install_output /usr/local/share/bash-completion/completions/orch "$venv/bin/orch" completion bash
-install_output /usr/local/share/zsh/site-functions/_orch "$venv/bin/orch" completion zsh
+for file in man/man1/orch.1 bash-completion/completions/orch zsh/site-functions/_orch; do
+  install -D -m 644 "$venv/share/$file" "$stage/usr/local/share/$file"
+done
 # Debian's fish does not search /usr/local.
-install_output /etc/fish/completions/orch.fish "$venv/bin/orch" completion fish
-install_output /usr/local/share/man/man1/orch.1 "$venv/bin/python" tools/man_page.py
+install -D -m 644 "$venv/share/fish/vendor_completions.d/orch.fish" "$stage/etc/fish/completions/orch.fish"
 
 if [ -z "$stage" ]; then
   # Members of the group may use the manager's socket without being root.

@@ -1,0 +1,1 @@
+"""Installs orch on hosts."""
