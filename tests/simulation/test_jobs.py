@@ -179,7 +179,7 @@ async def test_depends_on(cluster: JobCluster) -> None:
 
 @simulated
 async def test_without_managers(cluster: JobCluster) -> None:
-    """On its own, a node retries only failed tasks of global jobs, and never repeats a completed task."""
+    """On its own, a node starts no task of a job: the leader would repeat an attempt that it never hears of."""
     replicated = job(2)
     replicated.annotations.name = "shop_replicated"
     await cluster.deploy(job(None), replicated)
@@ -190,7 +190,7 @@ async def test_without_managers(cluster: JobCluster) -> None:
     running = [len(agent.running()) for agent in cluster.agents]
     await cluster.start()
     await asyncio.sleep(3)
-    assert running == [0, 1]
+    assert running == [0, 0]
     assert cluster.status() == cluster.status("shop_replicated") == "1/1 (1/2 completed)"
 
 

@@ -69,8 +69,8 @@ def replacements(
             continue
         if last.status.state not in _RESTARTABLE_STATES or last.spec.standalone.stays_stopped:
             continue
-        if last.HasField("job_iteration") and last.slot:
-            continue  # a leader may be running this slot of a replicated job on another node
+        if last.HasField("job_iteration"):
+            continue  # a leader may retry it too, or never hear of this attempt and repeat it
         decision = restart.decide_restart(last, history, last.spec.restart, now_ms)
         if decision.restart:
             created.append(_replacement(last, decision, now_ms, new_id()))
@@ -130,7 +130,7 @@ def expired_history(tasks: Sequence[objects.Task], local: Collection[str]) -> li
     dropped = []
     for history in _by_slot(tasks).values():
         ended = [task.id for task in history[:-1] if task.id in local and _has_ended(task)]
-        limit = max(defaults.REPLACEMENTS_KEPT, min(int(history[-1].spec.restart.max_attempts) + 1, 100))
+        limit = max(defaults.REPLACEMENTS_KEPT, restart.history_needed(history[-1].spec.restart))
         dropped += ended[: max(0, len(ended) - limit)]
     return dropped
 

@@ -26,6 +26,8 @@ from orch_proto.types_pb2 import (
 
 #: `Task.restart_count` has 32 bits, and a node can report any value.
 _MAX_RESTART_COUNT = 2**32 - 1
+#: The most finished tasks that a slot keeps for its restart policy.
+_HISTORY_MAX = 100
 #: Any other state means an external interruption, which causes no restart delay and does not count as an attempt.
 _EXIT_STATES = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
 
@@ -60,6 +62,16 @@ def restarts_so_far(history: Sequence[Task], spec_version: int, window_ms: int, 
     if not window_ms:
         return len(restarts)
     return sum(1 for task in restarts if task.meta.created_at_unix_ms >= now_ms - window_ms)
+
+
+def history_needed(policy: RestartPolicy) -> int:
+    """Returns how many finished tasks a slot must keep, so that its attempts can be counted."""
+    return min(policy.max_attempts + 1, _HISTORY_MAX) if policy.max_attempts else 0
+
+
+def has_outlasted_history(task: Task, policy: RestartPolicy) -> bool:
+    """Returns whether consecutive failures have reached a ``max_attempts`` that is too high to count in the history."""
+    return not policy.window_ms and _HISTORY_MAX <= policy.max_attempts <= task.restart_count
 
 
 def backoff_ms(policy: RestartPolicy, count: int) -> int:
@@ -113,6 +125,7 @@ def decide_restart(task: Task, history: Sequence[Task], policy: RestartPolicy, n
         return RestartDecision(restart=True, delay_ms=0, count=0, reason=f"task {state_reason(task)}")
     if policy.max_attempts:
         done = restarts_so_far(history, task.spec_version, policy.window_ms, now_ms)
+        done = task.restart_count if has_outlasted_history(task, policy) else done
         if done >= policy.max_attempts:
             return RestartDecision(
                 restart=False, delay_ms=0, count=0, reason=f"restarted {done} times, reaching max_attempts"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from orch_model.services.modes import Slot, slot_of
+from orch_model.services.restart import has_outlasted_history
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import TaskSpec
@@ -44,7 +45,7 @@ def not_restarted(service: Service, live: list[Task], ended: list[Task]) -> tupl
             if never_restarts or policy.condition == RestartCondition.RESTART_CONDITION_ON_FAILURE:
                 done.append(last)
         elif last.status.state in (TASK_STATE_FAILED, TASK_STATE_REJECTED) and (
-            never_restarts or 0 < policy.max_attempts < len(tasks)
+            never_restarts or 0 < policy.max_attempts < len(tasks) or has_outlasted_history(last, policy)
         ):
             exhausted.append(last)
     return done, exhausted

@@ -10,7 +10,6 @@ from orch_model.services.runs import node_pin
 from orch_proto.objects_pb2 import (
     NODE_STATE_DOWN,
     NODE_STATE_READY,
-    Cluster,
     Node,
     NodeStopReason,
     Service,
@@ -232,10 +231,3 @@ def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int, term: i
     set_status(task, NEW, "created", now_ms=now_ms, term=term)
     task.status.notice = ""
     return task
-
-
-def history_limit(cluster: Cluster | None, default: int) -> int:
-    """Returns how many old tasks to keep per slot. A negative number keeps all."""
-    if cluster is not None and cluster.spec.orchestration.HasField("task_history_limit"):
-        return cluster.spec.orchestration.task_history_limit
-    return default

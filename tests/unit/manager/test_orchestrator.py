@@ -12,6 +12,7 @@ from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext, SetDesired
 from orch_manager.state import task_states
 from orch_model.services import restart
+from orch_model.services.slots import not_restarted
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, NodeState, NodeStopReason, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability
@@ -214,6 +215,18 @@ def test_long_run_resets_backoff() -> None:
     assert restart.decide_restart(ended, [ended], RestartPolicy(), NOW_MS).count == 1
     ended.status.container.started_at_unix_ms = NOW_MS - 1000
     assert restart.decide_restart(ended, [ended], RestartPolicy(), NOW_MS).count == 10
+
+
+@pytest.mark.parametrize("restarts", [149, 150])
+def test_max_attempts_may_exceed_the_history(restarts: int) -> None:
+    """The limit holds although the slot's history has forgotten the first attempts."""
+    policy, history = RestartPolicy(max_attempts=150), [task(str(n), 1, state=task_states.FAILED) for n in range(100)]
+    for age, each in enumerate(history):
+        each.restart_count = restarts - age
+    assert restart.decide_restart(history[0], history, policy, NOW_MS).restart == (restarts < 150)
+    limited = service(1)
+    limited.spec.task.restart.CopyFrom(policy)
+    assert bool(not_restarted(limited, [], history)[1]) == (restarts == 150)
 
 
 def test_early_rejection_waits_for_delay() -> None:

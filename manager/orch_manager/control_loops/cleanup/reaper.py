@@ -14,6 +14,7 @@ from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import Slot, is_standalone, slot_of
+from orch_model.services.restart import history_needed
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Node, Service, Task
 
@@ -102,13 +103,12 @@ class TaskReaper:
 
 def _trim(transaction: Transaction, service: Service, tasks: list[Task]) -> None:
     """Deletes the oldest finished tasks of a slot beyond the history limit."""
-    cluster = next(iter(transaction.all(Cluster)), None)
-    limit = task_states.history_limit(cluster, defaults.TASK_HISTORY)
+    config = next(iter(transaction.all(Cluster)), Cluster()).spec.orchestration
+    limit = config.task_history_limit if config.HasField("task_history_limit") else defaults.TASK_HISTORY
     ended = [task for task in tasks if not task_states.should_run(task) and task_states.is_stopped(task)]
     if limit < 0 or not ended:
         return
-    if attempts := service.spec.task.restart.max_attempts:
-        limit = max(limit, min(attempts + 1, 100))  # the restart policy counts attempts in the history
+    limit = max(limit, history_needed(service.spec.task.restart))
     kept = {run.number for run in service.job_status.runs}  # their logs are part of a scheduled job's history
     limit = max(limit, min(sum(task.spec_version in kept for task in ended), 100))
     ended.sort(key=lambda task: (task.meta.created_at_unix_ms or transaction.now_unix_ms, task.id))
