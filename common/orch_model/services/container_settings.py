@@ -9,7 +9,6 @@ import ipaddress
 import json
 import posixpath
 import re
-import signal
 from collections.abc import Iterator
 from typing import Final
 
@@ -72,6 +71,14 @@ LOG_DRIVERS: Final = ("json-file", "local", "journald", "none")
 SUPPORTED_LOG_OPTIONS: Final = "only max-size and max-file are supported, and tag for journald"
 #: The values of a log option that select the default.
 UNSET_LOG_OPTION: Final = ("", "-1")
+#: The signals of Linux, from number 1 (signal(7)). The `signal` module has the client's, which may run macOS.
+_STANDARD_SIGNALS: Final = (
+    "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE", "ALRM", "TERM",
+    "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO",
+    "PWR", "SYS",
+)  # fmt: skip
+_SIGNALS: Final = {name: number for number, name in enumerate(_STANDARD_SIGNALS, 1)}
+_SIGNALS.update(IOT=6, CLD=17, POLL=29, RTMIN=34, RTMAX=64)
 
 
 def capability_name(text: str) -> str:
@@ -83,10 +90,10 @@ def signal_number(text: str) -> int:
     """Returns the number of a signal such as TERM, SIGTERM, 15 or RTMIN+1, or 0 if there is no such signal."""
     name = text.upper().removeprefix("SIG")
     if realtime := re.fullmatch(r"RTMIN\+([0-9]{1,2})|RTMAX-([0-9]{1,2})", name):
-        number = signal.SIGRTMIN + int(realtime[1]) if realtime[1] else signal.SIGRTMAX - int(realtime[2])
+        number = _SIGNALS["RTMIN"] + int(realtime[1]) if realtime[1] else _SIGNALS["RTMAX"] - int(realtime[2])
     else:
-        number = int(text) if is_decimal(text) else signal.Signals.__members__.get(f"SIG{name}", 0)
-    return int(number) if 0 < number <= signal.SIGRTMAX else 0
+        number = int(text) if is_decimal(text) else _SIGNALS.get(name, 0)
+    return number if 0 < number <= _SIGNALS["RTMAX"] else 0
 
 
 def is_supported_log_option(driver: str, option: str) -> bool:

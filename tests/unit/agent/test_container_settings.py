@@ -1,5 +1,7 @@
 """Admission and the node agree on the settings that a spec holds as text."""
 
+import signal
+
 import pytest
 
 from orch_model.services.container_settings import CAPABILITIES, signal_number, tmpfs_option
@@ -22,3 +24,11 @@ def test_signals(text: str, number: int) -> None:
 def test_tmpfs_sizes_are_converted_for_the_kernel() -> None:
     """Sizes become bytes. Percentages and other options stay as they are."""
     assert list(map(tmpfs_option, ["size=10mb", "size=50%", "noexec"])) == ["size=10485760", "size=50%", "noexec"]
+
+
+def test_signals_are_those_of_linux_on_any_client(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The numbers are the node's, although macOS has others, and no real-time signals."""
+    expected = {name: int(number) for name, number in signal.Signals.__members__.items()}
+    for name in ("Signals", "SIGRTMIN", "SIGRTMAX"):
+        monkeypatch.delattr(signal, name)
+    assert {name: signal_number(name) for name in expected} == expected
