@@ -55,6 +55,12 @@ def test_a_worker_cannot_block_a_custom_pool(pool: str) -> None:
     assert automatic_subnet(cluster_with(pool, pool), ip_network(pool).version, []).overlaps(ip_network(pool))
 
 
+def test_a_worker_cannot_hide_the_routes_of_others() -> None:
+    """The routes of the other workers still count when one worker covers the pool."""
+    state = cluster_with("10.9.0.0/16", "10.9.0.0/24", "10.9.0.0/16", "10.9.1.0/24", "11.0.0.0/8")
+    assert str(automatic_subnet(state, 4, [])) == "10.9.2.0/24"
+
+
 def test_growth_takes_what_is_left() -> None:
     """An added subnet avoids routes too, and is smaller if no large block is free."""
     network = Network()

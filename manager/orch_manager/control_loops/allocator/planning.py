@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import ipaddress
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, cached_property
 from itertools import takewhile
@@ -63,8 +63,8 @@ def pools_of(cluster: Cluster, version: int) -> tuple[list[str], int]:
 def automatic_subnet(reader: StoreReader, version: int, used: Sequence[Subnet], preferred_length: int = 0) -> Subnet:
     """Chooses a subnet from the cluster's pools that overlaps no network and no address or route of any node.
 
-    If routes cover all pools, workers' routes are ignored, so that one compromised worker cannot block all new
-    networks. With the default pools, this fallback uses only the last pool.
+    If routes cover all pools, those of the workers that cover the most are ignored, so that one compromised worker
+    cannot block all new networks. With the default pools, this fallback uses only the last pool.
 
     Args:
         reader: the store.
@@ -82,15 +82,28 @@ def automatic_subnet(reader: StoreReader, version: int, used: Sequence[Subnet], 
     for candidate in range(min(preferred_length or length, length), length + 1):
         with suppress(AllocationError):
             return choose_subnet(pools, candidate, [*used, *routes], hosts)
-    trusted = nodes_by_route(node for node in reader.all(Node) if node.role == NODE_ROLE_MANAGER)
-    with suppress(AllocationError):
-        return choose_subnet(pools[-1:] if has_fallback else pools, length, [*used, *trusted], hosts)
+    last_resort = pools[-1:] if has_fallback else pools
+    for fewer in _without_widest_workers(reader.all(Node), last_resort):
+        with suppress(AllocationError):
+            return choose_subnet(last_resort, length, [*used, *fewer], hosts)
     blocked = choose_subnet(pools, length, used, hosts)
     route = next(route for route in routes if route.overlaps(blocked))
     raise AllocationError(
         f"every free subnet in {', '.join(pools)} overlaps a route, such as {route} on node {routes[route][0]}",
         "name a subnet for the network: ipam.config in a stack file, or orch network create --subnet",
     )
+
+
+def _without_widest_workers(nodes: Sequence[Node], pools: Sequence[str]) -> Iterator[Iterable[Subnet]]:
+    """Yields the routes of all nodes but the 1, 2, 4 and so on workers that cover the most of the pools."""
+    blocks, routes = list(map(ipaddress.ip_network, pools)), nodes_by_route(nodes)
+    covered = Counter({node.description.hostname or node.id: 0 for node in nodes if node.role != NODE_ROLE_MANAGER})
+    for route, names in routes.items():
+        size = sum(min(route.num_addresses, block.num_addresses) for block in blocks if route.overlaps(block))
+        covered.update({name: size for name in names if name in covered})
+    for power in range(len(covered).bit_length() + 1):
+        ignored = {name for name, _ in covered.most_common(1 << power)}
+        yield [route for route, names in routes.items() if not ignored.issuperset(names)]
 
 
 def cluster_range_check(reader: StoreReader) -> Callable[[Subnet], bool]:
