@@ -9,9 +9,9 @@ from pathlib import Path
 
 from orch_agent.host.cdi import Catalogue
 from orch_agent.host.routes import host_routes
+from orch_images.host_platform import host_platform
 from orch_kernel import KernelError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
-from orch_model.images.platforms import normal_architecture
 from orch_model.network.features import WIREGUARD
 from orch_network.host.features import node_features
 from orch_proto import objects_pb2 as objects
@@ -76,7 +76,7 @@ def describe_node(
     features = _features(data_path_address)
     return objects.NodeDescription(
         hostname=hostname,
-        platform=types.Platform(os="linux", architecture=normal_architecture(platform.machine())),
+        platform=types.Platform(os="linux", architecture=host_platform().architecture, variant=host_platform().variant),
         resources=types.Resources(
             nano_cpus=len(os.sched_getaffinity(0)) * 1_000_000_000,
             memory_bytes=memory_total_bytes(Path("/proc/meminfo").read_text(encoding="ascii")),

@@ -84,3 +84,8 @@ def can_run(node_architecture: str, image_architecture: str) -> bool:
     """Returns whether a node can run images of an architecture. An image without one runs anywhere."""
     node = normal_architecture(node_architecture)
     return normal_architecture(image_architecture) in ("", node, _32_BIT.get(node, ("", ""))[0])
+
+
+def has_variant(node: ImagePlatform, wanted: ImagePlatform) -> bool:
+    """Returns whether a node that `can_run` an architecture has the variant too. An unknown one restricts nothing."""
+    return wanted.variant not in _VARIANTS.get(wanted.architecture, ()) or wanted in node.runnable()

@@ -70,6 +70,37 @@ def test_a_task_waits_for_an_agent_that_has_its_features(monkeypatch: pytest.Mon
     assert where([pending("plain")], cluster(old)) == {"old": 1}
 
 
+@pytest.mark.parametrize(
+    ("wanted", "expected"),
+    [
+        ("amd64/v3", {"v3"}),
+        ("amd64/v2", {"v3"}),
+        ("amd64/v4", {""}),
+        ("amd64/", {"v1", "v3"}),
+        ("arm/v7", {"v7", "v8"}),
+    ],
+)
+def test_a_platform_needs_its_cpu_variant(wanted: str, expected: set[str]) -> None:
+    """A service that names a variant runs only on CPUs that have it."""
+    nodes = [node(name) for name in ("v1", "v3", "v6", "v7", "v8")]
+    for item, architecture in zip(nodes, ("amd64", "amd64", "arm", "arm", "arm64"), strict=True):
+        item.description.platform.architecture, item.description.platform.variant = architecture, item.id
+    tasks = [pending(str(n)) for n in range(5)]
+    architecture, variant = wanted.split("/")
+    for task in tasks:
+        task.spec.placement.platforms.add(os="linux", architecture=architecture, variant=variant)
+    assert where(tasks, cluster(*nodes)).keys() == expected
+
+
+def test_a_node_name_must_fit_the_hostname_template() -> None:
+    """A node that would reject the expanded host name gets no task."""
+    tasks, long = [pending(str(n)) for n in range(2)], node("n" * 60)
+    for task in tasks:
+        task.spec.container.hostname = "web-{{.Node.Hostname}}"
+    assert where(tasks, cluster(long, node("short"))) == {"short": 2}
+    assert "name too long for the hostname" in place(tasks, cluster(long), NOW_MS).placements[0].reason
+
+
 def test_service_spread_outranks_total_load() -> None:
     """Tasks of other services only break ties."""
     nodes = cluster(node("a"), node("b"))

@@ -13,12 +13,13 @@ from orch_model.access import privileges
 from orch_model.compatibility import is_older_than, required_protocol
 from orch_model.devices import claim
 from orch_model.generic_resources import demands
-from orch_model.images.platforms import can_run, normal_architecture
+from orch_model.images.platforms import ImagePlatform, can_run, has_variant, normal_architecture
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network import features
 from orch_model.network.published_ports import HostPort
 from orch_model.services.constraints import first_violated
 from orch_model.services.runs import awaits_start, is_pinned
+from orch_model.templates.placeholders import NodeFacts, hostname_problem, task_hostname
 from orch_model.volumes.drivers import missing_plugin
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Refusal, Task
@@ -36,7 +37,8 @@ class Requirements:
     memory_bytes: int
     constraints: tuple[str, ...]
     preferences: tuple[str, ...]
-    platforms: tuple[tuple[str, str], ...]
+    #: Operating system, architecture and variant.
+    platforms: tuple[tuple[str, str, str], ...]
     ports: tuple[HostPort, ...]
     max_replicas_per_node: int
     image_architecture: str = ""
@@ -54,6 +56,8 @@ class Requirements:
     protocol: tuple[int, str] = (0, "")
     #: The task is a container for one node, whose availability does not matter then.
     is_pinned: bool = False
+    #: One of the tasks, if their host name depends on the node.
+    named_by_node: Task | None = field(default=None, hash=False)
 
     @staticmethod
     def from_task(task: Task) -> Requirements:
@@ -69,11 +73,10 @@ class Requirements:
             defers_devices=is_pinned(task) and awaits_start(task),
             constraints=tuple(placement.constraints),
             preferences=tuple(preference.spread_descriptor for preference in placement.preferences),
-            platforms=tuple(
-                (platform.os, normal_architecture(platform.architecture)) for platform in placement.platforms
-            ),
+            platforms=tuple((each.os, each.architecture, each.variant) for each in placement.platforms),
             ports=() if is_pinned(task) and awaits_start(task) else tuple(host_ports(task.endpoint.ports)),
             is_pinned=is_pinned(task),
+            named_by_node=task if ".Node." in task.spec.container.hostname else None,
             max_replicas_per_node=placement.max_replicas_per_node,
             image_architecture=normal_architecture(placement.image_architecture),
             privileges=privileges.required_by_task(task),
@@ -125,8 +128,10 @@ def _platform(requirements: Requirements, info: NodeInfo) -> str:
         return f"image is for {requirements.image_architecture}"
     if not requirements.platforms:
         return ""
-    for system, desired in requirements.platforms:
-        if system in ("", own.os.lower()) and can_run(architecture, desired):
+    cpu = ImagePlatform.of("linux", own.architecture, own.variant)
+    for system, desired, variant in requirements.platforms:
+        is_recent_enough = not variant or has_variant(cpu, ImagePlatform.of("linux", desired, variant))
+        if system in ("", own.os.lower()) and can_run(architecture, desired) and is_recent_enough:
             return ""
     return "unsupported platform"
 
@@ -150,6 +155,12 @@ def _networks(requirements: Requirements, info: NodeInfo) -> str:
         if requirements.networks
         else ""
     )
+
+
+def _hostname(requirements: Requirements, info: NodeInfo) -> str:
+    task = requirements.named_by_node
+    is_too_long = task and hostname_problem(task_hostname(task, NodeFacts.of(info.node)))
+    return "name too long for the hostname template" if is_too_long else ""
 
 
 def _host_ports(requirements: Requirements, info: NodeInfo) -> str:
@@ -182,6 +193,7 @@ FILTERS: Final[tuple[tuple[str, Filter], ...]] = (
     ("version", _version),
     ("policy", _policy),
     ("network", _networks),
+    ("hostname", _hostname),
     ("host-port", _host_ports),
     ("max-replicas", _max_replicas),
     ("pod", _pod),

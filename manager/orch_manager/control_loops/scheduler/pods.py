@@ -47,7 +47,7 @@ def as_one_task(pod: Sequence[Task]) -> Task:
 def choose_node(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:
     """Returns a placement of a pod's first task on a node that suits all its tasks. It reserves nothing."""
     whole = as_one_task(pod)
-    whole.id = f"pod-{whole.id}"
+    whole.id = f"+{whole.id[1:]}"  # as long as the real one, which a hostname template may use
     vetoes = dict(veto for sharer in pod[1:] for veto in _vetoes(sharer, nodes))
     for node_id, reason in vetoes.items():
         nodes.infos[node_id].veto = reason
