@@ -30,6 +30,7 @@ _FIELDS: Final[dict[Kind, tuple[str, ...]]] = {
     Service: (
         "meta.created_at_unix_ms",
         "waits_since_unix_ms",
+        "unrouted_at_unix_ms",
         "update_status.started_at_unix_ms",
         "update_status.completed_at_unix_ms",
         "job_status.last_execution_unix_ms",
