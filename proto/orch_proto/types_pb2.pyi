@@ -679,8 +679,6 @@ class TaskStatus(_message.Message):
     CONTAINER_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
     PORTS_FIELD_NUMBER: _builtins.int
-    APPLIED_BY_FIELD_NUMBER: _builtins.int
-    TERM_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     UNSCHEDULABLE_FIELD_NUMBER: _builtins.int
     BLOCKED_BY_OLD_TASK_FIELD_NUMBER: _builtins.int
@@ -698,9 +696,6 @@ class TaskStatus(_message.Message):
     error: _builtins.str
     """Why the task failed, if it did."""
     reason: Global___FailureReason.ValueType
-    applied_by: _builtins.str
-    """The ID of the manager or node that wrote this status. A manager also sets `term`."""
-    term: _builtins.int
     unschedulable: _builtins.bool
     """Set for a PENDING task that fits no node. False while stopping tasks may still make room for it.
     Unset until the scheduler has tried.
@@ -738,8 +733,6 @@ class TaskStatus(_message.Message):
         container: Global___ContainerStatus | None = ...,
         health: Global___HealthStatus | None = ...,
         ports: _abc.Iterable[Global___PortStatus] | None = ...,
-        applied_by: _builtins.str = ...,
-        term: _builtins.int = ...,
         limits: Global___LimitsStatus | None = ...,
         unschedulable: _builtins.bool | None = ...,
         blocked_by_old_task: _builtins.bool = ...,
@@ -752,7 +745,7 @@ class TaskStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "container", b"container", "health", b"health", "limits", b"limits", "unschedulable", b"unschedulable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "applied_by", b"applied_by", "blocked_by_old_task", b"blocked_by_old_task", "container", b"container", "error", b"error", "has_anonymous_volume", b"has_anonymous_volume", "health", b"health", "image_id", b"image_id", "limits", b"limits", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "output", b"output", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "term", b"term", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "blocked_by_old_task", b"blocked_by_old_task", "container", b"container", "error", b"error", "has_anonymous_volume", b"has_anonymous_volume", "health", b"health", "image_id", b"image_id", "limits", b"limits", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "output", b"output", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unschedulable: _TypeAlias = _typing.Literal["unschedulable"]  # noqa: Y015
     _WhichOneofArgType__unschedulable: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable"]  # noqa: Y015

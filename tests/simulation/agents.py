@@ -212,11 +212,7 @@ class SimulatedAgent:
         try:
             taken = await registry.store.update(
                 lambda transaction: statuses.apply_report(
-                    transaction,
-                    node_id=self.node_id,
-                    replacements=batch.replacements,
-                    updates=batch.updates,
-                    term=registry.store.term,
+                    transaction, node_id=self.node_id, replacements=batch.replacements, updates=batch.updates
                 ),
                 reason="statuses",
             )

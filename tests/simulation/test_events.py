@@ -69,7 +69,7 @@ async def crash(cluster: SimulatedCluster) -> Task:
     status.reason, status.container.exit_code = types.FAILURE_REASON_EXIT_CODE, 1
     updates = [TaskStatusUpdate(task_id=task.id, status=status)]
     calling_as(LOCAL, "Dispatcher/Attach")
-    await cluster.store.update(lambda tx: statuses.apply(tx, task.node_id, updates, 1), reason="test")
+    await cluster.store.update(lambda tx: statuses.apply(tx, task.node_id, updates), reason="test")
     return task
 
 

@@ -59,9 +59,7 @@ def test_extreme_values_do_not_stop_the_leader(monkeypatch: pytest.MonkeyPatch, 
         (task,) = cluster.store.all(Task)
         text = REPORTS[field].replace("OLD", task.id).replace("NEW", "n" * ID_LENGTH)
         batch = text_format.Parse(text, StatusBatch())
-        take = partial(
-            statuses.apply_report, node_id="node0", replacements=batch.replacements, updates=batch.updates, term=1
-        )
+        take = partial(statuses.apply_report, node_id="node0", replacements=batch.replacements, updates=batch.updates)
         await cluster.store.update(take, reason="statuses")
         await asyncio.sleep(5)
         monkeypatch.setattr(LoopClock, "offset_ms", -60_000)
@@ -128,7 +126,7 @@ def test_an_evicted_worker_cannot_take_a_slot_back(eviction: str) -> None:
         await cluster.store.update(evict, reason="evict")
         await asyncio.sleep(30)
         forged = Replacement(task_id="n" * ID_LENGTH, replaces=task.id, desired_state=task_states.RUNNING)
-        take = partial(statuses.apply_report, node_id="node0", replacements=[forged], updates=[], term=1)
+        take = partial(statuses.apply_report, node_id="node0", replacements=[forged], updates=[])
         taken = await cluster.store.update(take, reason="statuses")
         await cluster.finish()
         assert taken.refused == [forged.task_id]
@@ -169,7 +167,7 @@ def test_replacement_needs_an_ascii_id() -> None:
         task = cluster.store.all(Task)[0]
         forged = Replacement(task_id="\u00e9" * ID_LENGTH, replaces=task.id, desired_state=task_states.RUNNING)
         ended = TaskStatusUpdate(task_id=task.id, status={"state": task_states.FAILED})
-        take = partial(statuses.apply_report, node_id=task.node_id, replacements=[forged], updates=[ended], term=1)
+        take = partial(statuses.apply_report, node_id=task.node_id, replacements=[forged], updates=[ended])
         taken = await cluster.store.update(take, reason="statuses")
         await cluster.finish()
         assert taken.refused == [forged.task_id]
@@ -309,7 +307,7 @@ def test_a_replacement_has_its_own_partner(partner: str) -> None:
         ids = {"none": "", "another slot": cluster.live("vpn")[1].id, "another service": cluster.live("bank")[0].id}
         forged = Replacement(task_id=new_id, replaces=old.id, partner_task_id=ids[partner])
         update = TaskStatusUpdate(task_id=old.id, status={"state": task_states.FAILED})
-        take = partial(statuses.apply_report, node_id="node0", replacements=[forged], updates=[update], term=1)
+        take = partial(statuses.apply_report, node_id="node0", replacements=[forged], updates=[update])
         assert (await cluster.store.update(take, reason="statuses")).refused == [new_id]
         await cluster.finish()
 

@@ -30,7 +30,7 @@ def look_after_a_failure(other_tasks: int) -> Counter[str]:
         for name, replicas in (("web", 2), ("other", other_tasks)):
             transaction.create(owner := Service(id=name, spec=service(name, replicas)))
             for slot in range(1, replicas + 1):
-                task = task_states.new_task(owner, slot, task_id=f"{name}{slot}", now_ms=1, term=1)
+                task = task_states.new_task(owner, slot, task_id=f"{name}{slot}", now_ms=1)
                 task.status.state = task_states.RUNNING
                 transaction.create(task)
 

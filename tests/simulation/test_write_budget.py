@@ -51,7 +51,7 @@ def test_a_stored_status_is_small() -> None:
         status.health.last_output = status.limits.error = text
         status.ports.extend([PortStatus(host_ip="x" * 128)] * 1000)
         updates = [TaskStatusUpdate(task_id=task.id, status=status)]
-        await cluster.store.update(lambda change: statuses.apply(change, task.node_id, updates, 1), reason="test")
+        await cluster.store.update(lambda change: statuses.apply(change, task.node_id, updates), reason="test")
         stored = (cluster.store.get(Task, task.id) or task).status
         assert stored.error.startswith("é")
         assert stored.ByteSize() < 32 * 1024

@@ -72,7 +72,7 @@ class TaskController:
         #: When this process learned of the task, on the monotonic clock.
         self.known_since_s = time.monotonic()
         self._log = log.bind(task=task.id, service=task.service_name, slot=task.slot)
-        self.tracker = StatusTracker(task, context.node_id, context.report, record=record, existing=existing)
+        self.tracker = StatusTracker(task, context.report, record=record, existing=existing)
         self.output_closed = asyncio.Event()
         self.prepared: PreparedTask | None = None
         self.is_cleaned_up = False

@@ -48,7 +48,6 @@ class StatusTracker:
 
     Args:
         task: the task as assigned.
-        node_id: this node's ID.
         send: queues a status for the leader, given the task's ID.
         record: the task's saved record after an agent restart.
         existing: the task's existing container after an agent restart.
@@ -57,14 +56,12 @@ class StatusTracker:
     def __init__(
         self,
         task: objects.Task,
-        node_id: str,
         send: Callable[[str, types.TaskStatus], None],
         *,
         record: TaskRecord | None,
         existing: ContainerView | None,
     ) -> None:
         self._task_id = task.id
-        self._node_id = node_id
         self._send = send
         self._log = log.bind(task=task.id, service=task.service_name, slot=task.slot)
         #: Replaced by a copy after each change, because a protobuf message never frees what is overwritten in it.
@@ -89,7 +86,6 @@ class StatusTracker:
         self.status.paused = False
         self.set_message(message, notice)
         self.status.timestamp_unix_ms = now_unix_ms()
-        self.status.applied_by = self._node_id
         # The leader's log records every transition. Here, only outcomes are logged at info level.
         write_log = self._log.info if state >= types.TASK_STATE_RUNNING else self._log.debug
         name = enum_word(types.TaskState, state)

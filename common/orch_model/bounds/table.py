@@ -295,9 +295,7 @@ _NODES: Final[Table] = {
         "timestamp_unix_ms": TIME,
         **fields(STATUS_TEXT, "message error notice output"),
         "ports": Many(defaults.SERVICE_PORTS),
-        "applied_by": WORD,
         "image_id": WORD,
-        "term": SERIAL,
         "oom_kills": UINT32,
     },
     "ContainerStatus": {

@@ -87,17 +87,15 @@ def set_message(task: Task, message: str) -> None:
     task.status.notice = message if task.status.state <= PENDING else ""
 
 
-def set_status(task: Task, state: State.ValueType, message: str, *, now_ms: int, term: int, error: str = "") -> None:
+def set_status(task: Task, state: State.ValueType, message: str, *, now_ms: int) -> None:
     """Sets a status on behalf of the manager. The task must be an editable copy."""
     task.status.state = state
     task.status.timestamp_unix_ms = now_ms
     set_message(task, message)
-    task.status.error = error
+    task.status.error = ""
     task.status.ClearField("unschedulable")
     task.ClearField("refusals")
     task.status.blocked_by_old_task = False
-    task.status.term = term
-    task.status.applied_by = "manager"
 
 
 def node_is_up(node: Node | None) -> bool:
@@ -213,7 +211,7 @@ def task_spec(service: Service) -> TaskSpec:
     return spec
 
 
-def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int, term: int) -> Task:
+def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int) -> Task:
     """Returns a NEW task for a slot, with the service's current spec and desired state RUNNING."""
     task = Task(
         id=task_id,
@@ -228,6 +226,6 @@ def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int, term: i
         stack_id=service.stack_id,
         job_iteration=service.spec_version if is_job(service) else None,
     )
-    set_status(task, NEW, "created", now_ms=now_ms, term=term)
+    set_status(task, NEW, "created", now_ms=now_ms)
     task.status.notice = ""
     return task

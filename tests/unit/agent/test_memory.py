@@ -33,7 +33,7 @@ def assert_flat(write: Callable[[int], object]) -> None:
 @in_child
 def test_a_status_keeps_only_its_latest_texts() -> None:
     """Neither the output of earlier probes nor earlier messages stay in memory."""
-    tracker = StatusTracker(Task(id="task"), "node", lambda *_: None, record=None, existing=None)
+    tracker = StatusTracker(Task(id="task"), lambda *_: None, record=None, existing=None)
     tracker.advance(types.TASK_STATE_RUNNING, "started")
     assert_flat(lambda _: tracker.record_health(HealthView(last_output=TEXT)))
     assert_flat(lambda number: tracker.record_port_problem(f"{number}{TEXT}"))

@@ -19,7 +19,7 @@ def verdict(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> Service
     tasks: list[Task] = []
     for slot, attempts in enumerate(slots, 1):
         for number, state in enumerate(attempts):
-            task = task_states.new_task(job, slot, task_id=f"{slot}-{number}", now_ms=0, term=0)
+            task = task_states.new_task(job, slot, task_id=f"{slot}-{number}", now_ms=0)
             task.status.state, task.restart_count = state, number
             task.status.unschedulable = state == task_states.PENDING
             task.desired_state = task_states.SHUTDOWN if task_states.is_terminal(task) else task_states.RUNNING

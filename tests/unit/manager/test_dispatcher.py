@@ -320,9 +320,7 @@ def fresh_id(number: int) -> str:
 
 
 def taken(transaction: Transaction, batch: StatusBatch, node_id: str = "a") -> statuses.ReportResult:
-    return statuses.apply_report(
-        transaction, node_id=node_id, replacements=batch.replacements, updates=batch.updates, term=3
-    )
+    return statuses.apply_report(transaction, node_id=node_id, replacements=batch.replacements, updates=batch.updates)
 
 
 def transaction_on(state: State) -> Transaction:

@@ -20,10 +20,7 @@ def sample_service(replicas: int = 2) -> tuple[Service, list[Task]]:
     service.spec.mode.replicated.replicas = replicas
     service.spec.task.container.image = "web:1"
     service.spec.task.resources.limits.memory_bytes = 64 << 20
-    tasks = [
-        task_states.new_task(service, slot, task_id=f"t{slot}", now_ms=NOW_MS, term=1)
-        for slot in range(1, replicas + 1)
-    ]
+    tasks = [task_states.new_task(service, slot, task_id=f"t{slot}", now_ms=NOW_MS) for slot in range(1, replicas + 1)]
     for task in tasks:
         task.status.state = task_states.RUNNING
         task.node_id = "node"

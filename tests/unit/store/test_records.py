@@ -44,7 +44,7 @@ def with_image(store: Store, image: str) -> Service:
 
 
 def task_of(owner: Service) -> Task:
-    task = new_task(owner, 1, task_id="t1", now_ms=1, term=1)
+    task = new_task(owner, 1, task_id="t1", now_ms=1)
     task.meta.SetInParent()
     return task
 

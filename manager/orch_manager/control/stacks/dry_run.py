@@ -41,7 +41,7 @@ def service_context(reader: StoreReader, service: Service, nodes: Mapping[str, N
 
 def _new_task(service: Service, slot: Slot, networks: Mapping[str, Network], now_ms: int) -> Task:
     """Returns a new task, including the allocated fields that the scheduler reads."""
-    task = task_states.new_task(service, slot, task_id=f"{service.id}-{slot}", now_ms=now_ms, term=0)
+    task = task_states.new_task(service, slot, task_id=f"{service.id}-{slot}", now_ms=now_ms)
     task.endpoint.ports.extend(service.spec.endpoint.ports)
     for attachment in task.spec.networks:
         if network := networks.get(attachment.target):

@@ -117,9 +117,7 @@ class Holds:
         version.spec_version = task.spec_version
         version.spec.task.CopyFrom(task.spec)
         version.spec.task.placement.CopyFrom(service.spec.task.placement)
-        new = task_states.new_task(
-            version, slot_of(task), task_id=self._ids.new(), now_ms=transaction.now_unix_ms, term=transaction.term
-        )
+        new = task_states.new_task(version, slot_of(task), task_id=self._ids.new(), now_ms=transaction.now_unix_ms)
         if is_standalone(new):
             task_states.pin_to_files(new, [task])
             carry_over(task, new, is_restart=False)

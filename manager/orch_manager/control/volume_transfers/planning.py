@@ -108,7 +108,7 @@ def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> l
     for volume, entry in ((copy.volume, entry) for copy in copies for entry in copy.replicas):
         for service in reader.find(Service, name=entry.service_name):
             for slot in entry.slots:
-                example = task_states.new_task(service, slot, task_id="", now_ms=0, term=0)
+                example = task_states.new_task(service, slot, task_id="", now_ms=0)
                 if volume in local_volumes(example):
                     found.setdefault((entry.service_name, slot), example)
     return list(found.values())
@@ -231,7 +231,7 @@ def check_default_target(reader: StoreReader, plan: Plan) -> None:
 
 def _future_users(reader: StoreReader, volumes: Collection[str]) -> Iterator[Task]:
     for service in reader.all(Service):
-        example = task_states.new_task(service, 1, task_id="", now_ms=0, term=0)
+        example = task_states.new_task(service, 1, task_id="", now_ms=0)
         if not is_standalone(service) and set(local_volumes(example)).intersection(volumes):
             yield example
 

@@ -64,5 +64,5 @@ class OrphanMarker:
 
 def _orphan(transaction: Transaction, task: Task, reason: str) -> None:
     edited = copy_of(task)
-    task_states.set_status(edited, task_states.ORPHANED, reason, now_ms=transaction.now_unix_ms, term=transaction.term)
+    task_states.set_status(edited, task_states.ORPHANED, reason, now_ms=transaction.now_unix_ms)
     transaction.stage(edited)

@@ -75,9 +75,7 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
         service = copy_of(service)
         service.spec.CopyFrom(spec)
         service.spec_version = version
-    task = task_states.new_task(
-        service, action.slot, task_id=task_id, now_ms=transaction.now_unix_ms, term=transaction.term
-    )
+    task = task_states.new_task(service, action.slot, task_id=task_id, now_ms=transaction.now_unix_ms)
     task.desired_state = action.desired_state
     task.not_before_unix_ms = action.not_before_ms
     task.restart_count = action.restart_count

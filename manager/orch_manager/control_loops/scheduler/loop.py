@@ -199,13 +199,7 @@ class Scheduler:
                 edited.expected_volumes.update(volumes)
             edited.assigned_resources.extend(placement.resources)
             edited.assigned_devices.extend(placement.devices)
-            task_states.set_status(
-                edited,
-                task_states.ASSIGNED,
-                placement.reason,
-                now_ms=transaction.now_unix_ms,
-                term=transaction.term,
-            )
+            task_states.set_status(edited, task_states.ASSIGNED, placement.reason, now_ms=transaction.now_unix_ms)
             transaction.stage(edited)
             return
         self._unplaced[placement.task.id] = None
@@ -216,9 +210,7 @@ class Scheduler:
         is_new = status.message != placement.reason or list(placement.task.refusals) != list(placement.refusals)
         if is_new or (unschedulable and not status.unschedulable):
             edited = copy_of(placement.task)
-            task_states.set_status(
-                edited, task_states.PENDING, placement.reason, now_ms=transaction.now_unix_ms, term=transaction.term
-            )
+            task_states.set_status(edited, task_states.PENDING, placement.reason, now_ms=transaction.now_unix_ms)
             edited.status.unschedulable = unschedulable
             edited.refusals.extend(placement.refusals)
             edited.status.blocked_by_old_task = placement.blocked_by_old_task

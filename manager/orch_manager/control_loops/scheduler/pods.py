@@ -115,7 +115,7 @@ def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: Node
         if name in live:
             pod.append(live[name])
         elif not sharer.pending_delete:  # the node must suit a sharer that starts later too
-            pod.append(task_states.new_task(sharer, slot_of(owner), task_id=sharer.id, now_ms=now_ms, term=0))
+            pod.append(task_states.new_task(sharer, slot_of(owner), task_id=sharer.id, now_ms=now_ms))
         is_held = sharer.pending_delete or sharer.waits_for or sharer.fault or partner_of(sharer.spec.task) not in live
         if owner.id in pending and not is_held and (name not in live or live[name].id not in pending):
             missing = name
