@@ -10,13 +10,14 @@ from orch_cli.output.listing import Listing, add_list_options, natural_key, prin
 from orch_cli.output.units import format_ago
 from orch_docker.container_state import container_state
 from orch_model.enums import enum_word
+from orch_model.network.published_ports import protocol_name
 from orch_model.services.canary import is_canary
 from orch_model.services.modes import Slot, is_standalone, slot_of
 from orch_model.services.runs import created_at_ms, last_run
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
-from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig, PortProtocol, TaskState
+from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig, TaskState
 from orch_support.clock import now_unix_ms
 from orch_support.text import format_duration
 
@@ -102,11 +103,6 @@ def _restart_reason(task: Task, failures: Mapping[tuple[str, Slot], Task]) -> st
     if failed is None or not task.restart_count or task.status.state >= TaskState.TASK_STATE_RUNNING:
         return ""
     return f"{failed.status.error or state_name(failed.status.state)} ({task.restart_count} times in a row)"
-
-
-def protocol_name(protocol: PortProtocol.ValueType) -> str:
-    """Returns ``tcp`` for PORT_PROTOCOL_TCP."""
-    return enum_word(PortProtocol, protocol) if protocol else "tcp"
 
 
 def task_rows(

@@ -7,12 +7,11 @@ from functools import cached_property
 from typing import Final
 
 from orch_manager.admission.standalone import is_starting
-from orch_manager.control_loops.allocator.ports import protocol_name
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state.containers import is_stopped_container
 from orch_manager.store.tables import StoreReader
 from orch_model.network.addressing import data_path_ports
-from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of
+from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of, protocol_name
 from orch_model.services.modes import mention
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse

@@ -14,10 +14,11 @@ from orch_manager.clock import Clock
 from orch_manager.events import gaps
 from orch_manager.events.database import ALL_TIERS, NOTABLE_TIERS, EventDatabase
 from orch_manager.events.recorder import PAGE_EVENTS, EventRecorder
-from orch_manager.state.queries import label_matches, labels_of, name_of
+from orch_manager.state.queries import labels_of, name_of
 from orch_manager.store.schema import StoreObject, kind_of_number
 from orch_manager.store.store import Store
 from orch_model.access.stack_prefix import first_word, prefix_covers
+from orch_model.prune_filters import has_label
 from orch_proto import defaults
 from orch_proto.control_pb2 import EVENT_TIER_DETAILS, ClusterEvent, EventsRequest, ObjectEvent, ObjectEventsRequest
 from orch_proto.objects_pb2 import Node, Service, Stack
@@ -105,7 +106,7 @@ class _Selection:
             return True
         services = self._store.find(Service, name=event.attributes["service"]) if event.kind == OBJECT_KIND_TASK else []
         labels = labels_of(services[0]) if services else event.labels
-        return any(label_matches(labels, value) for value in self._wanted["label"])
+        return any(has_label(labels, value) for value in self._wanted["label"])
 
     def misses(self, gap: ClusterEvent) -> bool:
         """Returns whether a gap may hide selected events."""

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from orch_manager.clock import Clock
 from orch_manager.store.schema import Kind, StoreObject, label
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task
@@ -120,7 +120,7 @@ class Faults:
 
     def _owner(self, item: StoreObject | None) -> StoreObject:
         if item is None:
-            return next(iter(self._store.all(Cluster)), Cluster())
+            return cluster_of(self._store)
         service = self._store.get(Service, item.service_id) if isinstance(item, Task) else None
         return service or self._store.get(type(item), item.id) or item
 

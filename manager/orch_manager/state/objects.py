@@ -3,18 +3,18 @@
 from collections.abc import Sequence
 
 from orch_manager.state.quotas import owner_name
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.network.ingress import INGRESS_NAME, uses_ingress
 from orch_model.services.secret_variables import secret_references
-from orch_proto.objects_pb2 import Cluster, Config, Network, Secret, Service
+from orch_proto.objects_pb2 import Config, Network, Secret, Service
 from orch_proto.specs_pb2 import PolicyRules, ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import NetworkAttachmentConfig
 
 
 def cluster_rules(reader: StoreReader) -> PolicyRules:
     """Returns the rules that apply to all nodes."""
-    return next(iter(reader.all(Cluster)), Cluster()).spec.policy
+    return cluster_of(reader).spec.policy
 
 
 def copy_spec(spec: ServiceSpec) -> ServiceSpec:

@@ -12,6 +12,7 @@ from orch_manager.store.schema import API_KINDS, SCHEMA, InternalObject, Kind, S
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.prune_filters import has_label
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import slot_name
 from orch_proto import defaults
@@ -139,12 +140,6 @@ Predicate = Callable[[StoreObject], bool]
 _FLAGS: Final = {"removing": "pending_delete", "faulted": "fault"}
 
 
-def label_matches(labels: Mapping[str, str], desired: str) -> bool:
-    """Returns whether labels have a key, or a "key=value"."""
-    key, equals, value = desired.partition("=")
-    return key in labels and (not equals or labels[key] == value)
-
-
 def _stack_names(reader: StoreReader, item: StoreObject) -> set[str]:
     if isinstance(item, Stack):
         return {item.id, item.annotations.name}
@@ -221,7 +216,7 @@ def _matches(reader: StoreReader, key: str, values: set[str], item: StoreObject)
         name = name_of(item)
         return any(value in name for value in values)
     if key in _SEARCHES:
-        return any(label_matches(labels_of(item), value) for value in values)
+        return any(has_label(labels_of(item), value) for value in values)
     return not values.isdisjoint(_selectors(reader, key, item))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.ingress.nodes import is_ingress_node
 from orch_model.ingress.rules import domain_covers, is_domain_granted, routes_to_tasks
 from orch_model.ingress.syntax import is_wildcard, route_name, wildcard_of
@@ -31,7 +31,7 @@ class Claim(NamedTuple):
 
 def ingress_config(reader: StoreReader) -> IngressConfig:
     """Returns the cluster's settings for routes."""
-    return next(iter(reader.all(Cluster)), Cluster()).spec.ingress
+    return cluster_of(reader).spec.ingress
 
 
 def ingress_nodes(reader: StoreReader) -> list[Node]:

@@ -61,6 +61,11 @@ def is_terminal(task: Task) -> bool:
     return task.status.state > RUNNING
 
 
+def is_delayed(task: Task, now_ms: int) -> bool:
+    """Returns whether a task waits for its restart delay. That holds even if its node has rejected it meanwhile."""
+    return task.desired_state < RUNNING and task.not_before_unix_ms > now_ms
+
+
 def networks_of(task: Task) -> set[str]:
     """Returns the IDs of a task's networks. After an update, they may differ from those of its service."""
     return set() if is_terminal(task) else {attachment.network_id for attachment in task.networks}

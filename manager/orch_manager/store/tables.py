@@ -6,6 +6,7 @@ from typing import Any, Protocol, cast
 
 from orch_manager.store.errors import ObjectMutated, UnknownIndex
 from orch_manager.store.schema import KINDS, SCHEMA, AnyKind, Keys, Kind, StoreObject, T, label
+from orch_proto.objects_pb2 import Cluster
 
 
 class StoreReader(Protocol):
@@ -22,6 +23,11 @@ class StoreReader(Protocol):
     def all(self, kind: type[T]) -> list[T]:
         """Returns all objects of a kind."""
         ...
+
+
+def cluster_of(reader: StoreReader) -> Cluster:
+    """Returns the cluster, or an empty one before it has been created."""
+    return next(iter(reader.all(Cluster)), None) or Cluster()
 
 
 class Table:

@@ -24,7 +24,7 @@ from orch_manager.control_loops.allocator.addresses import (
 from orch_manager.state import task_states
 from orch_manager.state.containers import is_stopped_container
 from orch_manager.state.faults import tolerate
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.ingress.rules import routes_to_tasks
 from orch_model.network import features
 from orch_model.network.ingress import ingress_network, uses_ingress
@@ -34,7 +34,7 @@ from orch_model.services.modes import mention, most_tasks
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NetworkSpec, ServiceSpec
-from orch_proto.types_pb2 import IpamPool, PortConfig, PortProtocol
+from orch_proto.types_pb2 import IpamPool, NetworkAttachmentConfig, PortConfig, PortProtocol
 from orch_support.text import counted
 
 IPV4: Final = 4
@@ -75,7 +75,7 @@ def automatic_subnet(reader: StoreReader, version: int, used: Sequence[Subnet], 
     Raises:
         AllocationError: no subnet is free. The message names a route that is in the way, if there is one.
     """
-    pools, length = pools_of(next(iter(reader.all(Cluster)), Cluster()), version)
+    pools, length = pools_of(cluster_of(reader), version)
     if has_fallback := pools == [defaults.ADDRESS_POOL]:
         pools += defaults.FALLBACK_ADDRESS_POOLS.split(", ")
     routes, hosts = nodes_by_route(reader.all(Node)), host_addresses(reader)
@@ -108,7 +108,7 @@ def _without_widest_workers(nodes: Sequence[Node], pools: Sequence[str]) -> Iter
 
 def cluster_range_check(reader: StoreReader) -> Callable[[Subnet], bool]:
     """Returns a predicate that accepts subnets within the cluster's address pools that overlap no node's routes."""
-    cluster, routes = next(iter(reader.all(Cluster)), Cluster()), nodes_by_route(reader.all(Node))
+    cluster, routes = cluster_of(reader), nodes_by_route(reader.all(Node))
     pools = [ipaddress.ip_network(text) for version in (IPV4, IPV6) for text in pools_of(cluster, version)[0]]
 
     def check(subnet: Subnet) -> bool:
@@ -163,6 +163,11 @@ def requested_pool(spec: NetworkSpec, version: int) -> IpamPool:
     return next(requested, IpamPool())
 
 
+def static_addresses(attachment: NetworkAttachmentConfig) -> Iterable[str]:
+    """Returns the addresses that an attachment asks for."""
+    return filter(None, (attachment.ipv4_address, attachment.ipv6_address))
+
+
 class SubnetPlan:
     """The subnets in use, plus those that a pending request would allocate."""
 
@@ -173,9 +178,7 @@ class SubnetPlan:
             stack = reader.get(Stack, network.stack_id)
             if network.pending_delete or (stack is not None and stack.pending_delete):
                 continue  # its subnets are about to be released, and a new network can wait for them
-            pools = network.ipam.pools or network.spec.ipam.pools
-            name = network.spec.annotations.name
-            self._used += [(name, ipaddress.ip_network(pool.subnet, strict=False)) for pool in pools if pool.subnet]
+            self._used += [(network.spec.annotations.name, subnet) for subnet in _subnets_of(network)]
 
     def take(self, spec: NetworkSpec) -> None:
         """Reserves one subnet per family for a new network: the requested one, or the next free one.
@@ -279,7 +282,7 @@ def check_fixed_addresses(
     """
     for attachment in spec.task.networks:
         network = _network(reader, attachment.target, networks)
-        for text in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
+        for text in static_addresses(attachment):
             address = ipaddress.ip_address(text)
             _check_in_network(address, network)
             if network.driver in features.DIRECT_DRIVERS and text in taken.hosts:
@@ -346,7 +349,7 @@ class TakenAddresses:
     def check_container(self, spec: ServiceSpec, service_id: str) -> None:
         """Raises AllocationError unless a standalone container can take its static addresses now."""
         for attachment in spec.task.networks:
-            for address in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
+            for address in static_addresses(attachment):
                 self.check_free(address, attachment.target, service_id)
 
     def _index(self, network_id: str) -> dict[str, list[tuple[str, str]]]:
@@ -357,7 +360,7 @@ class TakenAddresses:
             vips = (vip.address for vip in service.endpoint.virtual_ips if vip.network_id == network_id)
             uses += [(address, "", f"the virtual address of service {name}") for address in vips]
             attached = [network for network in service.spec.task.networks if network.target == network_id]
-            fixed = (address for network in attached for address in (network.ipv4_address, network.ipv6_address))
+            fixed = (address for network in attached for address in static_addresses(network))
             if attached and not is_stopped_container(self._reader, service):
                 uses += [(address, service.id, f"the fixed address of {mention(service.spec)}") for address in fixed]
             for task in self._reader.find(Task, service_id=service.id) if attached else ():

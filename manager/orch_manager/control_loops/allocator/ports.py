@@ -4,18 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
 
-from orch_model.enums import enum_word
-from orch_model.network.published_ports import ClusterPorts, host_port_of
+from orch_model.network.published_ports import ClusterPorts, host_port_of, protocol_name
 from orch_proto import defaults
 from orch_proto.types_pb2 import PortConfig, PortProtocol
 
 #: The protocol, and the first and last number, from which a dynamic port is chosen.
 _Pool = tuple[PortProtocol.ValueType, int, int]
-
-
-def protocol_name(protocol: PortProtocol.ValueType) -> str:
-    """Returns the display name of a protocol, such as "tcp"."""
-    return enum_word(PortProtocol, protocol) if protocol else "tcp"
 
 
 class PortAllocations:

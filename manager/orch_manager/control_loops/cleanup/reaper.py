@@ -11,12 +11,12 @@ from typing import Final
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, replay
 from orch_manager.store.schema import Kind, StoreObject
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import Slot, is_standalone, slot_of
 from orch_model.services.restart import history_needed
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Cluster, Node, Service, Task
+from orch_proto.objects_pb2 import Node, Service, Task
 
 #: The most tasks, and the most slots, that a step looks at.
 _VISITS_PER_STEP: Final = 200
@@ -103,7 +103,7 @@ class TaskReaper:
 
 def _trim(transaction: Transaction, service: Service, tasks: list[Task]) -> None:
     """Deletes the oldest finished tasks of a slot beyond the history limit."""
-    config = next(iter(transaction.all(Cluster)), Cluster()).spec.orchestration
+    config = cluster_of(transaction).spec.orchestration
     limit = config.task_history_limit if config.HasField("task_history_limit") else defaults.TASK_HISTORY
     ended = [task for task in tasks if not task_states.should_run(task) and task_states.is_stopped(task)]
     if limit < 0 or not ended:

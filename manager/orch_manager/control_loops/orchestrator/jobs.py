@@ -93,7 +93,7 @@ def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], context: ServiceContex
     if reason := _outdated_reason(task, context.service):
         return reason
     if not is_active(task):
-        if task.desired_state < task_states.RUNNING and task.not_before_unix_ms > context.now_ms:
+        if task_states.is_delayed(task, context.now_ms):
             # It was rejected during its restart delay. The delay still applies, or retries would spin.
             decisions.wake_at(task.not_before_unix_ms)
             return ""

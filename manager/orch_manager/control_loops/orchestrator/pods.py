@@ -65,7 +65,7 @@ def _follow(slots: Slots, partner: Task, decisions: Decisions) -> None:
             state = task_states.READY if is_busy else task_states.RUNNING
             create = Create(slot, f"joins its partner {partner.service_name}", state)
     elif task_states.is_terminal(task := live[-1]):
-        if task.not_before_unix_ms > slots.context.now_ms and task.desired_state < task_states.RUNNING:
+        if task_states.is_delayed(task, slots.context.now_ms):
             decisions.wake_at(task.not_before_unix_ms)  # it was rejected in advance, and the delay still applies
         else:
             create, reason = replacement(slots, slot, task, "")

@@ -265,7 +265,7 @@ def _replace_exited(slots: Slots, decisions: Decisions) -> set[str]:
         leaving: list[tuple[Task, str]] = []
         for task in live:
             if task_states.is_terminal(task):
-                if _is_early(task, context.now_ms) and not slots.is_outdated(task):
+                if task_states.is_delayed(task, context.now_ms) and not slots.is_outdated(task):
                     # It was rejected while being prepared in advance. The restart delay still applies.
                     decisions.wake_at(task.not_before_unix_ms)
                 else:
@@ -308,10 +308,6 @@ def _stand_ins(slots: Slots, slot: Slot, leaving: list[tuple[Task, str]]) -> lis
 
 def _is_paused(slots: Slots) -> bool:
     return slots.updated is not None and slots.context.service.update_status.state == UPDATE_STATE_PAUSED
-
-
-def _is_early(task: Task, now_ms: int) -> bool:
-    return task.desired_state < task_states.RUNNING and task.not_before_unix_ms > now_ms
 
 
 def replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create | None, str]:

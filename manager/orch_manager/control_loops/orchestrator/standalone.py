@@ -53,8 +53,7 @@ def _keep_running(context: ServiceContext, task: Task, decisions: Decisions) -> 
     if not task_states.should_run(task):
         return
     eviction, _ = eviction_reason(task, context)
-    is_delayed = task.desired_state < task_states.RUNNING and task.not_before_unix_ms > context.now_ms
-    if is_delayed or not (eviction or task_states.is_terminal(task)):
+    if task_states.is_delayed(task, context.now_ms) or not (eviction or task_states.is_terminal(task)):
         if all(attachment.addresses for attachment in task.networks):  # the allocator adds the fixed ones first
             start_ready_tasks(Slots(context), decisions, set())
         return

@@ -202,11 +202,12 @@ FILTERS: Final[tuple[tuple[str, Filter], ...]] = (
 _CHANGED_BY_PLACING: Final = tuple(each for each in FILTERS if each[0] in ("resource", "host-port", "max-replicas"))
 
 
-def first_rejection(requirements: Requirements, info: NodeInfo) -> tuple[str, str]:
+def first_rejection(
+    requirements: Requirements, info: NodeInfo, filters: Sequence[tuple[str, Filter]] = FILTERS
+) -> tuple[str, str]:
     """Returns the name and reason of the first filter that rejects the node, or two empty strings."""
-    for name, check in FILTERS:
-        reason = check(requirements, info)
-        if reason:
+    for name, check in filters:
+        if reason := check(requirements, info):
             return name, reason
     return "", ""
 
@@ -233,11 +234,7 @@ def meets_placement(requirements: Requirements, node: Node) -> bool:
 
 def rejection_after_placement(requirements: Requirements, info: NodeInfo) -> tuple[str, str]:
     """Works like `first_rejection` for a node that was suitable before it took another task of the group."""
-    for name, check in _CHANGED_BY_PLACING:
-        reason = check(requirements, info)
-        if reason:
-            return name, reason
-    return "", ""
+    return first_rejection(requirements, info, _CHANGED_BY_PLACING)
 
 
 def refusal(name: str, reason: str, node_ids: Sequence[str], volume: str = "") -> Refusal:
