@@ -6,10 +6,11 @@ Two YAML tags change the rules: ``!reset`` removes a value, and ``!override`` re
 from __future__ import annotations
 
 import posixpath
+from collections.abc import Callable
 
 from orch_compose.attributes.service import SERVICE
 from orch_compose.attributes.top import TOP
-from orch_compose.schema import Attribute, Merge, Shape, Table, find
+from orch_compose.schema import Attribute, Merge, Shape, Table, find, supported
 from orch_compose.syntax.nodes import ListNode, MapNode, Node, ScalarNode, is_null
 from orch_compose.syntax.short_forms import parse_ports, split_extra_host
 from orch_compose.syntax.yaml_reader import OVERRIDE, RESET
@@ -17,7 +18,7 @@ from orch_model.services.container_settings import SECRETS_DIRECTORY
 from orch_model.volumes.short_syntax import parse_volume
 
 _ANY_ADDRESS = "0.0.0.0"  # noqa: S104 - only compared
-_PLAIN = Attribute(next(iter(TOP.values())).support, Shape.ANY)
+_PLAIN = supported(Shape.ANY)
 
 
 def merge_files(roots: list[MapNode]) -> MapNode:
@@ -79,17 +80,15 @@ def _merge_value(base: Node, later: Node, attribute: Attribute, key: str) -> Nod
         return _merge_entries(base, later, lambda item: _absolute_target(item, key))
     if attribute.merge is Merge.BY_PORT:
         return _merge_entries(base, later, _port_key)
-    if attribute.merge is Merge.LOGGING and _driver(base) != _driver(later) and _driver(later) is not None:
+    if attribute.merge is Merge.LOGGING and len({_driver(base), _driver(later)} - {""}) > 1:
         return _drop_reset(later) if isinstance(later, MapNode) else later
     shape = attribute.shape
     if key == "build":
         base, later = _as_context(base), _as_context(later)
     if key == "extra_hosts":
         base, later = _as_hosts(base), _as_hosts(later)
-    elif Shape.PAIRS in shape and Shape.LIST in shape:
+    elif shape & (Shape.PAIRS | Shape.NAMED) and Shape.LIST in shape:
         base, later = as_pairs(base), as_pairs(later)
-    elif Shape.NAMED in shape and Shape.LIST in shape:
-        base, later = _as_names(base), _as_names(later)
     if isinstance(base, MapNode) and isinstance(later, MapNode):
         if Shape.NAMED in shape:
             return _merge_named(base, later, attribute.children)
@@ -130,11 +129,8 @@ def _items(node: Node) -> list[Node]:
     return node.items if isinstance(node, ListNode) else [node]
 
 
-def _merge_entries(base: Node, later: Node, key_of: object) -> Node:
-    assert callable(key_of)
-    entries: dict[object, Node] = {}
-    for item in [*_items(base), *_items(later)]:
-        entries[key_of(item)] = item
+def _merge_entries(base: Node, later: Node, key_of: Callable[[Node], object]) -> Node:
+    entries = {key_of(item): item for item in [*_items(base), *_items(later)]}
     return ListNode(list(entries.values()), base.mark)
 
 
@@ -182,8 +178,8 @@ def _port_key(item: Node) -> object:
     return id(item)
 
 
-def _driver(node: Node) -> str | None:
-    return (_text(node, "driver") or None) if isinstance(node, MapNode) else None
+def _driver(node: Node) -> str:
+    return _text(node, "driver") if isinstance(node, MapNode) else ""
 
 
 def _as_context(node: Node) -> Node:
@@ -194,7 +190,7 @@ def _as_context(node: Node) -> Node:
 
 
 def as_pairs(node: Node) -> Node:
-    """Converts a list of ``NAME=value`` to a mapping."""
+    """Converts a list of ``NAME=value`` to a mapping. A bare name has a null value."""
     if not isinstance(node, ListNode):
         return node
     entries: dict[str, Node] = {}
@@ -204,19 +200,6 @@ def as_pairs(node: Node) -> Node:
             name, equals, value = item.text.partition("=")
             entries[name] = ScalarNode(value if equals else None, value, item.mark, "", item.empty_variables)
             marks[name] = item.mark
-    return MapNode(entries, node.mark, marks)
-
-
-def _as_names(node: Node) -> Node:
-    """Converts a list of names to a mapping with null values."""
-    if not isinstance(node, ListNode):
-        return node
-    entries: dict[str, Node] = {}
-    marks = {}
-    for item in node.items:
-        if isinstance(item, ScalarNode):
-            entries[item.text] = ScalarNode(None, "", item.mark)
-            marks[item.text] = item.mark
     return MapNode(entries, node.mark, marks)
 
 

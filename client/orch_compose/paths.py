@@ -9,13 +9,22 @@ from functools import partial
 
 from orch_compose.syntax.nodes import ListNode, MapNode, Node, ScalarNode, is_null
 from orch_model.builds.spec import is_remote
+from orch_model.volumes.drivers import FileSystem
 
 
 def rebase_project(root: MapNode, directory: str) -> MapNode:
-    """Returns the file with the paths of its services, secrets and configs resolved against ``directory``."""
+    """Returns the file with the paths of its services, volumes, secrets and configs resolved against ``directory``."""
     files = each_named(lambda item: change_entries(item, {"file": partial(_absolute, directory)}))
     services = each_named(partial(rebase_service, directory=directory))
-    return change_entries(root, {"services": services, "secrets": files, "configs": files})
+    volumes = each_named(lambda item: change_entries(item, {"driver_opts": partial(_bound_device, directory)}))
+    return change_entries(root, {"services": services, "volumes": volumes, "secrets": files, "configs": files})
+
+
+def _bound_device(directory: str, options: Node) -> Node:
+    if not isinstance(options, MapNode):
+        return options
+    texts = {name: node.text for name, node in options.entries.items() if isinstance(node, ScalarNode)}
+    return change_entries(options, {"device": partial(_absolute, directory)} if FileSystem.parse(texts).is_bind else {})
 
 
 def each_named(change: Callable[[MapNode], Node]) -> Callable[[Node], Node]:
@@ -84,7 +93,7 @@ def rebase_service(service: MapNode, directory: str) -> MapNode:
 
     def build(node: Node) -> Node:
         if isinstance(node, MapNode):
-            return change_entries(node, {"context": context, "additional_contexts": contexts})
+            return change_entries(node, {"context": context, "additional_contexts": contexts, "ssh": contexts})
         return context(node)
 
     def volume(node: Node) -> Node:

@@ -404,18 +404,3 @@ def _read_source(view: MappingView, source: str, project: Project, limit: int) -
             hint = "a deploy needs it; paths are relative to the directory of the first file"
             unavailable(source, f"cannot read {project.path(text)}", error.strerror or str(error), hint)
     return None
-
-
-def read_file(view: MappingView, key: str, path: str, project: Project, limit: int) -> bytes | None:
-    """Returns the contents of a referenced file, or None after reporting an error."""
-    try:
-        data = project.read_file(path, limit)
-    except OSError as error:
-        view.error(
-            key,
-            f"cannot read {path}",
-            error.strerror or str(error),
-            "paths are relative to the directory of the first file",
-        )
-        return None
-    return data

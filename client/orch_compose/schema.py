@@ -36,7 +36,7 @@ class Merge(enum.Enum):
     REPLACE = "the later one replaces the earlier"
     BY_TARGET = "entries with the same target replace each other"
     BY_PORT = "entries with the same address, ports and protocol replace each other"
-    LOGGING = "merge options if the driver is the same, otherwise replace them"
+    LOGGING = "merge options, unless the files name different drivers"
 
 
 class Attribute(NamedTuple):

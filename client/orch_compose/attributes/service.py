@@ -306,7 +306,7 @@ SERVICE: Final[Table] = {
     "tmpfs": supported(STRING_OR_LIST, "with size, mode, uid, gid, noexec, …"),
     "tty": supported(note="allocates a terminal for `orch attach`; input also requires stdin_open"),
     "ulimits": supported(Shape.PAIRS | Shape.NAMED, "one number or soft and hard; -1: unlimited", ULIMIT),
-    "use_api_socket": reject("tasks have no access to the control socket"),
+    "use_api_socket": reject("mount /var/run/docker.sock, and set its role with x-orch.docker_api"),
     "user": supported(note="uid[:gid], or names defined in the image"),
     "userns": supported(
         note="orch extension; true makes the task's root unprivileged on the node; defaults to the node's setting"

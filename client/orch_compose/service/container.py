@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import re
 import signal
-from collections.abc import Mapping
 from typing import Final
 
-from orch_compose.project import Project, read_file
+from orch_compose.project import Project
 from orch_compose.service.commands import read_command, read_hooks
 from orch_compose.service.devices import read_device_requests, read_device_rules, read_devices
-from orch_compose.service.env_files import read_env_files
+from orch_compose.service.env_files import read_env_files, read_text
 from orch_compose.service.healthcheck import read_healthcheck
 from orch_compose.service.mounts import read_config_references, read_mounts, read_secret_references
 from orch_compose.service.namespaces import read_namespaces
 from orch_compose.service.networks import predefined_network
 from orch_compose.service.security import read_capabilities, read_docker_api, read_privileges, read_sysctls
 from orch_compose.syntax.budget import text_size
-from orch_compose.syntax.dotenv import MAX_BYTES, EnvFileError, parse_env_file
-from orch_compose.syntax.encoding import decode, valid_text
+from orch_compose.syntax.dotenv import EnvFileError, parse_env_file
+from orch_compose.syntax.encoding import valid_text
 from orch_compose.syntax.nodes import MapNode, Mark, ScalarNode
 from orch_compose.syntax.short_forms import (
     parse_host_address,
@@ -40,7 +39,7 @@ from orch_model.services.secret_variables import data_problem, variable_problems
 from orch_model.templates import placeholders
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec
-from orch_proto.types_pb2 import HostEntry, SecretVariable, Ulimit
+from orch_proto.types_pb2 import HostEntry, LogDriver, SecretVariable, Ulimit
 from orch_support.text import did_you_mean, is_decimal
 
 #: From resolv.conf(5). Matches the node's limit in orch_network.limits.
@@ -164,15 +163,13 @@ def _container_labels(service: MappingView, project: Project) -> dict[str, str]:
     labels: dict[str, str] = {}
     for node, path in service.items("label_file"):
         if isinstance(node, ScalarNode):
-            data = read_file(service, "label_file", project.path(node.text), project, MAX_BYTES)
-            if data is not None:
-                try:
-                    read = parse_env_file(
-                        valid_text(decode(data), Mark(node.text, 1), path, project.report), project.variables_at(node)
-                    )
-                except EnvFileError as error:
-                    project.report.error(node.mark, path, f"the label file {node.text} cannot be read", str(error))
-                    continue
+            text = read_text(project.path(node.text), node.mark, path, project)
+            text = valid_text(text, Mark(node.text, 1), path, project.report)
+            try:
+                read = parse_env_file(text, project.variables_at(node))
+            except EnvFileError as error:
+                project.report.error(node.mark, path, f"the label file {node.text} cannot be read", str(error))
+            else:
                 labels.update({name: value or "" for name, value in read.items()})
     return {**labels, **service.label_pairs("labels")}
 
@@ -282,7 +279,7 @@ def _dns(service: MappingView, spec: ContainerSpec) -> None:
         spec.ClearField("dns")
 
 
-def read_log_options(view: MappingView) -> tuple[str, Mapping[str, str]] | None:
+def read_log_driver(view: MappingView) -> LogDriver | None:
     """Returns the log driver and its options, or None for the cluster default."""
     if not view:
         return None
@@ -293,7 +290,7 @@ def read_log_options(view: MappingView) -> tuple[str, Mapping[str, str]] | None:
             f"the log driver {driver!r} is not supported",
             "using json-file instead; view the output with orch logs",
         )
-        return "json-file", {}
+        return LogDriver(name="json-file")
     options = {}
     table = view.view("options")
     for name, value in view.label_pairs("options").items():
@@ -317,7 +314,7 @@ def read_log_options(view: MappingView) -> tuple[str, Mapping[str, str]] | None:
     if file_bytes * int(options.get("max-file", defaults.LOG_MAX_FILES)) > defaults.LOG_TOTAL_BYTES:
         limit = f"{defaults.LOG_TOTAL_BYTES // defaults.MIB} MiB"
         view.warn("options", f"max-size times max-file exceeds the limit of {limit}", "max-size is lowered to fit")
-    return driver, options
+    return LogDriver(name=driver, options=options)
 
 
 def _storage_size_bytes(service: MappingView) -> int:

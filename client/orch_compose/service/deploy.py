@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from orch_compose.syntax.nodes import ScalarNode
 from orch_compose.syntax.view import MappingView, variable_hint
 from orch_model.images.platforms import normal_architecture
+from orch_model.services import constraints
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ReplicatedJobMode, ReplicatedMode, ServiceMode
 from orch_proto.types_pb2 import (
@@ -39,19 +39,6 @@ _ACTIONS: Final = {
     "rollback": FAILURE_ACTION_ROLLBACK,
 }
 _ORDERS: Final = {"stop-first": UPDATE_ORDER_STOP_FIRST, "start-first": UPDATE_ORDER_START_FIRST}
-_SPREAD = re.compile(r"(?:node|engine)\.labels\..+|node\.(?:id|hostname)")
-_CONSTRAINT = re.compile(r"([A-Za-z][A-Za-z0-9_.\-/]*)\s*(==|!=)\s*(\S.*)")
-_CONSTRAINT_KEYS: Final = (
-    "node.id",
-    "node.hostname",
-    "node.ip",
-    "node.role",
-    "node.platform.os",
-    "node.platform.arch",
-    "node.labels.",
-    "engine.labels.",
-)
-_SPREAD_KEYS: Final = ("node.labels.", "engine.labels.", "node.id", "node.hostname")
 
 
 def read_mode(service: MappingView, deploy: MappingView) -> ServiceMode:
@@ -174,51 +161,22 @@ def read_placement(service: MappingView, deploy: MappingView) -> Placement | Non
         result.max_replicas_per_node = 0
     for node, path in view.items("constraints"):
         if isinstance(node, ScalarNode):
-            problem, constraint = check_constraint(node.text)
-            if problem:
-                view.report.error(
-                    node.mark,
-                    path,
-                    f"{node.text!r} is not a valid constraint",
-                    problem[0],
-                    variable_hint(node) or problem[1],
-                )
-            result.constraints.append(constraint)
+            try:
+                rule = constraints.parse(node.text)
+            except constraints.ConstraintSyntaxError as error:
+                view.report.error(node.mark, path, str(error), "", variable_hint(node))
+            else:
+                result.constraints.append(f"{rule.key}{'==' if rule.equal else '!='}{rule.value}")
     for node, path in view.items("preferences"):
         spread = MappingView(node, path, view.report).text("spread") or ""
-        if not _SPREAD.fullmatch(spread):
-            view.report.warn(
-                node.mark,
-                path,
-                f"spreading over {spread!r} has no effect, as in Swarm",
-                f"known: {', '.join(_SPREAD_KEYS)}…",
-                "write spread: node.labels.zone",
-            )
-            continue
-        result.preferences.append(PlacementPreference(spread_descriptor=spread))
+        if problem := constraints.preference_problem(spread):
+            view.report.warn(node.mark, path, "has no effect, as in Swarm", problem)
+        else:
+            result.preferences.append(PlacementPreference(spread_descriptor=spread))
     platform = service.text("platform")
     if platform is not None:
         result.platforms.append(_platform(service, platform))
     return result if result.ByteSize() else None
-
-
-def check_constraint(text: str) -> tuple[tuple[str, str] | None, str]:
-    """Returns the problem as (reason, hint), or None if there is none, and the normalised constraint."""
-    match = _CONSTRAINT.fullmatch(text.strip())
-    if match is None:
-        return ("expected key==value or key!=value", "for example node.role==manager"), text
-    key, operator, value = match.groups()
-    folded = key.lower()
-    for known in _CONSTRAINT_KEYS:
-        prefix = known.endswith(".")
-        if (prefix and folded.startswith(known) and len(folded) > len(known)) or (not prefix and folded == known):
-            # Label names are case-sensitive, so only the prefix is lowercased.
-            fixed = known
-            return None, f"{fixed}{key[len(fixed) :]}{operator}{value}"
-    return (
-        f"the key {key!r} is unknown",
-        did_you_mean(key, _CONSTRAINT_KEYS) or f"known: {', '.join(_CONSTRAINT_KEYS)}",
-    ), text
 
 
 def _platform(service: MappingView, text: str) -> Platform:

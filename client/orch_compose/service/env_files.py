@@ -30,7 +30,7 @@ def read_env_files(service: MappingView, project: Project, environment: Mapping[
                 entry.error("path", "path is missing", "an env file needs one", "add path:")
             continue
         full = project.path(name)
-        text = _read(full, entry.mark("path"), where, project, required=entry.boolean("required") is not False)
+        text = read_text(full, entry.mark("path"), where, project, required=entry.boolean("required") is not False)
         variables = {**own, **project.variables_at(entry.get("path"))}
         try:
             if entry.choice("format", ("raw",)) == "raw":
@@ -46,19 +46,19 @@ def read_env_files(service: MappingView, project: Project, environment: Mapping[
     return values
 
 
-def _read(full: str, mark: Mark, path: str, project: Project, *, required: bool) -> str:
-    """Returns the text of the file, which is empty if it cannot be read."""
+def read_text(full: str, mark: Mark, path: str, project: Project, *, required: bool | None = None) -> str:
+    """Returns the text of a file, which is empty if it cannot be read. Only env files have ``required``."""
     try:
         data = project.read_file(full, MAX_BYTES)
-    except FileNotFoundError:
-        if required:
+    except OSError as error:
+        if required is None or not isinstance(error, FileNotFoundError):
+            hint = "paths are relative to the directory of the first file"
+            project.report.error(mark, path, f"cannot read {full}", error.strerror or str(error), hint)
+        elif required:
             hint = "create it, or write {path: …, required: false}"
             project.report.error(mark, path, f"the env file {full} does not exist", "", hint)
         return ""
-    except OSError as error:
-        project.report.error(mark, path, f"cannot read {full}", error.strerror or str(error))
-        return ""
     if len(data) > MAX_BYTES:
-        project.report.error(mark, path, f"the env file {full} is too large", f"the limit is {MAX_BYTES} bytes")
+        project.report.error(mark, path, f"the file {full} is too large", f"the limit is {MAX_BYTES} bytes")
         return ""
     return decode(data)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import posixpath
-import re
 from collections.abc import Mapping
 
 from orch_compose.project import Definition, Project
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
 from orch_compose.syntax.view import MappingView, variable_hint
 from orch_model.services.container_settings import SECRETS_DIRECTORY, TMPFS_FLAGS, TMPFS_VALUES, tmpfs_option
+from orch_model.volumes.drivers import VOLUME_NAME
 from orch_model.volumes.short_syntax import PROPAGATIONS, parse_volume
 from orch_proto.types_pb2 import (
     MOUNT_TYPE_BIND,
@@ -27,8 +27,6 @@ from orch_proto.types_pb2 import (
 )
 from orch_support.text import did_you_mean
 from orch_support.units import parse_size_bytes
-
-_VOLUME_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 
 
 def read_mounts(service: MappingView, project: Project) -> list[Mount]:
@@ -109,7 +107,7 @@ def _named_volume(
     if item is None:
         if "/" in source:
             why, hint = "a volume name cannot contain /", f"write ./{source} for a path relative to the stack file"
-        elif not _VOLUME_NAME.fullmatch(source):
+        elif not VOLUME_NAME.match(source):
             why, hint = "it is not a valid volume name", "a path must start with /, ./ or ~/"
         else:
             why = "it is not in the top-level `volumes:`"
@@ -167,6 +165,8 @@ def _long_volume(
 ) -> Mount | None:
     options = view.view("volume")
     if source is None:
+        if options.has("subpath"):
+            options.error("subpath", "an anonymous volume starts empty", "", "add source:, or remove subpath")
         labels = project.labels(options.label_pairs("labels"))
         volume = VolumeOptions(no_copy=options.boolean("nocopy") or False, labels=labels)
         return Mount(type=MOUNT_TYPE_VOLUME, target=target, read_only=read_only, volume=volume)

@@ -10,7 +10,7 @@ from typing import Final
 from orch_compose.project import Project
 from orch_compose.service.networks import predefined_network
 from orch_compose.syntax.nodes import MapNode, ScalarNode
-from orch_compose.syntax.short_forms import PROTOCOLS, Port, pair_ports, parse_ip_address, parse_port_range, parse_ports
+from orch_compose.syntax.short_forms import PROTOCOLS, Port, pair_ports, parse_ip_address, parse_ports
 from orch_compose.syntax.view import MappingView, variable_hint
 from orch_model.network.features import HOST, NONE
 from orch_model.network.published_ports import is_interface_name
@@ -126,8 +126,6 @@ def _read_long_syntax(view: MappingView) -> list[PortConfig]:
         view.error("host_ip", str(error), "", "use an IP address or an interface name")
     text = "" if published is None else published.text.strip()
     try:
-        if text not in ("", "0"):
-            parse_port_range(text)
         ports = pair_ports((target, target), text, protocol.lower(), host_ip)
     except ValueError as error:
         view.error("published", f"{text!r} cannot be published", str(error))

@@ -8,7 +8,7 @@ from typing import Final
 from orch_compose.project import Project
 from orch_compose.service.autoscale import read_autoscale
 from orch_compose.service.build import read_build
-from orch_compose.service.container import read_container, read_log_options
+from orch_compose.service.container import read_container, read_log_driver
 from orch_compose.service.deploy import read_mode, read_placement, read_restart, read_update
 from orch_compose.service.healthcheck import read_port_check
 from orch_compose.service.networks import read_attachments
@@ -33,7 +33,6 @@ from orch_proto.types_pb2 import (
     RESTART_CONDITION_ON_FAILURE,
     Annotations,
     Dependency,
-    LogDriver,
     RestartPolicy,
 )
 
@@ -69,10 +68,8 @@ def read_service(
         placement=read_placement(view, deploy),
         networks=read_attachments(view, key, project, aliases),
         disconnect_grace_ms=extension.duration_ms("disconnect_grace") or 0,
+        log_driver=read_log_driver(view.view("logging")),
     )
-    log = read_log_options(view.view("logging"))
-    if log is not None:
-        task.log_driver.CopyFrom(LogDriver(name=log[0], options=log[1]))
     labels = {**deploy.label_pairs("labels"), IMAGE_LABEL: image}
     spec = ServiceSpec(
         annotations=Annotations(name=f"{project.stack}_{key}", labels=project.labels(labels)),

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final
 
 from orch_compose.syntax.interpolation import InterpolationError, RequiredVariableError, Variables, substitute
 from orch_compose.syntax.nodes import Mark
@@ -15,6 +15,8 @@ from orch_compose.syntax.report import Report
 
 MAX_BYTES: Final = 1024 * 1024
 _ASSIGNMENT = re.compile(r"[ \t]*(?:export[ \t]+)?([\w.\[\]-]+)[ \t]*(?:([=:])[ \t]*)?")
+#: Only after a space, so that a password or a colour can start with ``#``.
+_COMMENT = re.compile(r"[ \t]#")
 _ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", "\\": "\\", '"': '"', "$": "$$"}
 
 
@@ -67,13 +69,10 @@ def parse_env_file(
             position = end + 1
             continue
         value, position = _read_value(text, match.end(), line_number)
-        if value.kind != "single":
-            try:
-                result[name] = substitute(value.text, Variables(known))
-            except InterpolationError as error:
-                raise EnvFileError(line_number, error.what, error.hint) from error
-        else:
-            result[name] = value.text
+        try:
+            result[name] = value if text.startswith("'", match.end()) else substitute(value, Variables(known))
+        except InterpolationError as error:
+            raise EnvFileError(line_number, error.what, error.hint) from error
         if name not in outside:
             known[name] = result[name] or ""
     return result
@@ -101,12 +100,7 @@ def parse_either_dialect(
         return values
 
 
-class _Value(NamedTuple):
-    text: str
-    kind: str
-
-
-def _read_value(text: str, position: int, line_number: int) -> tuple[_Value, int]:
+def _read_value(text: str, position: int, line_number: int) -> tuple[str, int]:
     """Returns the value at ``position`` and the offset of the next line."""
     quote = text[position : position + 1]
     if quote in ("'", '"'):
@@ -130,12 +124,11 @@ def _read_value(text: str, position: int, line_number: int) -> tuple[_Value, int
             raise EnvFileError(
                 line_number, f"unexpected {rest[:40]!r} after the closing quote", "remove it, or quote the whole value"
             )
-        return _Value("".join(characters), "single" if quote == "'" else "double"), end + 1
+        return "".join(characters), end + 1
     end = text.find("\n", position)
     end = len(text) if end < 0 else end
-    raw = text[position:end]
-    comment = re.search(r"(?:^|[ \t])#", raw)
-    return _Value((raw[: comment.start()] if comment else raw).strip(), "bare"), end + 1
+    comment = _COMMENT.search(text, position - 1, end)
+    return text[position : comment.start() if comment else end].strip(), end + 1
 
 
 def parse_raw_env_file(text: str, outside: Mapping[str, str]) -> dict[str, str | None]:

@@ -26,14 +26,14 @@ class Port(NamedTuple):
     host_ip: str
 
 
-def parse_port_range(text: str, *, zero: bool = False) -> tuple[int, int]:
-    """Returns the first and last port of ``80`` or ``80-82``. ``zero`` allows port 0."""
+def parse_port_range(text: str) -> tuple[int, int]:
+    """Returns the first and last port of ``80`` or ``80-82``."""
     match = _RANGE.fullmatch(text)
     if match is None:
         raise ValueError(f"{text!r} is not a valid port or port range")
     first = int(match.group(1))
     last = int(match.group(2) or first)
-    if last > 65535 or (first == 0 and not (zero and last == 0)):
+    if last > 65535 or first == 0:
         raise ValueError(f"{text!r} is out of range (1 to 65535)")
     if last < first:
         raise ValueError(f"the range {text!r} ends before it starts")
@@ -49,8 +49,7 @@ def parse_ports(text: str) -> list[Port]:
     if protocol not in PROTOCOLS:
         raise ValueError(f"the protocol {protocol!r} is unknown (known: {', '.join(PROTOCOLS)})")
     target_text, published_text, host_ip = _split_port(rest)
-    target_first, target_last = parse_port_range(target_text)
-    return pair_ports((target_first, target_last), published_text, protocol, host_ip)
+    return pair_ports(parse_port_range(target_text), published_text, protocol, host_ip)
 
 
 def pair_ports(target: tuple[int, int], published_text: str, protocol: str, host_ip: str) -> list[Port]:

@@ -210,11 +210,11 @@ class MappingView:
         """Returns a size in bytes."""
         return self._quantity(key, "expected a size", parse_size_bytes, minimum)
 
-    def nano_cpus(self, key: str, minimum: int = 0) -> int | None:
+    def nano_cpus(self, key: str) -> int | None:
         """Returns a CPU count in billionths of a CPU."""
         if not self.has(key):
             return None
-        return self._quantity(key, "expected a number of CPUs", parse_nano_cpus, minimum)
+        return self._quantity(key, "expected a number of CPUs", parse_nano_cpus, 0)
 
     def _quantity(self, key: str, what: str, parse: Callable[[str], int], minimum: int) -> int | None:
         node = self.scalar(key)
@@ -249,14 +249,14 @@ class MappingView:
         """Returns a list of strings without duplicates or empty entries."""
         return list(dict.fromkeys(filter(None, self.strings(key))))
 
-    def pairs(self, key: str, *, separators: str = "=") -> dict[str, str | None]:
+    def pairs(self, key: str) -> dict[str, str | None]:
         """Parses a mapping or a list of ``NAME=value``. A name without a value maps to None."""
         node = self.get(key)
         result: dict[str, str | None] = {}
         if isinstance(node, MapNode):
             for name, item in node.entries.items():
                 if name and isinstance(item, ScalarNode):
-                    result[name] = None if item.value is None else pair_text(item)
+                    result[name] = None if item.value is None else _pair_text(item)
         elif isinstance(node, ListNode):
             for item, path in self.items(key):
                 if not isinstance(item, ScalarNode) or not isinstance(item.value, str):
@@ -264,14 +264,13 @@ class MappingView:
                     continue
                 if not item.text:
                     continue
-                cut = min((item.text.find(mark) for mark in separators if mark in item.text), default=-1)
-                name, value = (item.text, None) if cut < 0 else (item.text[:cut], item.text[cut + 1 :])
+                name, equals, value = item.text.partition("=")
                 if not name:
                     self.report.error(
                         item.mark, path, "the name is missing", f"{item.text!r} begins with =", variable_hint(item)
                     )
                     continue
-                result[name] = value
+                result[name] = value if equals else None
         return result
 
     def label_pairs(self, key: str) -> dict[str, str]:
@@ -279,6 +278,6 @@ class MappingView:
         return {name: value or "" for name, value in self.pairs(key).items()}
 
 
-def pair_text(node: ScalarNode) -> str:
+def _pair_text(node: ScalarNode) -> str:
     """Returns a variable or label value as written, except that booleans are lowercased."""
     return node.text.lower() if isinstance(node.value, bool) else node.text

@@ -9,6 +9,9 @@ from unit.compose.loading import container
     ("written", "value"),
     [
         ("a#b", "a#b"),
+        ("#fff", "#fff"),
+        ("#a #b", "#a"),
+        (" #a", ""),
         (r'"a#\"b\""#c', 'a#"b"'),
         (r"'a#\'b\''#c", "a#'b'"),
         ('"a\nb"', "a\nb"),

@@ -91,3 +91,17 @@ def test_extends_in_an_included_file() -> None:
     }
     found = load("include: [a/c]", files=files).spec.services[0].task.container
     assert (found.env, found.mounts[0].source) == (["A=1"], "/stack/a/d")
+
+
+def test_bound_volumes_and_keys_are_relative_to_the_included_file() -> None:
+    """Otherwise a database would start in another directory, without its data. Other devices are not paths."""
+    text = """
+services: {db: {volumes: ['data:/d', 'nfs:/n'], build: {ssh: [default, deploy=key]}}}
+volumes:
+  data: {driver_opts: {type: none, o: bind, device: ./data}}
+  nfs: {driver_opts: {type: nfs, o: addr=10.0.0.1, device: ':/export'}}
+"""
+    loaded = load("include: [db/c.yml]", files={"db/c.yml": text})
+    data, nfs = loaded.spec.services[0].task.container.mounts
+    assert (data.source, nfs.volume.driver.options["device"]) == ("/stack/db/data", ":/export")
+    assert loaded.builds[0].agents == {"default": "", "deploy": "/stack/db/key"}

@@ -91,6 +91,7 @@ def test_logging_merges_while_the_driver_is_the_same() -> None:
     assert not merged(
         "logging: {driver: json-file, options: {max-file: 2}}", "logging: {driver: none}"
     ).task.log_driver.options
+    assert merged("logging: {options: {max-file: 2}}", "logging: {driver: local}").task.log_driver.options
 
 
 def test_reset_and_override() -> None:

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_compose.service.deploy import check_constraint
 from orch_compose.syntax.dotenv import EnvFileError, parse_env_file, parse_raw_env_file
 from orch_compose.syntax.short_forms import parse_extra_host, parse_ports, split_command
 from orch_model.volumes.short_syntax import parse_volume
 from orch_support.units import parse_duration_ms, parse_nano_cpus, parse_size_bytes
+from unit.compose.loading import service, service_problems
 
 MIB = 1024 * 1024
 
@@ -235,8 +235,9 @@ def test_env_file_errors_name_the_line() -> None:
 
 def test_constraints() -> None:
     """Constraints are validated on load. Key prefixes are case-insensitive, but label names are not."""
-    assert check_constraint("node.Role == manager") == (None, "node.role==manager")
-    assert check_constraint("node.Labels.Zone!=a b") == (None, "node.labels.Zone!=a b")
-    for text in ("node.role=manager", "node.rule==x", "node.role==", "node.labels.==x"):
-        problem, _ = check_constraint(text)
-        assert problem
+    form = "deploy: {{placement: {{constraints: [{}]}}}}".format
+    placement = service(form("node.Role == manager, node.Labels.Zone!=a b")).task.placement
+    assert placement.constraints == ["node.role==manager", "node.labels.Zone!=a b"]
+    for text in ("node.role=manager", "node.rule==x", "node.role==", "node.labels.==x", "node.role==master"):
+        (problem,) = service_problems(form(text))
+        assert problem.startswith(f"a.yml:4: services.web.deploy.placement.constraints[0]: '{text}'")

@@ -60,3 +60,9 @@ def test_invalid_mounts_are_rejected(use: str, volume: str, message: str) -> Non
     found = problems(SERVICE.format(use=use, volume=volume))
     assert len(found) == 1, found
     assert message in found[0]
+
+
+def test_an_anonymous_volume_has_no_subpath() -> None:
+    """It is refused as in Docker, and not dropped."""
+    (problem,) = problems(SERVICE.format(use="{type: volume, target: /d, volume: {subpath: a}}", volume="{}"))
+    assert "subpath: an anonymous volume starts empty" in problem
