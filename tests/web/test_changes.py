@@ -200,12 +200,19 @@ def test_the_keyboard_is_enough(sign_in: SignIn, clean: Playground) -> None:
 
 @pytest.mark.long
 def test_a_standalone_container_has_its_usage(sign_in: SignIn, clean: Playground) -> None:
-    """Its page shows what it uses. Once it has stopped, the page does not claim that it was removed."""
+    """Its page shows what it uses. Once it has stopped, it leaves the board, but is listed until it is removed."""
     clean.orch("run", "-d", "--name", "solo", "--stop-timeout", "0", "test:1", "sleep", "600")
     tab = sign_in(clean)
     tab.role("link", "solo").first.click()
     expect(tab.role("region", "Tasks").get_by_role("row", name="solo")).to_contain_text("iB")
     expect(tab.role("region", "Tasks and their usage")).to_contain_text("Memory")
     clean.orch("task", "kill", "solo")
-    expect(tab.role("heading", "There is no service or running container solo")).to_be_visible()
+    expect(tab.page.locator(".lead")).to_have_text("Stopped.")
+    expect(tab.role("region", "Earlier tasks")).to_contain_text("137")
+    tab.role("link", "Board").click()
+    expect(tab.role("region", "Services and nodes")).not_to_contain_text("solo")
+    tab.role("link", "Stacks").click()
+    expect(tab.role("region", "Services").get_by_role("row", name="solo")).to_contain_text("stopped")
+    tab.role("link", "solo").click()
     clean.orch("task", "rm", "solo")
+    expect(tab.role("heading", "There is no service or container solo")).to_be_visible()

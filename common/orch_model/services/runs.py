@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from orch_model.services.modes import is_standalone
 from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import TASK_STATE_RUNNING, ContainerStatus
+from orch_proto.types_pb2 import TASK_STATE_READY, TASK_STATE_RUNNING, ContainerStatus
 
 
 def created_at_ms(task: Task) -> int:
@@ -34,6 +36,15 @@ def carry_over(old: Task, new: Task, *, is_restart: bool) -> None:
 def awaits_start(task: Task) -> bool:
     """Returns whether a task is a container that waits for its user to start it. It has no ports yet."""
     return is_standalone(task) and task.desired_state < TASK_STATE_RUNNING and not task.runs.restarts
+
+
+def should_run(tasks: Iterable[Task]) -> bool:
+    """Returns whether the container with these tasks is meant to run, as opposed to being stopped or only created."""
+    # One that was created but not started waits in READY, as does one that is about to be restarted.
+    return any(
+        task.desired_state == TASK_STATE_RUNNING or (task.desired_state == TASK_STATE_READY and task.restart_count)
+        for task in tasks
+    )
 
 
 def node_pin(node_id: str) -> str:

@@ -14,6 +14,7 @@ from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_standalone, slot_of
 from orch_model.services.pods import partner_of
 from orch_model.services.restart import uptime_ms
+from orch_model.services.runs import should_run
 from orch_model.services.slots import has_finished_its_work, is_unplaced, not_restarted
 from orch_model.status import findings
 from orch_model.status.findings import Finding
@@ -39,7 +40,8 @@ def service_problems(
     """
     unsettled = (each for key, each in snapshot.services.items() if key not in settled and not is_standalone(each))
     services = [(each, snapshot.tasks_by_service[each.id]) for each in unsettled]
-    checks = [_Check(snapshot, node_problems, service, tasks) for service, tasks in (*services, *snapshot.containers)]
+    containers = ((service, tasks) for service, tasks in snapshot.containers if should_run(tasks))
+    checks = [_Check(snapshot, node_problems, service, tasks) for service, tasks in (*services, *containers)]
     found = {check.name: check.problems() for check in checks}
     settled.update(check.service.id for check in checks if not found[check.name] and check.is_steady())
     waiting = [check for check in checks if check.service.waits_for and not check.service.pending_delete]

@@ -14,7 +14,7 @@ from orch_model.services.task_counts import down_nodes
 from orch_model.templates.placeholders import slot_name
 from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
-from orch_proto.types_pb2 import FAILURE_REASON_OOM, TASK_STATE_READY, TASK_STATE_RUNNING
+from orch_proto.types_pb2 import FAILURE_REASON_OOM
 
 
 @dataclass(frozen=True)
@@ -63,23 +63,17 @@ class Snapshot:
 
     @cached_property
     def containers(self) -> Sequence[tuple[Service, Sequence[Task]]]:
-        """The standalone containers that should run, with their tasks. Lists omit their services, so these stand in."""
-        grouped = {key: [*self.tasks_by_service[key]] for key, each in self.services.items() if is_standalone(each)}
-        for key, group in self.groups.items():
-            if key not in self.services and (own := [task for task in group.values() if is_standalone(task)]):
-                grouped[key] = own
+        """The standalone containers, with their tasks. Lists omit their services, so these stand in."""
         found = []
-        for service_id, tasks in grouped.items():
-            # One that was created but not started waits in READY, as does one that is about to be restarted.
-            if any(
-                task.desired_state == TASK_STATE_RUNNING
-                or (task.desired_state == TASK_STATE_READY and task.restart_count)
-                for task in tasks
-            ):
-                service = Service(id=service_id, stack_id=tasks[-1].stack_id)
-                service.spec.annotations.name = tasks[-1].service_name
-                service.spec.task.CopyFrom(tasks[-1].spec)
-                found.append((service, tasks))
+        for service_id, group in self.groups.items():
+            known = self.services.get(service_id)
+            if (known and not is_standalone(known)) or not (tasks := list(filter(is_standalone, group.values()))):
+                continue
+            latest = max(tasks, key=lambda task: task.meta.created_at_unix_ms)
+            service = Service(id=service_id, stack_id=latest.stack_id)
+            service.spec.annotations.name = latest.service_name
+            service.spec.task.CopyFrom(latest.spec)
+            found.append((service, tasks))
         return found
 
     @cached_property

@@ -19,7 +19,7 @@ from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_standalone
 from orch_model.services.pods import partner_of
 from orch_model.services.releases import can_roll_back, version_has_run
-from orch_model.services.runs import awaits_start
+from orch_model.services.runs import awaits_start, should_run
 from orch_model.services.task_counts import count_tasks, is_up_to_date
 from orch_model.status.explanation import task_note
 from orch_model.status.problems import Settled, find_problems
@@ -66,7 +66,8 @@ class RowTables:
         old = self._previous
         all_services, groups, down = new.services_and_containers, new.groups, new.down
         nodes, stacks = _changed(old.nodes, new.nodes), _changed(old.stacks, new.stacks)
-        services, regrouped = _changed(old.services_and_containers, all_services), _changed(old.groups, groups)
+        # A container changes only with its tasks.
+        services, regrouped = _changed(old.services, new.services), _changed(old.groups, groups)
         tasks = {key for each in regrouped for key in _changed(old.groups.get(each, {}), groups.get(each, {}))}
         if flipped := old.down.keys() ^ down.keys():
             tasks.update(task.id for task in new.tasks.values() if task.node_id in flipped)
@@ -139,7 +140,6 @@ def image_tag(image: str) -> str:
 def _cluster_row(info: ClusterInfoResponse) -> Json:
     return {
         "name": info.cluster.spec.annotations.name,
-        "version": info.version,
         "managers": sum(not member.learner for member in info.members),
         "tolerates": info.tolerates,
         "leader": info.leader_node_id,
@@ -185,6 +185,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
     state = enum_word(types.UpdateState, update.state).replace("_", " ") if update.state else ""
     counts = count_tasks(service, tasks, down)
     ports: Sequence[types.PortConfig | types.PortStatus] = service.endpoint.ports or spec.endpoint.ports
+    is_stopped = is_standalone(service) and not should_run(tasks)
     if is_standalone(service):
         ports = next((task.status.ports for task in tasks if task.desired_state <= types.TASK_STATE_RUNNING), ())
     return {
@@ -193,7 +194,8 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "mode": "container" if is_standalone(service) else spec.mode.WhichOneof("mode") or "replicated",
         "image": container.image.partition("@")[0],
         "tag": image_tag(container.image),
-        "desired": 1 if is_standalone(service) else desired_tasks(service) or 0,
+        "desired": int(not is_stopped) if is_standalone(service) else desired_tasks(service) or 0,
+        "isStopped": is_stopped,
         "idleReplicas": spec.mode.replicated.replicas if service.idle_since_unix_ms else 0,
         "running": counts.running - counts.stopping,
         "upToDate": counts.up_to_date,
@@ -236,11 +238,13 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
     }
 
 
-def _task_state(task: Task, down: Container[str]) -> str:
+def _task_state(task: Task, down: Container[str]) -> str:  # noqa: PLR0911 - one return per state
     """Returns the state that a task's mark shows."""
     state = task.status.state
-    if state > types.TASK_STATE_RUNNING or (awaits_start(task) and task.runs.previous.started_at_unix_ms):
+    if state > types.TASK_STATE_RUNNING:
         return "failed" if state in _FAILED else "finished"
+    if awaits_start(task):
+        return "created"
     if task.node_id in down:
         return "unreachable"
     if task.desired_state > types.TASK_STATE_RUNNING:

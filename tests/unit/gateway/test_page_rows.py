@@ -135,6 +135,23 @@ def test_a_container_shows_its_ports() -> None:
     assert ([port["published"] for port in row["ports"]], row["constraints"]) == ([8085], [])
 
 
+def test_a_container_is_listed_until_it_is_removed() -> None:
+    """While it is only created, and after it has stopped, no task of it is missing and it is not a problem."""
+    rows, seen = RowTables(), []
+    for desired, state in (
+        (types.TASK_STATE_READY, types.TASK_STATE_READY),
+        (types.TASK_STATE_RUNNING, types.TASK_STATE_RUNNING),
+        (types.TASK_STATE_SHUTDOWN, types.TASK_STATE_FAILED),
+    ):
+        task = Task(id="t", service_id="s", desired_state=desired, status={"state": state}, spec={"standalone": {}})
+        update = rows.update(Snapshot(1, tasks={"t": task}), "")
+        row = update["services"]["s"]
+        seen.append((row["isStopped"], row["desired"], update["tasks"]["t"]["state"]))
+        assert "container" not in [problem["kind"] for problem in rows.everything()["problems"]]
+    assert seen == [(True, 0, "created"), (False, 1, "running"), (True, 0, "failed")]
+    assert rows.update(Snapshot(1), "")["services"] == {"s": None}
+
+
 def test_a_failure_is_worded_as_in_the_events() -> None:
     """The task's own error is in Swarm's words."""
     status = types.TaskStatus(state=types.TASK_STATE_FAILED, reason=types.FAILURE_REASON_EXIT_CODE)

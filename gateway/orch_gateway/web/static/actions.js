@@ -40,9 +40,9 @@ const current = signal(null);
 export const openAction = (request) => (current.value = request);
 
 /** A button that opens an action's dialog. It is absent without the role, and off while the page is stale. */
-export function ActionButton({ action, name, version, task, label, primary }) {
+export function ActionButton({ action, name, version, label, primary }) {
   if (!ACTIONS[action] || !hasRole(ACTIONS[action].role ?? "deploy")) return null;
-  const open = () => openAction({ action, name, version, task });
+  const open = () => openAction({ action, name, version });
   return html`<button class=${primary ? "main" : null} disabled=${!isLive.value} onclick=${open}>${label}</button>`;
 }
 

@@ -6,8 +6,8 @@ import { ProblemList, underCauses } from "./problems.js";
 import { PortLinks, replicaCount } from "./service.js";
 import { DeployLink } from "./stack.js";
 import {
-  cluster, currentTasks, events, hasRole, isLive, isRunning, isUpdating, mostNotable, nodeName, nodes, problems,
-  problemCount, serviceLevel, services, shortName, sorted,
+  active, cluster, currentTasks, events, hasRole, isLive, isRunning, isUpdating, mostNotable, nodeName, nodes, problems,
+  problemCount, serviceLevel, shortName, sorted,
 } from "./state.js";
 import { Sparkline, useUsage } from "./usage.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "./vendor/preact.js";
@@ -50,7 +50,7 @@ export function Board() {
 function Summary() {
   const allNodes = sorted(nodes);
   const ready = allNodes.filter((node) => node.state === "ready").length;
-  const serving = sorted(services).filter((service) => service.completed === null);
+  const serving = sorted(active).filter((service) => service.completed === null);
   const sum = (key) => serving.reduce((total, service) => total + service[key], 0);
   const updating = serving.filter(isUpdating).map((service) => service.name);
   const { managers, tolerates } = cluster.value;
@@ -81,7 +81,7 @@ function Attention() {
 /** Returns the columns of the table: a node's position by its ID, with one for tasks without a node if needed. */
 function useLayout(room) {
   const isUnplaced = (task) => task.state === "pending" && !task.node;
-  const hasUnplaced = [...services.value.values()].some((service) => service.tasks.some(isUnplaced));
+  const hasUnplaced = [...active.value.values()].some((service) => service.tasks.some(isUnplaced));
   const zone = (node) => ({ name: node.labels.zone ?? "" });
   const list = useMemo(() => sorted(nodes).sort((a, b) => byName(zone(a), zone(b))), [nodes.value]);
   const ids = [...(hasUnplaced ? [undefined] : []), ...list.map((node) => node.id)];
@@ -118,7 +118,7 @@ function Placement() {
       <${Headings} layout=${layout} usage=${usage.nodes} />
       <${Rows} layout=${layout} filter=${filter} usage=${usage.services} />
     </ul>`}
-    ${services.value.size === 0 && html`<${FirstStack} />`}
+    ${active.value.size === 0 && html`<${FirstStack} />`}
   </section>`;
 }
 
@@ -174,13 +174,13 @@ function NodeHeading({ node, used, isNarrow, style }) {
 
 function Rows({ layout, filter, usage }) {
   const [unfolded, setUnfolded] = useState([]);
-  const groups = Map.groupBy(sorted(services), (service) => service.stack);
+  const groups = Map.groupBy(sorted(active), (service) => service.stack);
   const names = [...groups.keys()].sort((a, b) => !a - !b || byName({ name: a }, { name: b }));
   const rows = names.flatMap((stack) => {
     const group = groups.get(stack);
     const levels = new Map(group.map((service) => [service, serviceLevel(service)]));
     const isQuiet = group.length > 1 && group.every((service) => levels.get(service) === "fine");
-    if (filter === "all" && services.value.size > FOLD_ABOVE && isQuiet && !unfolded.includes(stack)) {
+    if (filter === "all" && active.value.size > FOLD_ABOVE && isQuiet && !unfolded.includes(stack)) {
       return html`<${FoldedRow} key="/${stack}" stack=${stack} layout=${layout} onUnfold=${setUnfolded}
         size=${group.length} ...${{ ...group }} />`;
     }

@@ -3,7 +3,7 @@ import { clock, duration, link, percent, plain, sentence } from "./format.js";
 import { nodeName, nodes, now } from "./state.js";
 import { Component, html, useLayoutEffect, useRef } from "./vendor/preact.js";
 
-const LEVELS = { fail: "failing", wait: "needs attention", change: "changing", fine: "healthy" };
+const LEVELS = { fail: "failing", wait: "needs attention", change: "changing", fine: "healthy", idle: "stopped" };
 
 /** Wraps a component so that it is drawn again only when one of its properties has changed. */
 export function memo(component) {
@@ -108,7 +108,7 @@ export function Failure({ error }) {
 /** A view of something that does not exist, or that the user may not see. */
 export function Missing({ kind, name }) {
   return html`<${Heading} title="There is no ${kind} ${name}" />
-    <${Empty}>It may have been stopped or removed. The <a href="#/events">events</a> say when, and by whom.<//>`;
+    <${Empty}>It may have been removed. The <a href="#/events">events</a> say when, and by whom.<//>`;
 }
 
 /** The `orch` command for something. A click selects all of it. */

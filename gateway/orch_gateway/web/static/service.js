@@ -25,6 +25,7 @@ export function replicaCount(service) {
 /** What a service is doing besides running, or an empty string. */
 export function serviceNote(service) {
   if (service.removing) return "being removed";
+  if (service.isStopped) return currentTasks(service).length ? "stopping" : "stopped";
   if (service.idleReplicas) return "idle until the next request";
   if (service.waitsFor) return service.waitsFor;
   if (service.schedule) return service.schedule;
@@ -51,15 +52,15 @@ export function PortLinks({ service }) {
 
 export function Service({ name }) {
   const service = named(services, name);
-  if (!service) return html`<${Missing} kind="service or running container" name=${name} />`;
+  if (!service) return html`<${Missing} kind="service or container" name=${name} />`;
   const path = [["stacks", "#/stacks"], ...(service.stack ? [[service.stack, link("stacks", service.stack)]] : [])];
   const [done, state] = service.completed === null ? [service.running, "running"] : [service.completed, "completed"];
-  const count = `${done} of ${service.desired} ${state}`;
+  const count = !service.isStopped && `${done} of ${service.desired} ${state}. `;
   return html`<${Heading} path=${path} title=${shortName(service)}>
       <a class="button" href=${link("logs", service.name)}>Logs</a>
       <${Actions} service=${service} />
     <//>
-    <p class="lead"><${Dot} look=${serviceLevel(service)} />${count}. ${sentence(serviceNote(service))}</p>
+    <p class="lead"><${Dot} look=${serviceLevel(service)} />${count}${sentence(serviceNote(service))}</p>
     <${ProblemCards} problems=${problemsOf("service", service.name)} />
     ${service.mode !== "container" && html`<${Explanation} kind="service" id=${service.id} />`}
     <${Facts} facts=${factsOf(service)} />

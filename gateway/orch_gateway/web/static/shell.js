@@ -26,10 +26,10 @@ function Session({ task, ...options }) {
 }
 
 /** Asks for one of the running tasks of the service `name`, and opens a shell in it. */
-export function ShellDialog({ name, task, onClose }) {
+export function ShellDialog({ name, onClose }) {
   const service = named(services, name);
   const running = service ? currentTasks(service).filter((each) => each.state === "running") : [];
-  const [choice, setChoice] = useState(task);
+  const [choice, setChoice] = useState();
   const [opened, setOpened] = useState(null);
   const close = useRef();
   const screenReader = useRef();

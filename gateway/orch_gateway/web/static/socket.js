@@ -35,7 +35,7 @@ export async function connect() {
         connection.value = { state: "signed-out", reason: error.message };
         return;
       }
-      connection.value = { state: "connecting", reason: "the gateway does not answer" };
+      connection.value = { state: "connecting", reason: error.message || "the gateway does not answer" };
     }
     if (socket) await serve();
     await new Promise((resolve) => setTimeout(resolve, pause));

@@ -8,7 +8,7 @@ export const RECENT_EVENTS = 500;
 
 /** `{name, role, prefix}` of the signed-in user. */
 export const user = signal(null);
-/** `{name, version, managers, tolerates, leader}`, or null until the first state has arrived. */
+/** `{name, managers, tolerates, leader}`, or null until the first state has arrived. */
 export const cluster = signal(null);
 /** The gateway's clock in Unix milliseconds, at most two seconds old. */
 export const now = signal(Date.now());
@@ -17,6 +17,8 @@ export const nodes = signal(new Map());
 export const stacks = signal(new Map());
 export const services = signal(new Map());
 export const tasks = signal(new Map());
+/** The `services` without the standalone containers that are stopped. */
+export const active = computed(() => new Map([...services.value].filter(([, service]) => !service.isStopped)));
 /** What needs attention, worst first. */
 export const problems = signal([]);
 /** How many problems there are, not counting those that follow from others. `orch status` counts the same way. */
@@ -89,8 +91,9 @@ export const servicesOf = (stackName) => sorted(services).filter((service) => se
 
 export const hasEnded = (task) => task.state === "failed" || task.state === "finished";
 
-/** The tasks that have not ended, ordered by slot. */
-export const currentTasks = (service) => service.tasks.filter((task) => !hasEnded(task)).sort(bySlot);
+/** The tasks that have not ended and do not wait for a user to start them, ordered by slot. */
+export const currentTasks = (service) =>
+  service.tasks.filter((task) => !hasEnded(task) && task.state !== "created").sort(bySlot);
 const bySlot = (a, b) => (a.slot ?? 0) - (b.slot ?? 0) || a.created - b.created;
 
 export const isRunning = (task) => task.state === "running";
@@ -119,10 +122,11 @@ export const problemsOf = (kind, name) =>
 
 export const isUpdating = (service) => service.update === "updating" || service.update === "rollback started";
 
-/** The look of a service: "fail", "wait", "change" or "fine". */
+/** The look of a service: "fail", "wait", "change", "fine" or "idle". */
 export function serviceLevel(service) {
   const [worst] = problemsOf("service", service.name);
   if (worst) return problemLevel(worst);
+  if (service.isStopped) return "idle";
   const isChanging = service.tasks.some((task) => ["pending", "starting", "restarting"].includes(task.state));
   return isChanging || isUpdating(service) || service.removing || service.waitsFor ? "change" : "fine";
 }
