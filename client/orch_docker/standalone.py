@@ -306,7 +306,7 @@ def _read_security(host: Document, task: TaskSpec) -> None:
             case ["no-new-privileges", *value]:
                 container.privileges.allow_new_privileges = value == ["false"]
             case ["seccomp" | "apparmor" as name, profile]:
-                setattr(container.privileges, name, profile)
+                setattr(container.privileges, name, "" if (name, profile) == ("seccomp", "builtin") else profile)
             case ["label", "disable"]:
                 container.privileges.selinux_label = "disable"
             case _:

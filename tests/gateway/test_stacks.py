@@ -187,10 +187,10 @@ def test_a_limited_client_manages_only_its_own_stack(playground: Playground, doc
 def test_a_changed_network_is_reported(playground: Playground, api: ApiClient, docker: DockerCli) -> None:
     """Docker's client is made to send a network that exists. Its labels are applied, and other changes are named."""
 
-    def deploy(network: str) -> str:
-        services = "services: {idle: {image: 'test:1', deploy: {replicas: 0}}}"
+    def deploy(network: str, service: str = "idle", *, ok: bool = True) -> str:
+        services = f"services: {{{service}: {{image: 'test:1', deploy: {{replicas: 0}}}}}}"
         path = playground.file(f"{services}\nnetworks: {{default: {network}}}")
-        return docker("stack", "deploy", "--resolve-image=never", "-c", path, "renet").stderr
+        return docker("stack", "deploy", "--resolve-image=never", "-c", path, "renet", ok=ok).stderr
 
     try:
         deploy("{}")
@@ -198,5 +198,10 @@ def test_a_changed_network_is_reported(playground: Playground, api: ApiClient, d
         assert api.get("/networks/renet_default")["Labels"]["team"] == "red"
         changed = deploy("{internal: true, ipam: {config: [{subnet: 10.77.0.0/24}]}}")
         assert "network renet_default is unchanged: internal, ipam of a network cannot change" in changed
+        # The client prints no warning for a new service, which would be exposed without anybody knowing.
+        refused = deploy("{internal: true}", "new", ok=False)
+        assert "network renet_default is unchanged: internal of a network cannot change" in refused
+        assert docker("stack", "services", "--format={{.Name}}", "renet").stdout.split() == ["renet_idle"]
+        deploy("{}", "new")
     finally:
         assert "Removing network renet_default\n" in docker("stack", "rm", "renet").stdout

@@ -41,6 +41,7 @@ _NODE_ROUTES: Final = (
     *volumes.ROUTES,
     *disk_usage.ROUTES,
 )
+#: The first route that matches wins.
 ROUTES: Final[tuple[ApiRoute, ...]] = (
     *networks.ROUTES,
     *secrets_configs.ROUTES,
@@ -52,7 +53,6 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
     *nodes.ROUTES,
     *unsupported.ROUTES,
     *_NODE_ROUTES,
-    # The first route that matches wins.
 )
 _log = loggers.get("gateway")
 

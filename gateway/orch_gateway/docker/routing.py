@@ -33,13 +33,13 @@ class ApiRequest:
         """The ``{id}`` in the path: an ID, an ID prefix or a name."""
         return self.http.match_info["id"]
 
-    def text(self, name: str, default: str = "") -> str:
-        """Returns a query parameter."""
-        return self.http.query.get(name, default)
+    def text(self, name: str) -> str:
+        """Returns a query parameter, or an empty string."""
+        return self.http.query.get(name, "")
 
     def flag(self, name: str, *, default: bool = False) -> bool:
         """Returns a Boolean query parameter. As in Docker, every unknown value is true."""
-        return self.text(name, str(default)).strip().lower() not in {"", "0", "no", "false", "none"}
+        return self.http.query.get(name, str(default)).strip().lower() not in {"", "0", "no", "false", "none"}
 
     def integer(self, name: str, default: int | None = None) -> int:
         """Returns an integer query parameter, which is required unless it has a default.

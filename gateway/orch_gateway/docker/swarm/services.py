@@ -16,7 +16,7 @@ from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import MIRRORS, find, polled
 from orch_gateway.docker.registry_auth import header_login
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_gateway.docker.swarm.stack_deploys import take_warnings
+from orch_gateway.docker.swarm.stack_deploys import check_new_service, take_warnings
 from orch_gateway.mirror import MirroredState
 from orch_model.access.privileges import required_by_container
 from orch_model.access.task_access import socket_access
@@ -67,6 +67,7 @@ async def create_service(request: ApiRequest) -> web.Response:
     spec, warnings = read_service_spec(await request.document())
     if not spec.annotations.name:
         spec.annotations.name = f"{request.backend.principal.stack_prefix or 'service'}_{secrets.token_hex(4)}"
+    check_new_service(request, spec)
     created = await request.backend.client.services.create(spec, registry_auth=_registry_auth(request, spec))
     return web.json_response({"ID": created.value.id, "Warnings": [*warnings, *created.warnings] or None}, status=201)
 

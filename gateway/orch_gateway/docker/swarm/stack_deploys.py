@@ -18,10 +18,11 @@ from orch import FailedPrecondition
 from orch_gateway.docker.routing import ApiRequest
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.objects_pb2 import Network
-from orch_proto.specs_pb2 import NetworkSpec
+from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 
 #: The longest time from ``/info`` to the list of networks. In between, the client only prunes and inspects.
 _START_S: Final = 30.0
+_ADVICE: Final = "give it another name in the file, or remove the stack first"
 
 
 @dataclass(slots=True)
@@ -33,6 +34,8 @@ class Deploy:
     stack: str = ""
     #: The client prints warnings only after it has updated a service, so they wait for that.
     warnings: list[str] = field(default_factory=list)
+    #: Why a network differs from the file, by its name.
+    differences: dict[str, str] = field(default_factory=dict)
 
 
 DEPLOYS: Final = web.AppKey("stack_deploys", WeakKeyDictionary[object, Deploy])
@@ -77,11 +80,22 @@ async def redeploy(request: ApiRequest, network: Network, spec: NetworkSpec, ign
         why = f"{changed} of a network cannot change"
         if not any(not each.pending_delete for each in await client.services.list(stack=network.stack_id)):
             raise FailedPrecondition(f"network {name} exists", why, f"remove it first: docker network rm {name}")
-        advice = "give it another name in the file, or remove the stack first"
-        _deploy(request).warnings.append(f"network {name} is unchanged: {why}; {advice}")
+        why = _deploy(request).differences[name] = f"network {name} is unchanged: {why}"
+        _deploy(request).warnings.append(f"{why}; {_ADVICE}")
     _deploy(request).warnings.extend(f"network {name}: {warning}" for warning in ignored)
     if spec.annotations.labels != network.spec.annotations.labels:
         await client.networks.set_labels(network, spec.annotations.labels)
+
+
+def check_new_service(request: ApiRequest, spec: ServiceSpec) -> None:
+    """Refuses a service whose network differs from the file, because the client prints no warning for a new one.
+
+    Raises:
+        FailedPrecondition: It would join such a network.
+    """
+    for attachment in spec.task.networks:
+        if why := _deploy(request).differences.get(attachment.target):
+            raise FailedPrecondition(f"cannot create service {spec.annotations.name}", why, _ADVICE)
 
 
 def take_warnings(request: ApiRequest) -> list[str]:
