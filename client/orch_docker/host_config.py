@@ -254,7 +254,7 @@ def network_endpoints(task: Task, networks: Mapping[str, Network], hostname: str
             "Links": None,
             "Aliases": list(attachment.aliases) or None,
             "DNSNames": None if local else list(dict.fromkeys((task.service_name, *attachment.aliases, *own_names))),
-            "MacAddress": task.spec.container.mac_address,
+            "MacAddress": "",
             "NetworkID": network.id,
             "EndpointID": task.id if is_running(task) else "",
             "Gateway": node_address if gateway and "." in node_address and not network.spec.internal else gateway,

@@ -485,7 +485,6 @@ class ContainerSpec(_message.Message):
     POST_START_FIELD_NUMBER: _builtins.int
     PRE_STOP_FIELD_NUMBER: _builtins.int
     OCI_ANNOTATIONS_FIELD_NUMBER: _builtins.int
-    MAC_ADDRESS_FIELD_NUMBER: _builtins.int
     PULL_POLICY_FIELD_NUMBER: _builtins.int
     DEVICE_CGROUP_RULES_FIELD_NUMBER: _builtins.int
     DEVICE_REQUESTS_FIELD_NUMBER: _builtins.int
@@ -514,7 +513,6 @@ class ContainerSpec(_message.Message):
     oom_score_adj: _builtins.int
     shm_size_bytes: _builtins.int
     """Size of /dev/shm; absent: the default."""
-    mac_address: _builtins.str
     pull_policy: _builtins.str
     storage_size_bytes: _builtins.int
     """Disk space for the writable layer (storage_opt.size); 0: the default."""
@@ -624,7 +622,6 @@ class ContainerSpec(_message.Message):
         post_start: _abc.Iterable[_types_pb2.Hook] | None = ...,
         pre_stop: _abc.Iterable[_types_pb2.Hook] | None = ...,
         oci_annotations: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
-        mac_address: _builtins.str = ...,
         pull_policy: _builtins.str = ...,
         device_cgroup_rules: _abc.Iterable[_builtins.str] | None = ...,
         device_requests: _abc.Iterable[_types_pb2.DeviceRequest] | None = ...,
@@ -634,7 +631,7 @@ class ContainerSpec(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj", "_shm_size_bytes", b"_shm_size_bytes", "_stop_delay_ms", b"_stop_delay_ms", "_stop_grace_ms", b"_stop_grace_ms", "dns", b"dns", "healthcheck", b"healthcheck", "namespaces", b"namespaces", "oom_score_adj", b"oom_score_adj", "privileges", b"privileges", "shm_size_bytes", b"shm_size_bytes", "stop_delay_ms", b"stop_delay_ms", "stop_grace_ms", b"stop_grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj", "_shm_size_bytes", b"_shm_size_bytes", "_stop_delay_ms", b"_stop_delay_ms", "_stop_grace_ms", b"_stop_grace_ms", "args", b"args", "args_set", b"args_set", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "configs", b"configs", "device_cgroup_rules", b"device_cgroup_rules", "device_requests", b"device_requests", "devices", b"devices", "dns", b"dns", "docker_api", b"docker_api", "docker_api_prefix", b"docker_api_prefix", "domainname", b"domainname", "entrypoint", b"entrypoint", "entrypoint_set", b"entrypoint_set", "env", b"env", "groups", b"groups", "healthcheck", b"healthcheck", "hostname", b"hostname", "hosts", b"hosts", "image", b"image", "image_digest", b"image_digest", "init", b"init", "labels", b"labels", "mac_address", b"mac_address", "mounts", b"mounts", "namespaces", b"namespaces", "oci_annotations", b"oci_annotations", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "post_start", b"post_start", "pre_stop", b"pre_stop", "privileges", b"privileges", "pull_policy", b"pull_policy", "read_only_root", b"read_only_root", "secret_env", b"secret_env", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "stop_delay_ms", b"stop_delay_ms", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal", "storage_size_bytes", b"storage_size_bytes", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "user", b"user", "working_dir", b"working_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj", "_shm_size_bytes", b"_shm_size_bytes", "_stop_delay_ms", b"_stop_delay_ms", "_stop_grace_ms", b"_stop_grace_ms", "args", b"args", "args_set", b"args_set", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "configs", b"configs", "device_cgroup_rules", b"device_cgroup_rules", "device_requests", b"device_requests", "devices", b"devices", "dns", b"dns", "docker_api", b"docker_api", "docker_api_prefix", b"docker_api_prefix", "domainname", b"domainname", "entrypoint", b"entrypoint", "entrypoint_set", b"entrypoint_set", "env", b"env", "groups", b"groups", "healthcheck", b"healthcheck", "hostname", b"hostname", "hosts", b"hosts", "image", b"image", "image_digest", b"image_digest", "init", b"init", "labels", b"labels", "mounts", b"mounts", "namespaces", b"namespaces", "oci_annotations", b"oci_annotations", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "post_start", b"post_start", "pre_stop", b"pre_stop", "privileges", b"privileges", "pull_policy", b"pull_policy", "read_only_root", b"read_only_root", "secret_env", b"secret_env", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "stop_delay_ms", b"stop_delay_ms", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal", "storage_size_bytes", b"storage_size_bytes", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "user", b"user", "working_dir", b"working_dir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__oom_score_adj: _TypeAlias = _typing.Literal["oom_score_adj"]  # noqa: Y015
     _WhichOneofArgType__oom_score_adj: _TypeAlias = _typing.Literal["_oom_score_adj", b"_oom_score_adj"]  # noqa: Y015

@@ -40,7 +40,7 @@ def spec_like(service: Service, overrides: ServiceSpec) -> ServiceSpec:
 
 def _container(model: ContainerSpec, overrides: ContainerSpec) -> ContainerSpec:
     container, given = copy.deepcopy(model), copy.deepcopy(overrides)
-    for name in ("tty", "open_stdin", "healthcheck", "post_start", "pre_stop", "mac_address", "pull_policy"):
+    for name in ("tty", "open_stdin", "healthcheck", "post_start", "pre_stop", "pull_policy"):
         container.ClearField(name)
     if given.entrypoint_set:
         container.ClearField("entrypoint")

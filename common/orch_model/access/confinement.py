@@ -134,7 +134,6 @@ _CONTAINERS: Final[_Table] = {
         **_allowed("docker_api docker_api_prefix"),  # see `require_socket_access`
         **_forbidden("cap_add", "additional capabilities"),
         **_forbidden("devices device_cgroup_rules device_requests", "devices of the node"),
-        **_forbidden("mac_address", "a mac_address"),
         "mounts": _unless(lambda spec: all(map(_is_confined, spec.mounts)), "a bind mount of the node's files"),
         "sysctls": _only("sysctls", _SYSCTL, "the sysctl"),
         "oom_score_adj": _unless(lambda spec: spec.oom_score_adj >= 0, "a negative oom_score_adj"),

@@ -136,7 +136,7 @@ _CONTAINERS: Final[Table] = {
         **fields(REFERENCE, "image image_digest"),
         **fields(LABELS, "labels oci_annotations"),
         **fields(VALUES, "entrypoint args env"),
-        **fields(WORD, "stop_signal mac_address pull_policy docker_api docker_api_prefix"),
+        **fields(WORD, "stop_signal pull_policy docker_api docker_api_prefix"),
         **fields(DURATION, "stop_grace_ms stop_delay_ms"),
         **fields(Many(128, WORD), "cap_add cap_drop device_cgroup_rules"),
         **fields(Many(64), "ulimits post_start pre_stop device_requests"),

@@ -158,7 +158,7 @@ def service_obstacle(service: Service) -> str:
         if mount.type == types.MOUNT_TYPE_BIND and mount.source not in _SYSTEM_FILES and not is_api_socket(mount):
             return f"its data is in the bind mount {mount.source}"
         is_exclusive |= not mount.read_only and getattr(file_system_of(mount), "type", "") in NETWORK_TYPES
-    if spec.container.mac_address or any(each.ipv4_address or each.ipv6_address for each in spec.networks):
+    if any(each.ipv4_address or each.ipv6_address for each in spec.networks):
         return "two tasks cannot share its static address"
     if spec.restart.condition == types.RESTART_CONDITION_NONE:
         return "its restart policy allows no second run"

@@ -86,10 +86,10 @@ def test_what_is_not_translated_is_listed() -> None:
     """A plain stack has no notes. A field that the translation has never heard of gets one."""
     loaded = load("services: {web: {image: web, restart: always, ports: ['80:80']}}")
     assert translate(loaded).notes == ()
-    loaded.spec.services[0].task.container.mac_address = "02:00:00:00:00:01"
+    loaded.spec.services[0].task.container.domainname = "example.com"
     loaded.spec.services[0].endpoint.ports[0].range_first = 1
     loaded.spec.kept_secrets.append("key")
-    assert translate(loaded).notes == ("left out: kept_secrets", "services.web: left out: mac_address, ports.published")
+    assert translate(loaded).notes == ("left out: kept_secrets", "services.web: left out: domainname, ports.published")
 
 
 def test_a_partner_starts_before_its_sharers() -> None:

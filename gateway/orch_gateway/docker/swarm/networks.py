@@ -129,7 +129,7 @@ def _endpoint(task: Task, network: Network) -> Json | None:
     return {
         "Name": task_name(task),
         "EndpointID": task.id,
-        "MacAddress": task.spec.container.mac_address,
+        "MacAddress": "",
         "IPv4Address": next((address for address in addresses if ":" not in address), ""),
         "IPv6Address": next((address for address in addresses if ":" in address), ""),
     }
