@@ -8,7 +8,7 @@ from typing import Final
 
 from orch_manager.admission.standalone import is_starting
 from orch_manager.dispatcher.calls import NodeCallClient
-from orch_manager.state.containers import is_stopped_container
+from orch_manager.state.containers import is_stopped_container, taken_ports
 from orch_manager.store.tables import StoreReader
 from orch_model.network.addressing import data_path_ports
 from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of, protocol_name
@@ -33,11 +33,7 @@ class PortCheck:
 
     @cached_property
     def _taken(self) -> ClusterPorts:
-        taken = ClusterPorts()
-        for service in self._reader.all(Service):
-            if not is_stopped_container(self._reader, service):
-                taken.add([*service.endpoint.ports, *service.spec.endpoint.ports], service.id)
-        return taken
+        return taken_ports(self._reader)
 
     @cached_property
     def _reserved(self) -> dict[tuple[int, int], str]:

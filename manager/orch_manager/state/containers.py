@@ -8,6 +8,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.devices import claim
+from orch_model.network.published_ports import ClusterPorts
 from orch_model.services.modes import is_standalone
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_rpc.errors import FailedPrecondition
@@ -26,6 +27,15 @@ def is_stopped_container(reader: StoreReader, service: Service) -> bool:
     """Returns whether a service is a container whose ports and fixed addresses are free for others."""
     tasks = reader.find(Task, service_id=service.id) if is_standalone(service) else None
     return tasks is not None and not any(has_claims(reader, task) for task in tasks)
+
+
+def taken_ports(reader: StoreReader) -> ClusterPorts:
+    """Returns the ports that services and started containers have or ask for, with their IDs as the owners."""
+    taken = ClusterPorts()
+    for service in reader.all(Service):
+        if not is_stopped_container(reader, service):
+            taken.add([*service.endpoint.ports, *service.spec.endpoint.ports], service.id)
+    return taken
 
 
 def _take_devices(reader: StoreReader, task: Task) -> str:

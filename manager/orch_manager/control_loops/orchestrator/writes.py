@@ -18,12 +18,15 @@ from orch_manager.control_loops.orchestrator.decisions import (
 )
 from orch_manager.control_loops.orchestrator.stack_outcomes import set_outcome
 from orch_manager.state import task_states
+from orch_manager.state.containers import taken_ports
 from orch_manager.state.routes import fit_restored_routes, note_last_route
 from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
+from orch_model.network.published_ports import protocol_name
 from orch_model.services.modes import is_standalone
 from orch_model.services.runs import carry_over
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, Service, Stack, Task
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateState
 
 
@@ -140,6 +143,8 @@ def write_update_state(transaction: Transaction, service: Service, change: rolli
         edited.spec.mode.CopyFrom(replicas)
         if lost := fit_restored_routes(transaction, current, edited.spec):
             message += f"; not routed again, because it now belongs to others: {', '.join(lost)}"
+        if lost := _drop_taken_ports(transaction, current, edited.spec):
+            message += f"; not published again, because it now belongs to others: {', '.join(lost)}"
         note_last_route(edited, current, transaction.now_unix_ms)
         edited.previous_spec.CopyFrom(failed_spec)
         # Reuse the version number, so that slots the update has not reached are left alone.
@@ -158,3 +163,16 @@ def write_update_state(transaction: Transaction, service: Service, change: rolli
         status.completed_at_unix_ms = transaction.now_unix_ms
         status.ClearField("canary")
     transaction.stage(edited)
+
+
+def _drop_taken_ports(transaction: Transaction, service: Service, restored: ServiceSpec) -> list[str]:
+    """Takes the ports that others have published since out of the spec of a rollback. Returns their names."""
+    ports = restored.endpoint.ports
+    if not ports or ports == service.spec.endpoint.ports:
+        return []
+    taken = taken_ports(transaction)
+    lost = [index for index, port in enumerate(ports) if taken.owner_of(port, service.id)]
+    names = [f"{ports[index].published_port}/{protocol_name(ports[index].protocol)}" for index in lost]
+    for index in reversed(lost):
+        del ports[index]
+    return names
