@@ -84,6 +84,14 @@ def test_a_page_that_has_slept_is_stale_at_once(shop: Playground, sign_in: SignI
     expect(tab.text(re.compile(r"shows the cluster as of \d+ \w+ \d\d:\d\d"))).to_be_visible()
 
 
+def test_a_refused_page_shows_the_reason(shop: Playground, sign_in: SignIn) -> None:
+    """A gateway that says why it refuses a page is not reported as silent."""
+    tab, reason = sign_in(shop), "ann has too many open pages"
+    tab.page.route_web_socket("**/socket", lambda ws: ws.on_message(lambda _: ws.close(code=1013, reason=reason)))
+    tab.page.reload()
+    expect(tab.page.locator(".stale")).to_contain_text("has too many open pages")
+
+
 def test_the_focus_stays_on_a_row_that_moves(shop: Playground, sign_in: SignIn) -> None:
     """Preact keeps it only with `moveBefore`, which Safari and Firefox 140 lack."""
     tab = sign_in(shop)
