@@ -205,13 +205,15 @@ class Nodes(Objects[Node]):
 
         return await repeat_if_out_of_date(attempt)
 
-    async def remove(self, reference: str, *, force: bool = False) -> tuple[str, ...]:
+    async def remove(self, reference: str, *, force: bool = False, rejoin: bool = False) -> tuple[str, ...]:
         """Removes a node from the cluster, and returns the manager's warnings.
 
+        With `rejoin`, the next host that joins under the node's name gets its labels, its policy and its volumes.
+
         Raises:
-            FailedPrecondition: the node is not down or is a manager, and `force` is not set.
+            FailedPrecondition: the node is not down, is a manager or holds data that is needed, and `force` is not set.
         """
-        return tuple((await self._remove(await self._resolve_self(reference), force=force)).warnings)
+        return tuple((await self._remove(await self._resolve_self(reference), force=force, rejoin=rejoin)).warnings)
 
     async def examine_network(self) -> Examination:
         """Runs local checks on all reachable nodes, and probes the paths between them. This takes a few seconds.

@@ -1352,6 +1352,7 @@ class RemoveRequest(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     CONTAINER_ONLY_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
+    REJOIN_FIELD_NUMBER: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
     reference: _builtins.str
     force: _builtins.bool
@@ -1359,6 +1360,8 @@ class RemoveRequest(_message.Message):
     """For a finished task: set `container_removed`. The task stays, because restart policies and jobs count it."""
     volumes: _builtins.bool
     """For a standalone container: wait until it is gone, and remove its anonymous volumes unless others use them."""
+    rejoin: _builtins.bool
+    """For a worker that is down: revoke its certificate, but keep the node until a host joins under its name."""
     def __init__(
         self,
         *,
@@ -1367,10 +1370,11 @@ class RemoveRequest(_message.Message):
         force: _builtins.bool = ...,
         container_only: _builtins.bool = ...,
         volumes: _builtins.bool = ...,
+        rejoin: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_only", b"container_only", "force", b"force", "kind", b"kind", "reference", b"reference", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_only", b"container_only", "force", b"force", "kind", b"kind", "reference", b"reference", "rejoin", b"rejoin", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

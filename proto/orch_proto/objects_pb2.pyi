@@ -779,6 +779,7 @@ class NodeCertificate(_message.Message):
     NOT_AFTER_UNIX_MS_FIELD_NUMBER: _builtins.int
     ISSUER_KEY_ID_FIELD_NUMBER: _builtins.int
     ROOTS_DIGEST_FIELD_NUMBER: _builtins.int
+    LAST_EXPIRY_UNIX_MS_FIELD_NUMBER: _builtins.int
     role: _specs_pb2.NodeRole.ValueType
     csr_pem: _builtins.bytes
     state: Global___IssuanceState.ValueType
@@ -788,6 +789,8 @@ class NodeCertificate(_message.Message):
     """Identifier of the key that signed it."""
     roots_digest: _builtins.str
     """The digest of the trusted roots that were sent to the node."""
+    last_expiry_unix_ms: _builtins.int
+    """When the last of the node's certificates expires. An earlier one may have had a longer lifetime."""
     def __init__(
         self,
         *,
@@ -798,10 +801,11 @@ class NodeCertificate(_message.Message):
         not_after_unix_ms: _builtins.int = ...,
         issuer_key_id: _builtins.str = ...,
         roots_digest: _builtins.str = ...,
+        last_expiry_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_pem", b"certificate_pem", "csr_pem", b"csr_pem", "issuer_key_id", b"issuer_key_id", "not_after_unix_ms", b"not_after_unix_ms", "role", b"role", "roots_digest", b"roots_digest", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_pem", b"certificate_pem", "csr_pem", b"csr_pem", "issuer_key_id", b"issuer_key_id", "last_expiry_unix_ms", b"last_expiry_unix_ms", "not_after_unix_ms", b"not_after_unix_ms", "role", b"role", "roots_digest", b"roots_digest", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -820,10 +824,13 @@ class Node(_message.Message):
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
     IMAGE_SOURCES_FIELD_NUMBER: _builtins.int
+    AWAITS_REJOIN_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     role: _specs_pb2.NodeRole.ValueType
     """The current role, which converges to spec.desired_role."""
+    awaits_rejoin: _builtins.bool
+    """Its certificate is revoked. The next host that joins under its name replaces it, with its spec and its volumes."""
     fault: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
     @_builtins.property
@@ -854,11 +861,12 @@ class Node(_message.Message):
         certificate: Global___NodeCertificate | None = ...,
         role: _specs_pb2.NodeRole.ValueType = ...,
         image_sources: _abc.Iterable[_builtins.str] | None = ...,
+        awaits_rejoin: _builtins.bool = ...,
         fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "manager", b"manager", "meta", b"meta", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "fault", b"fault", "id", b"id", "image_sources", b"image_sources", "manager", b"manager", "meta", b"meta", "role", b"role", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_rejoin", b"awaits_rejoin", "certificate", b"certificate", "description", b"description", "fault", b"fault", "id", b"id", "image_sources", b"image_sources", "manager", b"manager", "meta", b"meta", "role", b"role", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

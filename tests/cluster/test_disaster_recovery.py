@@ -65,6 +65,27 @@ def test_nodes_join_after_a_restore_on_another_host(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+def test_a_host_that_joins_again_keeps_its_volumes(tmp_path: Path, busybox: str) -> None:
+    """After `node rm --rejoin`, a task waits for its host, which is a new node with the labels of the old one."""
+    playground = Playground(f"again-{os.getpid()}", unique_subnet(7), tmp_path, workers=1)
+    with running_playground(playground):
+        build_test_image(playground, busybox)
+        playground.orch("node", "update", "--label-add", "disk=fast", "node-2")
+        create = "service create --name db --constraint node.hostname==node-2 --mount type=volume,src=data,dst=/data"
+        playground.orch(*create.split(), "test:1", "sleep", "600")
+        playground.orch("exec", "db", "sh", "-c", "echo kept > /data/file")
+        playground.orch("service", "update", "--constraint-rm", "node.hostname==node-2", "db")
+        playground.orch("cluster", "leave", "--force", node=2)
+        wait_for(lambda: "--rejoin;" in playground.orch("node", "rm", "node-2", ok=False).stderr, "a refused removal")
+        playground.orch("node", "rm", "--rejoin", "node-2")
+        (join_command,) = re.findall(r"orch (cluster join .*)", playground.orch("cluster", "token", "worker").stdout)
+        playground.orch(*join_command.split(), node=2)
+        wait_for(lambda: playground.orch("exec", "db", "cat", "/data/file", ok=False).stdout == "kept\n", "the data")
+        labels = [dict(item.node.spec.annotations.labels) for item in playground.objects(OBJECT_KIND_NODE)]
+        assert labels == [{}, {"disk": "fast"}]
+
+
+@pytest.mark.long
 @pytest.mark.embedded  # on etcd, the second manager would carry on when the first leaves
 def test_nodes_rejoin_a_backup_from_before_a_rotation(tmp_path: Path, busybox: str) -> None:
     """Nodes distrust the retired root until they join again, with their tasks. Users are those of the backup."""

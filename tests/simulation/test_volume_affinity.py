@@ -22,7 +22,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.services.slots import is_unplaced
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Cluster, Node, Task, VolumeHold
-from orch_proto.specs_pb2 import NodeAvailability, NodeSpec, ServiceSpec
+from orch_proto.specs_pb2 import NODE_ROLE_WORKER, NodeAvailability, NodeSpec, ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE, PUBLISH_MODE_HOST
 from orch_rpc.errors import FailedPrecondition
 from simulation.cluster import SimulatedCluster, service, stack
@@ -128,6 +128,36 @@ async def test_removing_the_node_frees_the_task(cluster: SimulatedCluster) -> No
     assert "shop_db" in (await cluster.manager.control._objects.remove(request))[2][0]
     await asyncio.sleep(5)
     assert places(cluster) == ["node0"]
+
+
+async def remove_node2(cluster: SimulatedCluster, **options: bool) -> list[str]:
+    demoted = Spec(node=NodeSpec(desired_role=NODE_ROLE_WORKER))
+    await cluster.manager.control._objects.update(UpdateRequest(kind=OBJECT_KIND_NODE, id="node2", spec=demoted))
+    cluster.agents[2].connected = False
+    await asyncio.sleep(DOWN_S + 10)
+    request = RemoveRequest(kind=OBJECT_KIND_NODE, reference="node2", **options)
+    return (await cluster.manager.control._objects.remove(request))[2]
+
+
+@simulated
+async def test_a_stopped_service_blocks_the_removal_of_its_node(cluster: SimulatedCluster) -> None:
+    """Its next task would start with an empty volume. Once no service mounts the volume, the removal only warns."""
+    await deploy(cluster, database(replicas=0))
+    with pytest.raises(FailedPrecondition, match=r"shop_db \(volume data\)"):
+        await remove_node2(cluster)
+    await cluster.remove("shop")
+    assert await remove_node2(cluster) == [
+        "these volumes have their data only on node2, and will be created empty: data"
+    ]
+
+
+@simulated
+async def test_a_task_waits_for_a_host_that_will_join_again(cluster: SimulatedCluster) -> None:
+    """The removal needs no force, and the task does not start elsewhere."""
+    assert await remove_node2(cluster, rejoin=True) == []
+    await asyncio.sleep(60)
+    assert places(cluster) == [""]
+    cluster.agents[2].connected = True  # the simulation has no certificates
 
 
 @simulated

@@ -231,22 +231,20 @@ async def _set_roles(arguments: argparse.Namespace, *, role: str) -> int:
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
     _configure_references(parser)
-    parser.add_argument(
-        "-f", "--force", action="store_true", help="remove a node that is not down, or a manager that cannot be demoted"
-    )
+    force = "remove a node that is not down or holds data, or a manager that cannot be demoted"
+    parser.add_argument("-f", "--force", action="store_true", help=force)
+    rejoin = "keep its volumes and labels for the next host that joins under its name"
+    parser.add_argument("--rejoin", action="store_true", help=rejoin)
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    last_warnings: list[str] = []
     async with connect(arguments) as cluster:
 
         async def handle(reference: str) -> None:
-            last_warnings[:] = await cluster.nodes.remove(reference, force=arguments.force) or last_warnings
+            warn(*await cluster.nodes.remove(reference, force=arguments.force, rejoin=arguments.rejoin))
             print(reference)
 
-        status = await for_each(arguments.references, handle)
-    warn(*last_warnings)
-    return status
+        return await for_each(arguments.references, handle)
 
 
 # ---- info --------------------------------------------------------------------------------------------

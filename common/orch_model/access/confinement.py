@@ -290,7 +290,7 @@ _REQUESTS: Final[_Table] = {
     "RemoveStackRequest": _allowed("name"),
     "CreateRequest": _allowed("spec credentials"),
     "UpdateRequest": _allowed("kind id version_index spec rollback restart pause resume promote run credentials force"),
-    "RemoveRequest": _allowed("kind reference force container_only volumes"),
+    "RemoveRequest": _allowed("kind reference force container_only volumes rejoin"),
     "RebalanceRequest": _allowed("targets dry_run"),
     "ScaleServicesRequest": _allowed("scales"),
     "ServiceScale": _allowed("service replicas version_index"),

@@ -101,12 +101,12 @@ class CertificateCheck:
 
 
 def revoke_node(transaction: Transaction, node: Node) -> None:
-    """Revokes a node's certificate. Call this in the transaction that deletes the node."""
-    if node.certificate.not_after_unix_ms <= transaction.now_unix_ms:
+    """Revokes a node's certificates. Call this in the transaction that removes the node."""
+    if (expiry_ms := roots.expiry_ms(node)) <= transaction.now_unix_ms:
         return
     for cluster in transaction.all(Cluster):
         edited = transaction.edit(Cluster, cluster.id)
-        edited.removed_nodes.append(RemovedNode(node_id=node.id, not_after_unix_ms=node.certificate.not_after_unix_ms))
+        edited.removed_nodes.append(RemovedNode(node_id=node.id, not_after_unix_ms=expiry_ms))
         transaction.update(edited)
 
 

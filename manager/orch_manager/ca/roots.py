@@ -144,6 +144,11 @@ def certificate_target(root_ca: RootCa) -> CertificateTarget:
     return CertificateTarget(signing_authority(root_ca).key_id, bundle_digest(trusted_roots(root_ca)))
 
 
+def expiry_ms(node: Node) -> int:
+    """Returns the Unix time at which all certificates that a node was given have expired."""
+    return max(node.certificate.not_after_unix_ms, node.certificate.last_expiry_unix_ms)
+
+
 def issue_to_node(cluster: Cluster, node: Node, request_pem: bytes, now_unix_ms: int) -> NodeCertificate:
     """Signs a node's certificate request and returns the record for its Node object.
 
@@ -165,6 +170,7 @@ def issue_to_node(cluster: Cluster, node: Node, request_pem: bytes, now_unix_ms:
         state=IssuanceState.ISSUANCE_STATE_ISSUED,
         certificate_pem=issued,
         not_after_unix_ms=details.not_after_unix_ms,
+        last_expiry_unix_ms=max(details.not_after_unix_ms, expiry_ms(node)),
         issuer_key_id=details.issuer_key_id,
         roots_digest=bundle_digest(trusted_roots(cluster.root_ca)),
     )

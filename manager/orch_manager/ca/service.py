@@ -13,6 +13,7 @@ from orch_manager.clock import Clock, IdSource
 from orch_manager.errors import translate_errors
 from orch_manager.state.node_names import check_node_name
 from orch_manager.state.queries import name_of
+from orch_manager.state.volume_copies import pass_on
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -21,7 +22,7 @@ from orch_proto import ca_pb2 as ca
 from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import CAServicer
 from orch_proto.objects_pb2 import Cluster, Node, NodeState, User
-from orch_proto.specs_pb2 import NodeAvailability, NodeRole
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NodeRole
 from orch_rpc.actions import node_action
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import STACK_PREFIX, Caller, CallerKind, UserRole
@@ -212,14 +213,15 @@ class CAService(PageSessionService, CAServicer):
         """Returns the node that a token admits, which is either new or already known."""
         role = self._role_of_token(cluster, request.token)
         known = self._known_node(transaction, cluster, request)
-        if known is not None:
+        if known is not None and not known.awaits_rejoin:
             return transaction.edit(Node, known.id)
         node = Node(id=self._ids.new(), role=role)
         if request.hostname:
+            _replace_namesake(transaction, node, request.hostname)
             check_node_name(transaction, node.id, request.hostname, "cannot let the node join")
         node.spec.desired_role = role
         node.spec.annotations.name = request.hostname
-        node.spec.availability = request.availability or NodeAvailability.NODE_AVAILABILITY_ACTIVE
+        node.spec.availability = request.availability or node.spec.availability or NODE_AVAILABILITY_ACTIVE
         node.description.hostname = request.hostname
         node.status.state = NodeState.NODE_STATE_UNKNOWN
         node.status.message = "has not connected yet"
@@ -366,6 +368,15 @@ class CAService(PageSessionService, CAServicer):
             "if you no longer trust them, rotate the root CA: orch cluster ca --rotate"
         )
         return ca.RemoveUserResponse(warnings=[warning] if user.role == UserRole.ADMIN else [])
+
+
+def _replace_namesake(transaction: Transaction, node: Node, hostname: str) -> None:
+    """Gives a new node the spec and the volumes of the node that an administrator has kept for its host, if any."""
+    for old in transaction.find(Node, hostname=hostname):
+        if old.awaits_rejoin:
+            node.spec.CopyFrom(old.spec)
+            pass_on(transaction, old.id, node.id)
+            transaction.delete(Node, old.id)
 
 
 def _is_latest_certificate(node: Node, certificate_pem: bytes) -> bool:

@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Iterator
+
 from orch_manager.control_loops.scheduler.affinity import Affinities
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.state import task_states
 from orch_manager.state.objects import cluster_rules
-from orch_manager.state.volume_copies import CURRENT, LEFT_BEHIND, copies_of, local_volumes, stays_with_volumes
+from orch_manager.state.volume_copies import (
+    CURRENT,
+    LEFT_BEHIND,
+    copies_of,
+    current_copies,
+    local_volumes,
+    stays_with_volumes,
+    volume_sources,
+)
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.services.modes import is_standalone
+from orch_model.services.modes import is_global, is_standalone
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NodeSpec
 from orch_proto.types_pb2 import VolumeCopyState
@@ -56,17 +67,21 @@ def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, 
     return _warnings(node, dependents)
 
 
-def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: bool) -> list[str]:
-    """Returns warnings about the data that would be lost by removing a node.
+def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: bool, rejoin: bool) -> list[str]:
+    """Returns warnings about the data that would be lost by removing a node. With `rejoin`, its volumes are not.
 
     Raises:
-        FailedPrecondition: tasks depend on that data and `force` is not set.
+        FailedPrecondition: services or containers depend on that data and `force` is not set.
     """
-    dependents = _dependents(reader, node, with_containers=True)
+    copies = [] if rejoin else [copy for copy in reader.find(VolumeCopy, node_id=node.id) if copy.state == CURRENT]
+    sole = {copy.volume for copy in copies if len(current_copies(reader, copy.volume)) == 1}
+    dependents = _dependents(reader, node, with_containers=True) if copies else {}
+    for name, volumes in _later_users(reader, copies, sole):
+        dependents.setdefault(name, set()).update(volumes)
     if dependents and not force:
         advice = (
-            f"bring the node back and run orch node drain --move-volumes {_name(node)}, "
-            "or repeat with --force to leave the data behind"
+            f"bring the node back and run orch node drain --move-volumes {_name(node)}; if its host will join again, "
+            "repeat with --rejoin; to leave the data behind, repeat with --force"
         )
         raise FailedPrecondition(what, _refusal(dependents), advice)
     runs = (task for task in reader.find(Task, node_id=node.id) if is_standalone(task))
@@ -75,7 +90,28 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
     if names and not force:
         advice = "remove them with orch rm, or repeat with --force to leave their files behind"
         raise FailedPrecondition(what, f"it holds the files of these containers: {', '.join(names)}", advice)
-    return _warnings(node, dependents | {name: set() for name in names if name not in dependents})
+    warnings = _warnings(node, dependents | {name: set() for name in names if name not in dependents})
+    if unused := ", ".join(sorted(sole.difference(*dependents.values()))):
+        warnings.append(f"these volumes have their data only on {_name(node)}, and will be created empty: {unused}")
+    return warnings
+
+
+def _later_users(reader: StoreReader, copies: list[VolumeCopy], sole: set[str]) -> Iterator[tuple[str, set[str]]]:
+    """Yields the services whose later tasks would use some of the copies: jobs, and those that are idle or scaled down.
+
+    `sole` has the volumes that have no other copy.
+    """
+    owned: defaultdict[str, set[str]] = defaultdict(set)
+    for copy in copies:
+        for entry in copy.replicas:
+            owned[entry.service_name].add(copy.volume)
+    for service in reader.all(Service) if copies else ():
+        if service.pending_delete or is_global(service) or not stays_with_volumes(service.spec.task):
+            continue
+        name, sources = service.spec.annotations.name, set(volume_sources(service.spec.task))
+        own = owned[name] if any("{{" in source for source in sources) else owned[name] & sources
+        if volumes := own | (sole & sources):
+            yield name, volumes
 
 
 def _set_state(transaction: Transaction, copy: VolumeCopy, state: VolumeCopyState.ValueType) -> None:

@@ -6,11 +6,13 @@ from typing import Any
 
 from orch_consensus.engine import MembershipAction
 from orch_consensus.errors import MembershipError
+from orch_manager.ca.revocation import revoke_node
 from orch_manager.members.changes import MembershipChanger
 from orch_manager.members.roles import Roles, should_be_manager
 from orch_manager.state import task_states
 from orch_manager.state.node_names import check_node_name, rename_notice
 from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NodeRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
@@ -84,6 +86,21 @@ class NodeRules:
                 await self._changes.apply(MembershipAction.REMOVE, member.member)
             except MembershipError as error:
                 raise FailedPrecondition(what, str(error), "try again") from error
+
+
+def keep_for_rejoin(transaction: Transaction, node: Node, what: str) -> None:
+    """Revokes a node's certificate, and lets the next host that joins under its name take its place.
+
+    Raises:
+        FailedPrecondition: it is a manager, or is not down.
+    """
+    if problem := removal_problem(node, force=False):
+        raise FailedPrecondition(what, problem[0], "--rejoin needs a worker that is down: demote it, and let it leave")
+    if not node.awaits_rejoin:
+        revoke_node(transaction, node)
+        edited = transaction.edit(Node, node.id)
+        edited.awaits_rejoin, edited.status.message = True, "removed; its place is kept until its host joins again"
+        transaction.update(edited)
 
 
 def removal_problem(node: Node, *, force: bool) -> tuple[str, str] | None:

@@ -20,7 +20,7 @@ from orch_manager.authorization.scope import rechecked
 from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.node_data import apply_availability, check_node_removal
-from orch_manager.control.nodes import NodeRules, removal_problem
+from orch_manager.control.nodes import NodeRules, keep_for_rejoin, removal_problem
 from orch_manager.control.object_checks import (
     check_credentials,
     check_name_is_free,
@@ -453,6 +453,9 @@ class ObjectApi:
             if isinstance(item, Task) and request.container_only:
                 remove_container(transaction, item)
                 return item.id, name_of(item)
+            if isinstance(item, Node) and request.rejoin:
+                keep_for_rejoin(transaction, item, what)
+                return item.id, name_of(item)
             reason = removal_obstacle(transaction, item, force=request.force)
             if reason:
                 raise FailedPrecondition(what, reason, "remove its users first")
@@ -474,9 +477,9 @@ class ObjectApi:
         node: Node | None = resolve(self._store, kind, request.reference) if kind is Node else None
         warnings = []
         if node is not None and not removal_problem(node, force=request.force):
-            warnings = check_node_removal(self._store, node, what, force=request.force)
+            warnings = check_node_removal(self._store, node, what, force=request.force, rejoin=request.rejoin)
         with translate_errors(what):
-            if node is not None:
+            if node is not None and not request.rejoin:
                 await self._nodes.remove_from_raft(self._store, node, what, force=request.force)
             object_id, name = await self._store.update(
                 rechecked(request, write), reason=f"remove {label_of(kind)}", in_thread=True

@@ -32,7 +32,10 @@ def check_node_name(reader: StoreReader, node_id: str, name: str, what: str) -> 
         if other.id == node_id:
             continue
         if folded in (other.description.hostname.casefold(), other.spec.annotations.name.casefold()):
-            advice = f"if this host replaces that node, run `orch node rm --force {other.id}` on a manager first; "
+            advice = (
+                f"if this host was that node, run `orch node rm --rejoin {other.id}` on a manager first; "
+                f"if it replaces that node without its data, run `orch node rm --force {other.id}`; "
+            )
             raise PermissionDenied(
                 what,
                 f"host name {name} belongs to node {other.id}",

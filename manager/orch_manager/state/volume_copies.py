@@ -214,6 +214,16 @@ def forget(transaction: Transaction, node_id: str, volumes: Iterable[str]) -> No
             transaction.delete(VolumeCopy, copy.id)
 
 
+def pass_on(transaction: Transaction, old_node_id: str, new_node_id: str) -> None:
+    """Records a node's copies for the node that its host has become. That one rejects their tasks if it lacks them."""
+    for stored in transaction.find(VolumeCopy, node_id=old_node_id):
+        copy = copy_of(stored)
+        copy.id, copy.node_id = _copy_id(copy.volume, new_node_id), new_node_id
+        copy.ClearField("hold")
+        transaction.delete(VolumeCopy, stored.id)
+        transaction.create(copy)
+
+
 def without_service(copy: VolumeCopy, service_name: str) -> VolumeCopy:
     """Returns a copy's record after a service was removed. The first service stays, for a later deploy."""
     edited = copy_of(copy)

@@ -13,12 +13,16 @@ import pytest
 
 from orch_agent.daemon import certificate_renewal as node_certificates
 from orch_agent.daemon.certificate_renewal import CertificateRenewer, JoinResult
+from orch_manager.ca import roots
+from orch_manager.ca.revocation import revoke_node
+from orch_manager.store.tables import State
+from orch_manager.store.transaction import PendingState, Transaction
 from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.dispatcher_pb2 import AgentMessage, FetchImageRequest, ManagerMessage, RelayHello, RelayUp, SessionOpen
 from orch_proto.dispatcher_pb2_grpc import DispatcherStub, RelayStub
-from orch_proto.objects_pb2 import NodeState
+from orch_proto.objects_pb2 import Cluster, Node, NodeState
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc import certificates
 from orch_rpc.addresses import Address
@@ -114,6 +118,25 @@ def test_a_retried_join_creates_one_node(tmp_path: Path) -> None:
         assert len(await nodes(manager)) == 2
 
     with_manager(tmp_path, scenario)
+
+
+def test_a_shorter_lifetime_does_not_shorten_a_revocation() -> None:
+    """A removed node stays revoked until its longest-lived certificate has expired, not just its latest."""
+    trust, request = TestCluster().authority, certificates.new_request(certificates.new_key())
+    cluster, node = (
+        Cluster(id="c", root_ca={"certificate_pem": trust.certificate_pem, "key_pem": trust.key_pem}),
+        Node(id="n"),
+    )
+    now_ms = int(time.time() * 1000)
+    for days in (90, 1):
+        cluster.spec.ca.node_certificate_lifetime_ms = days * DAY_MS
+        node.certificate.CopyFrom(roots.issue_to_node(cluster, node, request, now_ms))
+    state = State()
+    state.put(cluster)
+    revoke_node(transaction := Transaction(PendingState(state), now_ms + 2 * DAY_MS), node)
+    assert [each.not_after_unix_ms > now_ms + 89 * DAY_MS for each in transaction.all(Cluster)[0].removed_nodes] == [
+        True
+    ]
 
 
 def test_a_rotated_token_is_rejected(tmp_path: Path) -> None:
