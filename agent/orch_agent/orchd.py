@@ -281,7 +281,7 @@ class Orchd:
         except Unavailable as error:
             if manager.locked:
                 reason = "the key does not unlock this manager's state"
-                advice = "if the cluster has a leader, `orch cluster lock --show` on another manager prints the key"
+                advice = "on a manager that is unlocked, `orch --stale cluster lock --show` prints the key"
                 raise InvalidArgument("cannot unlock", reason, advice) from error
             raise
 

@@ -299,7 +299,8 @@ class ClusterHandle:
 
     async def unlock_key(self) -> str:
         """Returns the key for `Daemon.unlock`, or an empty string if autolock is off."""
-        return await self._unlock_key(control.UNLOCK_KEY_ACTION_SHOW)
+        with rpc_errors("show the unlock key"):
+            return (await self._connection.control.GetUnlockKey(control.GetUnlockKeyRequest())).unlock_key
 
     async def set_autolock(self, *, enabled: bool) -> str:
         """Sets whether managers need a key to decrypt their state when they start. Returns the `unlock_key`."""

@@ -207,6 +207,7 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
     "ReportRefusal": _read(Callers.DEPLOYERS | Callers.READ),  # the handler writes the audit record
     "ClusterInfo": _read(),
     "Backup": _write(Callers.ADMINS),
+    "GetUnlockKey": _write(Callers.ADMINS),  # audited, like a backup
     "UnlockKey": _write(Callers.ADMINS),
     "Migrate": _write(Callers.ADMINS),
     "AddDestination": _write(Callers.ADMINS),
@@ -235,7 +236,6 @@ _CA: Final[Mapping[str, AccessRule]] = {
     # Managers forward these calls on behalf of others.
     "GetRootCertificate": _read(Callers.ANONYMOUS | Callers.AUTHENTICATED),
     "IssueNodeCertificate": _write(Callers.ANONYMOUS | Callers.NODES),
-    "NodeCertificateStatus": _read(Callers.READERS | Callers.WORKER),
     "IssueUserCertificate": _write(Callers.ADMINS),
     "ListUsers": _read(Callers.ADMINS),
     "RemoveUser": _write(Callers.ADMINS),
@@ -270,8 +270,7 @@ _RAFT: Final[Mapping[str, AccessRule]] = {
     "Stream": _read(Callers.MANAGER),
     "Snapshot": _read(Callers.MANAGER),
     "Join": _write(Callers.MANAGER),
-    "Leave": _write(Callers.MANAGER),
-    "ResolveAddress": _read(Callers.MANAGER),
+    "Probe": _read(Callers.MANAGER),
     # Audited, because it hands out the sealing key. The handler also checks the node's desired role.
     "GetDatastore": _write(Callers.MANAGER),
 }

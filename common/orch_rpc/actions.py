@@ -387,7 +387,8 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Control/ReportRefusal": lambda request, _: AuditAction(request.action or "report a refusal"),
     "Control/ClusterInfo": "show the cluster's status",
     "Control/Backup": "back up the cluster, keys and secrets included",
-    "Control/UnlockKey": lambda request, _: AuditAction(_UNLOCK_KEY_ACTIONS.get(request.action, "show the unlock key")),
+    "Control/GetUnlockKey": "show the unlock key",
+    "Control/UnlockKey": lambda request, _: AuditAction(_UNLOCK_KEY_ACTIONS.get(request.action, "change autolock")),
     "Control/Migrate": _migrate,
     "Control/AddDestination": _on_destination("add", "a notification destination"),
     "Control/ListDestinations": "list the notification destinations",
@@ -403,7 +404,6 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "CA/IssueNodeCertificate": lambda request, _: AuditAction(
         f"join {request.hostname or 'a node'} with a token" if request.token else "renew a node's certificate"
     ),
-    "CA/NodeCertificateStatus": "check a node's certificate",
     "CA/IssueUserCertificate": _add_user,
     "CA/ListUsers": "list the users",
     "CA/RemoveUser": "remove [user {0.user}]",
@@ -425,8 +425,7 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Raft/Stream": "exchange Raft messages",
     "Raft/Snapshot": "send a Raft snapshot",
     "Raft/Join": _on_named_node("add {} to the managers"),
-    "Raft/Leave": "remove [member {0.raft_id:x}] from the managers",
-    "Raft/ResolveAddress": "look up a manager's address",
+    "Raft/Probe": "check a manager's member ID",
     "Raft/GetDatastore": "get access to the datastore",
     "Migration/Step": "take part in a migration",
     "Daemon/NodeInfo": "show this node's status",

@@ -178,49 +178,6 @@ class IssueNodeCertificateResponse(_message.Message):
 Global___IssueNodeCertificateResponse: _TypeAlias = IssueNodeCertificateResponse  # noqa: Y015
 
 @_typing.final
-class NodeCertificateStatusRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NODE_ID_FIELD_NUMBER: _builtins.int
-    node_id: _builtins.str
-    def __init__(
-        self,
-        *,
-        node_id: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___NodeCertificateStatusRequest: _TypeAlias = NodeCertificateStatusRequest  # noqa: Y015
-
-@_typing.final
-class NodeCertificateStatusResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    CERTIFICATE_FIELD_NUMBER: _builtins.int
-    ROOT_PEM_FIELD_NUMBER: _builtins.int
-    root_pem: _builtins.bytes
-    """All trusted root certificates."""
-    @_builtins.property
-    def certificate(self) -> _objects_pb2.NodeCertificate: ...
-    def __init__(
-        self,
-        *,
-        certificate: _objects_pb2.NodeCertificate | None = ...,
-        root_pem: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "root_pem", b"root_pem"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___NodeCertificateStatusResponse: _TypeAlias = NodeCertificateStatusResponse  # noqa: Y015
-
-@_typing.final
 class IssueUserCertificateRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

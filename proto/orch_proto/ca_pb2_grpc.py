@@ -44,11 +44,6 @@ class CAStub:
                 request_serializer=orch__proto_dot_ca__pb2.IssueNodeCertificateRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_ca__pb2.IssueNodeCertificateResponse.FromString,
                 _registered_method=True)
-        self.NodeCertificateStatus = channel.unary_unary(
-                '/orch.v1.CA/NodeCertificateStatus',
-                request_serializer=orch__proto_dot_ca__pb2.NodeCertificateStatusRequest.SerializeToString,
-                response_deserializer=orch__proto_dot_ca__pb2.NodeCertificateStatusResponse.FromString,
-                _registered_method=True)
         self.IssueUserCertificate = channel.unary_unary(
                 '/orch.v1.CA/IssueUserCertificate',
                 request_serializer=orch__proto_dot_ca__pb2.IssueUserCertificateRequest.SerializeToString,
@@ -124,12 +119,6 @@ class CAServicer:
     def IssueNodeCertificate(self, request, context):
         """A new node authenticates with a join token. A renewal authenticates with the current certificate.
         """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def NodeCertificateStatus(self, request, context):
-        """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -227,11 +216,6 @@ def add_CAServicer_to_server(servicer, server):
                     servicer.IssueNodeCertificate,
                     request_deserializer=orch__proto_dot_ca__pb2.IssueNodeCertificateRequest.FromString,
                     response_serializer=orch__proto_dot_ca__pb2.IssueNodeCertificateResponse.SerializeToString,
-            ),
-            'NodeCertificateStatus': grpc.unary_unary_rpc_method_handler(
-                    servicer.NodeCertificateStatus,
-                    request_deserializer=orch__proto_dot_ca__pb2.NodeCertificateStatusRequest.FromString,
-                    response_serializer=orch__proto_dot_ca__pb2.NodeCertificateStatusResponse.SerializeToString,
             ),
             'IssueUserCertificate': grpc.unary_unary_rpc_method_handler(
                     servicer.IssueUserCertificate,
@@ -348,33 +332,6 @@ class CA:
             '/orch.v1.CA/IssueNodeCertificate',
             orch__proto_dot_ca__pb2.IssueNodeCertificateRequest.SerializeToString,
             orch__proto_dot_ca__pb2.IssueNodeCertificateResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def NodeCertificateStatus(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/orch.v1.CA/NodeCertificateStatus',
-            orch__proto_dot_ca__pb2.NodeCertificateStatusRequest.SerializeToString,
-            orch__proto_dot_ca__pb2.NodeCertificateStatusResponse.FromString,
             options,
             channel_credentials,
             insecure,

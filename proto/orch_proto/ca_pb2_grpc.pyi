@@ -35,7 +35,6 @@ class CAStub:
     """Needs no client certificate. The caller verifies the response against the digest in its join token."""
     IssueNodeCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueNodeCertificateRequest, _ca_pb2.IssueNodeCertificateResponse]
     """A new node authenticates with a join token. A renewal authenticates with the current certificate."""
-    NodeCertificateStatus: _grpc.UnaryUnaryMultiCallable[_ca_pb2.NodeCertificateStatusRequest, _ca_pb2.NodeCertificateStatusResponse]
     IssueUserCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueUserCertificateRequest, _ca_pb2.IssueUserCertificateResponse]
     """Issues a user certificate with a role, for remote access."""
     ListUsers: _grpc.UnaryUnaryMultiCallable[_ca_pb2.ListUsersRequest, _ca_pb2.ListUsersResponse]
@@ -65,7 +64,6 @@ class CAAsyncStub(CAStub):
     """Needs no client certificate. The caller verifies the response against the digest in its join token."""
     IssueNodeCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueNodeCertificateRequest, _ca_pb2.IssueNodeCertificateResponse]  # type: ignore[assignment]
     """A new node authenticates with a join token. A renewal authenticates with the current certificate."""
-    NodeCertificateStatus: _aio.UnaryUnaryMultiCallable[_ca_pb2.NodeCertificateStatusRequest, _ca_pb2.NodeCertificateStatusResponse]  # type: ignore[assignment]
     IssueUserCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueUserCertificateRequest, _ca_pb2.IssueUserCertificateResponse]  # type: ignore[assignment]
     """Issues a user certificate with a role, for remote access."""
     ListUsers: _aio.UnaryUnaryMultiCallable[_ca_pb2.ListUsersRequest, _ca_pb2.ListUsersResponse]  # type: ignore[assignment]
@@ -104,13 +102,6 @@ class CAServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.IssueNodeCertificateResponse, _abc.Awaitable[_ca_pb2.IssueNodeCertificateResponse]]:
         """A new node authenticates with a join token. A renewal authenticates with the current certificate."""
-
-    @_abc_1.abstractmethod
-    def NodeCertificateStatus(
-        self,
-        request: _ca_pb2.NodeCertificateStatusRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_ca_pb2.NodeCertificateStatusResponse, _abc.Awaitable[_ca_pb2.NodeCertificateStatusResponse]]: ...
 
     @_abc_1.abstractmethod
     def IssueUserCertificate(

@@ -136,21 +136,19 @@ class _UnlockKeyAction:
 class _UnlockKeyActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_UnlockKeyAction.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     UNLOCK_KEY_ACTION_UNSPECIFIED: _UnlockKeyAction.ValueType  # 0
-    UNLOCK_KEY_ACTION_SHOW: _UnlockKeyAction.ValueType  # 1
-    UNLOCK_KEY_ACTION_LOCK: _UnlockKeyAction.ValueType  # 2
+    UNLOCK_KEY_ACTION_LOCK: _UnlockKeyAction.ValueType  # 1
     """turns autolock on and keeps any existing key"""
-    UNLOCK_KEY_ACTION_ROTATE: _UnlockKeyAction.ValueType  # 3
-    UNLOCK_KEY_ACTION_DISABLE: _UnlockKeyAction.ValueType  # 4
+    UNLOCK_KEY_ACTION_ROTATE: _UnlockKeyAction.ValueType  # 2
+    UNLOCK_KEY_ACTION_DISABLE: _UnlockKeyAction.ValueType  # 3
     """turns autolock off"""
 
 class UnlockKeyAction(_UnlockKeyAction, metaclass=_UnlockKeyActionEnumTypeWrapper): ...
 
 UNLOCK_KEY_ACTION_UNSPECIFIED: UnlockKeyAction.ValueType  # 0
-UNLOCK_KEY_ACTION_SHOW: UnlockKeyAction.ValueType  # 1
-UNLOCK_KEY_ACTION_LOCK: UnlockKeyAction.ValueType  # 2
+UNLOCK_KEY_ACTION_LOCK: UnlockKeyAction.ValueType  # 1
 """turns autolock on and keeps any existing key"""
-UNLOCK_KEY_ACTION_ROTATE: UnlockKeyAction.ValueType  # 3
-UNLOCK_KEY_ACTION_DISABLE: UnlockKeyAction.ValueType  # 4
+UNLOCK_KEY_ACTION_ROTATE: UnlockKeyAction.ValueType  # 2
+UNLOCK_KEY_ACTION_DISABLE: UnlockKeyAction.ValueType  # 3
 """turns autolock off"""
 Global___UnlockKeyAction: _TypeAlias = UnlockKeyAction  # noqa: Y015
 
@@ -528,14 +526,11 @@ class ApplyStackResponse(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
-    APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     LAST_GOOD_VERSION_FIELD_NUMBER: _builtins.int
     RESTORED_VERSION_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
     stack_id: _builtins.str
     version: _builtins.int
-    applied_index: _builtins.int
-    """The Raft index of the write, or 0 if nothing changed."""
     last_good_version: _builtins.int
     """The last version that ran before this request, or 0 if none did."""
     restored_version: _builtins.int
@@ -553,14 +548,13 @@ class ApplyStackResponse(_message.Message):
         version: _builtins.int = ...,
         changes: _abc.Iterable[Global___ObjectChange] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
-        applied_index: _builtins.int = ...,
         last_good_version: _builtins.int = ...,
         restored_version: _builtins.int = ...,
         grants: _abc.Iterable[Global___Grant] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "changes", b"changes", "grants", b"grants", "last_good_version", b"last_good_version", "restored_version", b"restored_version", "stack_id", b"stack_id", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "grants", b"grants", "last_good_version", b"last_good_version", "restored_version", b"restored_version", "stack_id", b"stack_id", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2546,7 +2540,7 @@ class ClusterInfoResponse(_message.Message):
 
     @_builtins.property
     def left_behind_volumes(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.VolumeCopy]:
-        """The first few that the caller may see."""
+        """The first few that the caller may see. They include the volumes with the files of forgotten containers."""
 
     @_builtins.property
     def faulted_networks(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Network]: ...
@@ -2719,6 +2713,21 @@ class BackupTrailer(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BackupTrailer: _TypeAlias = BackupTrailer  # noqa: Y015
+
+@_typing.final
+class GetUnlockKeyRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetUnlockKeyRequest: _TypeAlias = GetUnlockKeyRequest  # noqa: Y015
 
 @_typing.final
 class UnlockKeyRequest(_message.Message):

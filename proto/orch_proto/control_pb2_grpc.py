@@ -140,6 +140,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.BackupRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.BackupPart.FromString,
                 _registered_method=True)
+        self.GetUnlockKey = channel.unary_unary(
+                '/orch.v1.Control/GetUnlockKey',
+                request_serializer=orch__proto_dot_control__pb2.GetUnlockKeyRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.UnlockKeyResponse.FromString,
+                _registered_method=True)
         self.UnlockKey = channel.unary_unary(
                 '/orch.v1.Control/UnlockKey',
                 request_serializer=orch__proto_dot_control__pb2.UnlockKeyRequest.SerializeToString,
@@ -344,9 +349,15 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def UnlockKey(self, request, context):
+    def GetUnlockKey(self, request, context):
         """Manages autolock, which encrypts each manager's data key with a key held by the operator.
         """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UnlockKey(self, request, context):
+        """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -532,6 +543,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.Backup,
                     request_deserializer=orch__proto_dot_control__pb2.BackupRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.BackupPart.SerializeToString,
+            ),
+            'GetUnlockKey': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetUnlockKey,
+                    request_deserializer=orch__proto_dot_control__pb2.GetUnlockKeyRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.UnlockKeyResponse.SerializeToString,
             ),
             'UnlockKey': grpc.unary_unary_rpc_method_handler(
                     servicer.UnlockKey,
@@ -1161,6 +1177,33 @@ class Control:
             '/orch.v1.Control/Backup',
             orch__proto_dot_control__pb2.BackupRequest.SerializeToString,
             orch__proto_dot_control__pb2.BackupPart.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetUnlockKey(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/GetUnlockKey',
+            orch__proto_dot_control__pb2.GetUnlockKeyRequest.SerializeToString,
+            orch__proto_dot_control__pb2.UnlockKeyResponse.FromString,
             options,
             channel_credentials,
             insecure,

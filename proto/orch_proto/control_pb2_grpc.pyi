@@ -70,8 +70,9 @@ class ControlStub:
     ClusterInfo: _grpc.UnaryUnaryMultiCallable[_control_pb2.ClusterInfoRequest, _control_pb2.ClusterInfoResponse]
     Backup: _grpc.UnaryStreamMultiCallable[_control_pb2.BackupRequest, _control_pb2.BackupPart]
     """Streams a consistent snapshot of the state, including keys and secrets, in parts of at most 1 MiB."""
-    UnlockKey: _grpc.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]
+    GetUnlockKey: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetUnlockKeyRequest, _control_pb2.UnlockKeyResponse]
     """Manages autolock, which encrypts each manager's data key with a key held by the operator."""
+    UnlockKey: _grpc.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]
     Migrate: _grpc.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]
     """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
     AddDestination: _grpc.UnaryUnaryMultiCallable[_control_pb2.AddDestinationRequest, _control_pb2.DestinationsResponse]
@@ -129,8 +130,9 @@ class ControlAsyncStub(ControlStub):
     ClusterInfo: _aio.UnaryUnaryMultiCallable[_control_pb2.ClusterInfoRequest, _control_pb2.ClusterInfoResponse]  # type: ignore[assignment]
     Backup: _aio.UnaryStreamMultiCallable[_control_pb2.BackupRequest, _control_pb2.BackupPart]  # type: ignore[assignment]
     """Streams a consistent snapshot of the state, including keys and secrets, in parts of at most 1 MiB."""
-    UnlockKey: _aio.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]  # type: ignore[assignment]
+    GetUnlockKey: _aio.UnaryUnaryMultiCallable[_control_pb2.GetUnlockKeyRequest, _control_pb2.UnlockKeyResponse]  # type: ignore[assignment]
     """Manages autolock, which encrypts each manager's data key with a key held by the operator."""
+    UnlockKey: _aio.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]  # type: ignore[assignment]
     Migrate: _aio.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]  # type: ignore[assignment]
     """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
     AddDestination: _aio.UnaryUnaryMultiCallable[_control_pb2.AddDestinationRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
@@ -313,12 +315,19 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         """Streams a consistent snapshot of the state, including keys and secrets, in parts of at most 1 MiB."""
 
     @_abc_1.abstractmethod
+    def GetUnlockKey(
+        self,
+        request: _control_pb2.GetUnlockKeyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.UnlockKeyResponse, _abc.Awaitable[_control_pb2.UnlockKeyResponse]]:
+        """Manages autolock, which encrypts each manager's data key with a key held by the operator."""
+
+    @_abc_1.abstractmethod
     def UnlockKey(
         self,
         request: _control_pb2.UnlockKeyRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_control_pb2.UnlockKeyResponse, _abc.Awaitable[_control_pb2.UnlockKeyResponse]]:
-        """Manages autolock, which encrypts each manager's data key with a key held by the operator."""
+    ) -> _typing.Union[_control_pb2.UnlockKeyResponse, _abc.Awaitable[_control_pb2.UnlockKeyResponse]]: ...
 
     @_abc_1.abstractmethod
     def Migrate(

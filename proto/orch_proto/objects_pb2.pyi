@@ -505,7 +505,7 @@ class Cluster(_message.Message):
     FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     unlock_key: _builtins.bytes
-    """Set while autolock is on. Only `Control.UnlockKey` returns it."""
+    """Set while autolock is on. Only `Control.GetUnlockKey` and `Control.UnlockKey` return it."""
     schema_version: _builtins.int
     """The version of the stored data. A manager rejects versions newer than its own."""
     event_key: _builtins.bytes

@@ -560,31 +560,24 @@ Global___RaftJoinRequest: _TypeAlias = RaftJoinRequest  # noqa: Y015
 class RaftJoinResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    RAFT_ID_FIELD_NUMBER: _builtins.int
-    MEMBERSHIP_FIELD_NUMBER: _builtins.int
     ADVICE_FIELD_NUMBER: _builtins.int
-    raft_id: _builtins.int
     advice: _builtins.str
-    """Advice about an even number of managers. Empty for an odd number."""
-    @_builtins.property
-    def membership(self) -> Global___RaftMembership: ...
+    """Advice about the number of managers, if there is any."""
     def __init__(
         self,
         *,
-        raft_id: _builtins.int = ...,
-        membership: Global___RaftMembership | None = ...,
         advice: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["membership", b"membership"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "membership", b"membership", "raft_id", b"raft_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RaftJoinResponse: _TypeAlias = RaftJoinResponse  # noqa: Y015
 
 @_typing.final
-class RaftLeaveRequest(_message.Message):
+class RaftProbeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     RAFT_ID_FIELD_NUMBER: _builtins.int
@@ -600,10 +593,10 @@ class RaftLeaveRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RaftLeaveRequest: _TypeAlias = RaftLeaveRequest  # noqa: Y015
+Global___RaftProbeRequest: _TypeAlias = RaftProbeRequest  # noqa: Y015
 
 @_typing.final
-class RaftLeaveResponse(_message.Message):
+class RaftProbeResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -615,45 +608,7 @@ class RaftLeaveResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RaftLeaveResponse: _TypeAlias = RaftLeaveResponse  # noqa: Y015
-
-@_typing.final
-class RaftResolveAddressRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    RAFT_ID_FIELD_NUMBER: _builtins.int
-    raft_id: _builtins.int
-    def __init__(
-        self,
-        *,
-        raft_id: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["raft_id", b"raft_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RaftResolveAddressRequest: _TypeAlias = RaftResolveAddressRequest  # noqa: Y015
-
-@_typing.final
-class RaftResolveAddressResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ADDRESS_FIELD_NUMBER: _builtins.int
-    address: _builtins.str
-    def __init__(
-        self,
-        *,
-        address: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RaftResolveAddressResponse: _TypeAlias = RaftResolveAddressResponse  # noqa: Y015
+Global___RaftProbeResponse: _TypeAlias = RaftProbeResponse  # noqa: Y015
 
 @_typing.final
 class GetDatastoreRequest(_message.Message):

@@ -49,15 +49,10 @@ class RaftStub:
                 request_serializer=orch__proto_dot_raft__pb2.RaftJoinRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_raft__pb2.RaftJoinResponse.FromString,
                 _registered_method=True)
-        self.Leave = channel.unary_unary(
-                '/orch.v1.Raft/Leave',
-                request_serializer=orch__proto_dot_raft__pb2.RaftLeaveRequest.SerializeToString,
-                response_deserializer=orch__proto_dot_raft__pb2.RaftLeaveResponse.FromString,
-                _registered_method=True)
-        self.ResolveAddress = channel.unary_unary(
-                '/orch.v1.Raft/ResolveAddress',
-                request_serializer=orch__proto_dot_raft__pb2.RaftResolveAddressRequest.SerializeToString,
-                response_deserializer=orch__proto_dot_raft__pb2.RaftResolveAddressResponse.FromString,
+        self.Probe = channel.unary_unary(
+                '/orch.v1.Raft/Probe',
+                request_serializer=orch__proto_dot_raft__pb2.RaftProbeRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_raft__pb2.RaftProbeResponse.FromString,
                 _registered_method=True)
         self.GetDatastore = channel.unary_unary(
                 '/orch.v1.Raft/GetDatastore',
@@ -90,14 +85,9 @@ class RaftServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Leave(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ResolveAddress(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+    def Probe(self, request, context):
+        """Fails with NOT_FOUND unless the manager that answers has this member ID.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -127,15 +117,10 @@ def add_RaftServicer_to_server(servicer, server):
                     request_deserializer=orch__proto_dot_raft__pb2.RaftJoinRequest.FromString,
                     response_serializer=orch__proto_dot_raft__pb2.RaftJoinResponse.SerializeToString,
             ),
-            'Leave': grpc.unary_unary_rpc_method_handler(
-                    servicer.Leave,
-                    request_deserializer=orch__proto_dot_raft__pb2.RaftLeaveRequest.FromString,
-                    response_serializer=orch__proto_dot_raft__pb2.RaftLeaveResponse.SerializeToString,
-            ),
-            'ResolveAddress': grpc.unary_unary_rpc_method_handler(
-                    servicer.ResolveAddress,
-                    request_deserializer=orch__proto_dot_raft__pb2.RaftResolveAddressRequest.FromString,
-                    response_serializer=orch__proto_dot_raft__pb2.RaftResolveAddressResponse.SerializeToString,
+            'Probe': grpc.unary_unary_rpc_method_handler(
+                    servicer.Probe,
+                    request_deserializer=orch__proto_dot_raft__pb2.RaftProbeRequest.FromString,
+                    response_serializer=orch__proto_dot_raft__pb2.RaftProbeResponse.SerializeToString,
             ),
             'GetDatastore': grpc.unary_unary_rpc_method_handler(
                     servicer.GetDatastore,
@@ -235,7 +220,7 @@ class Raft:
             _registered_method=True)
 
     @staticmethod
-    def Leave(request,
+    def Probe(request,
             target,
             options=(),
             channel_credentials=None,
@@ -248,36 +233,9 @@ class Raft:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/orch.v1.Raft/Leave',
-            orch__proto_dot_raft__pb2.RaftLeaveRequest.SerializeToString,
-            orch__proto_dot_raft__pb2.RaftLeaveResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ResolveAddress(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/orch.v1.Raft/ResolveAddress',
-            orch__proto_dot_raft__pb2.RaftResolveAddressRequest.SerializeToString,
-            orch__proto_dot_raft__pb2.RaftResolveAddressResponse.FromString,
+            '/orch.v1.Raft/Probe',
+            orch__proto_dot_raft__pb2.RaftProbeRequest.SerializeToString,
+            orch__proto_dot_raft__pb2.RaftProbeResponse.FromString,
             options,
             channel_credentials,
             insecure,

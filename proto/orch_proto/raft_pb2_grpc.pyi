@@ -38,8 +38,8 @@ class RaftStub:
     Snapshot: _grpc.StreamUnaryMultiCallable[_raft_pb2.RaftSnapshotChunk, _raft_pb2.RaftSnapshotAck]
     """Transfers a snapshot in chunks of at most 1 MiB."""
     Join: _grpc.UnaryUnaryMultiCallable[_raft_pb2.RaftJoinRequest, _raft_pb2.RaftJoinResponse]
-    Leave: _grpc.UnaryUnaryMultiCallable[_raft_pb2.RaftLeaveRequest, _raft_pb2.RaftLeaveResponse]
-    ResolveAddress: _grpc.UnaryUnaryMultiCallable[_raft_pb2.RaftResolveAddressRequest, _raft_pb2.RaftResolveAddressResponse]
+    Probe: _grpc.UnaryUnaryMultiCallable[_raft_pb2.RaftProbeRequest, _raft_pb2.RaftProbeResponse]
+    """Fails with NOT_FOUND unless the manager that answers has this member ID."""
     GetDatastore: _grpc.UnaryUnaryMultiCallable[_raft_pb2.GetDatastoreRequest, _raft_pb2.GetDatastoreResponse]
     """Tells a manager where the state is kept, and how to read it."""
 
@@ -53,8 +53,8 @@ class RaftAsyncStub(RaftStub):
     Snapshot: _aio.StreamUnaryMultiCallable[_raft_pb2.RaftSnapshotChunk, _raft_pb2.RaftSnapshotAck]  # type: ignore[assignment]
     """Transfers a snapshot in chunks of at most 1 MiB."""
     Join: _aio.UnaryUnaryMultiCallable[_raft_pb2.RaftJoinRequest, _raft_pb2.RaftJoinResponse]  # type: ignore[assignment]
-    Leave: _aio.UnaryUnaryMultiCallable[_raft_pb2.RaftLeaveRequest, _raft_pb2.RaftLeaveResponse]  # type: ignore[assignment]
-    ResolveAddress: _aio.UnaryUnaryMultiCallable[_raft_pb2.RaftResolveAddressRequest, _raft_pb2.RaftResolveAddressResponse]  # type: ignore[assignment]
+    Probe: _aio.UnaryUnaryMultiCallable[_raft_pb2.RaftProbeRequest, _raft_pb2.RaftProbeResponse]  # type: ignore[assignment]
+    """Fails with NOT_FOUND unless the manager that answers has this member ID."""
     GetDatastore: _aio.UnaryUnaryMultiCallable[_raft_pb2.GetDatastoreRequest, _raft_pb2.GetDatastoreResponse]  # type: ignore[assignment]
     """Tells a manager where the state is kept, and how to read it."""
 
@@ -85,18 +85,12 @@ class RaftServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_raft_pb2.RaftJoinResponse, _abc.Awaitable[_raft_pb2.RaftJoinResponse]]: ...
 
     @_abc_1.abstractmethod
-    def Leave(
+    def Probe(
         self,
-        request: _raft_pb2.RaftLeaveRequest,
+        request: _raft_pb2.RaftProbeRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_raft_pb2.RaftLeaveResponse, _abc.Awaitable[_raft_pb2.RaftLeaveResponse]]: ...
-
-    @_abc_1.abstractmethod
-    def ResolveAddress(
-        self,
-        request: _raft_pb2.RaftResolveAddressRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_raft_pb2.RaftResolveAddressResponse, _abc.Awaitable[_raft_pb2.RaftResolveAddressResponse]]: ...
+    ) -> _typing.Union[_raft_pb2.RaftProbeResponse, _abc.Awaitable[_raft_pb2.RaftProbeResponse]]:
+        """Fails with NOT_FOUND unless the manager that answers has this member ID."""
 
     @_abc_1.abstractmethod
     def GetDatastore(

@@ -65,7 +65,7 @@ def test_nodes_join_after_a_restore_on_another_host(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_host_that_joins_again_keeps_its_volumes(tmp_path: Path, busybox: str) -> None:
+def test_a_host_that_joins_again_keeps_its_volumes(tmp_path: Path, busybox: Path) -> None:
     """After `node rm --rejoin`, a task waits for its host, which is a new node with the labels of the old one."""
     playground = Playground(f"again-{os.getpid()}", unique_subnet(7), tmp_path, workers=1)
     with running_playground(playground):

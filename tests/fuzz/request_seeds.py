@@ -129,7 +129,6 @@ def _simple(method: str, first_field: str) -> dict[str, Any]:
         "Control/Exec": {"start": {"target": "shop_web", "call": {"command": ["true"]}}},
         "Control/TransferVolume": {"start": {"kind": "KIND_MOVE", "name": "shop_data", "target": WORKER}},
         "Control/SendToNode": {"start": {"node": WORKER, "call": {"image_load": {}}}},
-        "CA/NodeCertificateStatus": {"node_id": WORKER},
         "Relay/Open": {"hello": {"node_id": WORKER}},
         "Relay/FetchImage": {"node_id": WORKER, "reference": "web:1", "image_id": IMAGE_ID},
         "Relay/WantedImages": {"node_id": WORKER},

@@ -62,6 +62,7 @@ def test_owners_remove_the_anonymous_volumes_that_rm_leaves(
     docker("volume", "rm", own[0], env=env)
     playground.orch("volume", "rm", own[1], env=env)
     assert set(docker("volume", "prune", "-f", env=env).stdout.split()) & {*own, foreign} == set(own[2:])
+    docker("system", "prune", "-af", "--volumes", env=env)
     assert {foreign, "lab_data"} <= set(docker("volume", "ls", "-q").stdout.split())
 
 

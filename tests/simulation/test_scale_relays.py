@@ -46,13 +46,13 @@ def test_every_node_can_have_a_stream_open() -> None:
 
 
 def test_the_images_in_use_are_found_beside_the_event_loop() -> None:
-    """That reads every task, and any worker may ask."""
+    """That reads every task, and any worker may ask. A stale answer would cost a node its images."""
 
     async def scenario() -> None:
         calling_as(LOCAL)
         store = mock.create_autospec(Store, instance=True)
         await RelayService(store, *[mock.Mock()] * 3).WantedImages(WantedImagesRequest(), None)
-        assert [call[0] for call in store.method_calls] == ["read_in_thread"]
+        assert [call[0] for call in store.method_calls] == ["read_barrier", "read_in_thread"]
 
     run(scenario())
 

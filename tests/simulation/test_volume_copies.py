@@ -213,6 +213,16 @@ async def test_the_record_follows_the_disks(cluster: SimulatedCluster) -> None:
 
 
 @simulated
+async def test_the_files_of_a_forgotten_container_are_reported(cluster: SimulatedCluster) -> None:
+    """The node makes their volume only after it has attached and stopped the container."""
+    await reattach(cluster)
+    cluster.agents[1].volumes.volumes.add(name="orphan-db-1")
+    await asyncio.sleep(70)
+    info = await cluster.manager.control._cluster.leader_view()
+    assert [(copy.volume, copy.node_id) for copy in info.left_behind_volumes] == [("orphan-db-1", "node1")]
+
+
+@simulated
 async def test_a_listing_shows_the_copies_of_an_unreachable_node(cluster: SimulatedCluster) -> None:
     """They stay on record until the node is removed."""
     cluster.agents[2].connected = False

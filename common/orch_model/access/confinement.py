@@ -311,7 +311,6 @@ _REQUESTS: Final[_Table] = {
     "LogsRequest": _allowed("targets stack options"),
     "LogsOptions": _allowed("follow since_unix_ms until_unix_ms tail_lines stdout stderr backlog_lines"),
     "GetRootCertificateRequest": _allowed("digest"),
-    "NodeCertificateStatusRequest": _allowed("node_id"),
     "NodeInfoRequest": _allowed("with_host"),
     "HealthCheckRequest": _allowed("service"),
 }

@@ -323,7 +323,6 @@ _MEMBERSHIP: Final[Table] = {
         **fields(PEM, "csr_pem previous_certificate_pem"),
         **fields(NAME, "token hostname"),
     },
-    "NodeCertificateStatusRequest": {"node_id": WORD},
     "IssueUserCertificateRequest": {
         "csr_pem": PEM,
         **fields(NAME, "user stack_prefix"),
@@ -365,8 +364,7 @@ _MEMBERSHIP: Final[Table] = {
     "RaftJoinRequest": {"node_id": WORD, "address": REFERENCE, "raft_id": UINT64},
     "MigrationPlan": fields(UINT64, "index term"),
     "DatastoreAccess": {"state_id": WORD, "sealing_key": PATH, "known_term": UINT64},
-    "RaftLeaveRequest": {"raft_id": UINT64},
-    "RaftResolveAddressRequest": {"raft_id": UINT64},
+    "RaftProbeRequest": {"raft_id": UINT64},
 }
 
 BOUNDS: Final[Table] = {

@@ -14,6 +14,7 @@ from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, dur
 from orch_model.status.route_problems import route_problems
 from orch_model.status.service_problems import service_problems
 from orch_model.status.snapshot import Snapshot
+from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import defaults
 from orch_proto.objects_pb2 import NODE_STOP_REASON_LEAVE, RELEASE_OUTCOME_FAILED, Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
@@ -231,7 +232,9 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             "volume",
             copy.volume,
             f"was left behind on {node}",
-            "a forced drain let its users start elsewhere without this data",
+            "it has the files of a container that the cluster no longer knows"
+            if copy.volume.startswith(ORPHAN_PREFIX)
+            else "its users went on without this data, for example after a forced drain",
             f"When the node is up, save the data if you need it. Then run `orch volume rm --node {target}`.",
             f"orch volume export --from {target} {quote(copy.volume)}.tar",
             since_unix_ms=copy.meta.updated_at_unix_ms,

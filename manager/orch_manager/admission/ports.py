@@ -49,7 +49,7 @@ class PortCheck:
         tcp |= {
             node.description.page_port: "the web page"
             for node in self._reader.find(Node, manages=True)
-            if node.manager.address
+            if node.manager.address and node.description.page_port
         }
         for port in {defaults.MANAGER_PORT, *(parse_address(address).port for address in addresses)}:
             tcp |= {port: "the managers", port + defaults.JOIN_PORT_OFFSET: "nodes that join the cluster"}

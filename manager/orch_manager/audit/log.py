@@ -10,8 +10,9 @@ from dataclasses import replace
 from orch_manager.audit.files import AuditFiles
 from orch_proto import defaults
 from orch_proto.control_pb2 import AuditRecord
+from orch_rpc.access import is_admin
 from orch_rpc.audit import AuditEntry, write_audit_line
-from orch_rpc.callers import CallerKind, UserRole
+from orch_rpc.callers import CallerKind
 from orch_rpc.errors import Denial
 from orch_support import loggers
 
@@ -81,9 +82,8 @@ class AuditLog:
             reason=entry.denial or "",
             duration_ms=round(entry.duration_s * 1000),
         )
-        is_admin = entry.caller.kind is CallerKind.LOCAL or entry.caller.user_role is UserRole.ADMIN
         try:
-            self._files.append(f"{'admin' if is_admin else entry.caller.kind}-{record.decision}", record)
+            self._files.append(f"{'admin' if is_admin(entry.caller) else entry.caller.kind}-{record.decision}", record)
         except OSError as error:
             # Administrators need the API to repair a full disk, so the call proceeds.
             _log.error("audit.write_failed", reason=error)

@@ -1,1 +1,1 @@
-"""Access control for users who are limited to a stack prefix."""
+"""Access control for deployers: stack prefixes, protected services, and the lookup of names."""

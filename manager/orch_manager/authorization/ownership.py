@@ -18,16 +18,7 @@ from orch_model.network.ingress import INGRESS_NAME
 from orch_model.volumes.drivers import RESERVED_PREFIXES
 from orch_proto.control_pb2 import Filter
 from orch_proto.node_pb2 import NodeCallResult
-from orch_proto.objects_pb2 import (
-    Cluster,
-    Network,
-    Node,
-    Secret,
-    Service,
-    Stack,
-    Task,
-    Volume,
-)
+from orch_proto.objects_pb2 import Cluster, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial, PermissionDenied
 

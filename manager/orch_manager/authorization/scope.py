@@ -48,15 +48,7 @@ from orch_model.volumes.drivers import RESERVED_PREFIXES
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
-from orch_proto.specs_pb2 import (
-    ConfigSpec,
-    NetworkSpec,
-    SecretSpec,
-    ServiceSpec,
-    StackSpec,
-    TaskSpec,
-    VolumeSpec,
-)
+from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, StackSpec, TaskSpec, VolumeSpec
 from orch_proto.types_pb2 import Annotations, MountType, NetworkAttachmentConfig
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller, UserRole
@@ -86,7 +78,6 @@ _UNSCOPED: Final = (
     "Control/ReportRefusal",
     "Control/SendToNode",
     "CA/GetRootCertificate",
-    "CA/NodeCertificateStatus",
     "CA/RootStatus",
     "CA/PageAddress",
     "CA/IssueSignInCode",

@@ -11,9 +11,10 @@ from orch_manager.ca import roots, users
 from orch_manager.ca.page_sessions import PageSessionService, retain_sessions
 from orch_manager.clock import Clock, IdSource
 from orch_manager.errors import translate_errors
+from orch_manager.members.view import members_of
 from orch_manager.state.node_names import check_node_name
 from orch_manager.state.queries import name_of
-from orch_manager.state.volume_copies import pass_on
+from orch_manager.state.volume_copies import node_name, pass_on
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -25,7 +26,7 @@ from orch_proto.objects_pb2 import Cluster, Node, NodeState, User
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NodeRole
 from orch_rpc.actions import node_action
 from orch_rpc.authorization import current_call
-from orch_rpc.callers import STACK_PREFIX, Caller, CallerKind, UserRole
+from orch_rpc.callers import STACK_PREFIX, Caller, UserRole
 from orch_rpc.certificates import (
     CertificateRole,
     Subject,
@@ -264,23 +265,6 @@ class CAService(PageSessionService, CAServicer):
             raise Unauthenticated(what, f"node {caller.id} was removed from the cluster", "join it again with a token")
         return transaction.edit(Node, caller.id)
 
-    async def NodeCertificateStatus(
-        self, request: ca.NodeCertificateStatusRequest, context: _Context
-    ) -> ca.NodeCertificateStatusResponse:
-        """Returns a node's certificate. A worker may only request its own."""
-        del context
-        call = current_call()
-        if call.caller.kind is CallerKind.WORKER:
-            call.require_node(request.node_id)
-        node = self._store.get(Node, request.node_id)
-        if node is None:
-            raise NotFound("cannot show the certificate", f"there is no node {request.node_id}", "see orch node ls")
-        response = ca.NodeCertificateStatusResponse(
-            certificate=node.certificate, root_pem=roots.trusted_roots(self._cluster(self._store).root_ca)
-        )
-        response.certificate.ClearField("csr_pem")
-        return response
-
     async def IssueServerCertificate(
         self, request: ca.IssueServerCertificateRequest, context: _Context
     ) -> ca.IssueServerCertificateResponse:
@@ -367,7 +351,11 @@ class CAService(PageSessionService, CAServicer):
             f"{user.name} was an admin, and may have added users or kept the join tokens and the CA key; "
             "if you no longer trust them, rotate the root CA: orch cluster ca --rotate"
         )
-        return ca.RemoveUserResponse(warnings=[warning] if user.role == UserRole.ADMIN else [])
+        warnings = [warning] if user.role == UserRole.ADMIN else []
+        lost = (view.member.node_id for view in members_of(self._store.engine) if not view.reachable)
+        if names := ", ".join(node_name(self._store, node_id) for node_id in lost):
+            warnings.append(f"managers that cannot be reached accept {request.user} until they reconnect: {names}")
+        return ca.RemoveUserResponse(warnings=warnings)
 
 
 def _replace_namesake(transaction: Transaction, node: Node, hostname: str) -> None:

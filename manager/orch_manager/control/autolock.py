@@ -15,7 +15,12 @@ from orch_manager.errors import translate_errors
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.enums import enum_word
-from orch_proto.control_pb2 import UnlockKeyAction
+from orch_proto.control_pb2 import (
+    UNLOCK_KEY_ACTION_DISABLE,
+    UNLOCK_KEY_ACTION_LOCK,
+    UNLOCK_KEY_ACTION_ROTATE,
+    UnlockKeyAction,
+)
 from orch_proto.objects_pb2 import Cluster
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from orch_support import loggers
@@ -55,50 +60,30 @@ def current_key(clusters: list[Cluster]) -> bytes:
     return clusters[0].unlock_key if clusters else b""
 
 
-class UnlockKeys:
-    """The handler for requests that show or change the unlock key."""
+async def change_key(store: Store, action: UnlockKeyAction.ValueType) -> bytes:
+    """Turns autolock on or off, or rotates the key. Returns the resulting key.
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
+    Raises:
+        InvalidArgument: the request names no action.
+        FailedPrecondition: there is no key to rotate.
+    """
+    what, new = "cannot change the unlock key", secrets.token_bytes(KEY_BYTES)
+    if action not in (UNLOCK_KEY_ACTION_LOCK, UNLOCK_KEY_ACTION_ROTATE, UNLOCK_KEY_ACTION_DISABLE):
+        raise InvalidArgument(what, "the request names no action")
 
-    async def handle(self, action: UnlockKeyAction.ValueType) -> str:
-        """Performs an action and returns the resulting key as text.
+    def write(transaction: Transaction) -> bytes:
+        cluster = transaction.edit(Cluster, transaction.all(Cluster)[0].id)
+        if action == UNLOCK_KEY_ACTION_ROTATE and not cluster.unlock_key:
+            raise FailedPrecondition(what, "the cluster is not locked", "lock it first: orch cluster lock")
+        if action == UNLOCK_KEY_ACTION_DISABLE:
+            cluster.unlock_key = b""
+        elif action == UNLOCK_KEY_ACTION_ROTATE or not cluster.unlock_key:
+            cluster.unlock_key = new
+        cluster.spec.autolock = bool(cluster.unlock_key)
+        transaction.update(cluster)
+        return cluster.unlock_key
 
-        Raises:
-            InvalidArgument: the action is unknown.
-            FailedPrecondition: the action requires autolock.
-        """
-        what = "cannot access the unlock key"
-        if action == UnlockKeyAction.UNLOCK_KEY_ACTION_SHOW:
-            return format_key(current_key(self._store.all(Cluster)))
-        if action not in (
-            UnlockKeyAction.UNLOCK_KEY_ACTION_LOCK,
-            UnlockKeyAction.UNLOCK_KEY_ACTION_ROTATE,
-            UnlockKeyAction.UNLOCK_KEY_ACTION_DISABLE,
-        ):
-            raise InvalidArgument(what, f"unknown action {action}")
-        new = secrets.token_bytes(KEY_BYTES)
-
-        def write(transaction: Transaction) -> bytes:
-            clusters = transaction.all(Cluster)
-            if not clusters:
-                raise FailedPrecondition(what, "there is no cluster", "create one with orch cluster init")
-            key = current_key(clusters)
-            edited = transaction.edit(Cluster, clusters[0].id)
-            if action == UnlockKeyAction.UNLOCK_KEY_ACTION_DISABLE:
-                key = b""
-            elif action == UnlockKeyAction.UNLOCK_KEY_ACTION_ROTATE:
-                if not key:
-                    raise FailedPrecondition(what, "the cluster is not locked", "lock it first: orch cluster lock")
-                key = new
-            else:
-                key = key or new
-            edited.spec.autolock = bool(key)
-            edited.unlock_key = key
-            transaction.update(edited)
-            return key
-
-        with translate_errors(what):
-            key = await self._store.update(write, reason="unlock key")
-        _log.info("autolock.changed", action=enum_word(UnlockKeyAction, action))
-        return format_key(key)
+    with translate_errors(what):
+        key = await store.update(write, reason="unlock key")
+    _log.info("autolock.changed", action=enum_word(UnlockKeyAction, action))
+    return key

@@ -1,4 +1,4 @@
-"""Cluster-level requests: status, backup and the unlock key."""
+"""Cluster-level requests: status and backup."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from orch_manager.admission.quotas import quota_usage
 from orch_manager.authorization.ownership import is_visible, owns_name
 from orch_manager.clock import Clock
 from orch_manager.control import datastore_health
-from orch_manager.control.autolock import UnlockKeys
 from orch_manager.control.threads import in_thread
 from orch_manager.errors import explain, sees_datastore
 from orch_manager.forwarding.leader import LeaderTracker
@@ -30,15 +29,16 @@ from orch_manager.state.volume_copies import LEFT_BEHIND
 from orch_manager.store.store import Store
 from orch_model.nodes import node_problems, node_status
 from orch_model.services.modes import is_standalone
+from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Volume, VolumeCopy
+from orch_rpc import backups
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import OrchError, Unavailable
 from orch_support import loggers
 
 _log = loggers.get("control")
 _PART_BYTES: Final = 1024 * 1024
-BACKUP_FORMAT: Final = 1
 #: How many faulted objects the cluster's status names.
 _FAULT_WARNINGS: Final = 10
 _LEFT_BEHIND_VOLUMES: Final = 100
@@ -50,7 +50,7 @@ class ClusterApi:
     Args:
         store: the cluster state.
         leader: tracks the current leader.
-        unlock_keys: manages autolock.
+        census: counts the tasks.
         clock: the time source.
         node_id: this manager's node.
         version: the orch version.
@@ -61,7 +61,6 @@ class ClusterApi:
         self,
         store: Store,
         leader: LeaderTracker,
-        unlock_keys: UnlockKeys,
         census: Census,
         *,
         clock: Clock,
@@ -71,7 +70,6 @@ class ClusterApi:
     ) -> None:
         self._store = store
         self._leader = leader
-        self._unlock_keys = unlock_keys
         self._census = census
         self._clock = clock
         self._node_id = node_id
@@ -221,7 +219,11 @@ class ClusterApi:
 
     def _left_behind(self) -> list[VolumeCopy]:
         prefix = current_call().caller.stack_prefix
-        copies = (copy for copy in self._store.all(VolumeCopy) if copy.state == LEFT_BEHIND)
+        copies = (
+            copy
+            for copy in self._store.all(VolumeCopy)
+            if copy.state == LEFT_BEHIND or copy.volume.startswith(ORPHAN_PREFIX)
+        )
         return [copy for copy in copies if not prefix or owns_name(self._store, prefix, Volume, copy.volume)]
 
     def _warnings(self, response: control.ClusterInfoResponse) -> list[str]:
@@ -265,7 +267,7 @@ class ClusterApi:
         writer = self._store.snapshot()
         yield control.BackupPart(
             header=control.BackupHeader(
-                format=BACKUP_FORMAT,
+                format=backups.FORMAT,
                 cluster_id=clusters[0].id,
                 index=status.applied_index,
                 term=status.term,
@@ -276,15 +278,9 @@ class ClusterApi:
         )
         # Later writes do not affect the snapshot. The buffer is no larger than the store, which is in memory anyway.
         stream = io.BytesIO()
-        writer(stream)
+        await asyncio.to_thread(writer, stream)
         data = stream.getbuffer()
         for start in range(0, len(data), _PART_BYTES):
             yield control.BackupPart(data=bytes(data[start : start + _PART_BYTES]))
         digest = hashlib.sha256(data).digest()
         yield control.BackupPart(trailer=control.BackupTrailer(size_bytes=len(data), digest=digest))
-
-    # ---- autolock ------------------------------------------------------------------------------------
-
-    async def unlock_key(self, action: control.UnlockKeyAction.ValueType) -> control.UnlockKeyResponse:
-        """Shows or rotates the unlock key, or turns autolock on or off."""
-        return control.UnlockKeyResponse(unlock_key=await self._unlock_keys.handle(action))

@@ -12,13 +12,8 @@ from orch_manager.store.tables import StoreReader
 from orch_model.cluster_settings import cluster_problems, policy_problems
 from orch_model.images.registries import login_name
 from orch_model.limits import spec_size_problems
-from orch_proto.control_pb2 import (
-    CreateRequest,
-    UpdateRequest,
-)
-from orch_proto.objects_pb2 import (
-    Service,
-)
+from orch_proto.control_pb2 import CreateRequest, UpdateRequest
+from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import AlreadyExists, InvalidArgument, OutOfDate
 

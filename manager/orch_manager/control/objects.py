@@ -37,11 +37,7 @@ from orch_manager.control.stacks.images import apply_pins, check_restorable, pin
 from orch_manager.control.stacks.membership import StackMembership, current_author
 from orch_manager.control.stacks.route_ports import read_exposed_ports, set_route_ports
 from orch_manager.control.stacks.specs import without_labels, without_tunables
-from orch_manager.control.stacks.versions import (
-    with_canary_promoted,
-    with_update_paused,
-    with_update_running,
-)
+from orch_manager.control.stacks.versions import with_canary_promoted, with_update_paused, with_update_running
 from orch_manager.control.threads import in_thread
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
@@ -66,16 +62,7 @@ from orch_proto.control_pb2 import (
     UpdateRequest,
 )
 from orch_proto.node_pb2 import RegistryLogin
-from orch_proto.objects_pb2 import (
-    Cluster,
-    Config,
-    Network,
-    Node,
-    Secret,
-    Service,
-    Task,
-    Volume,
-)
+from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task, Volume
 from orch_proto.specs_pb2 import SecretSpec, ServiceSpec, VolumeSpec
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument

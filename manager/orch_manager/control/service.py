@@ -14,6 +14,7 @@ from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import hide_other_stacks, is_visible
 from orch_manager.authorization.protection import Protection
 from orch_manager.certificates.issuer import Issuer
+from orch_manager.control.autolock import change_key, current_key, format_key
 from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.destinations import DestinationApi
 from orch_manager.control.listing import Lister
@@ -267,10 +268,16 @@ class ControlService(ControlServicer):
         async for part in self._cluster.backup():
             yield part
 
+    async def GetUnlockKey(self, request: control.GetUnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:
+        """Returns the unlock key. With a stale read, the last manager that runs can help to unlock the others."""
+        del request
+        await self._barrier(stale=is_stale(context))
+        return control.UnlockKeyResponse(unlock_key=format_key(current_key(self._store.all(Cluster))))
+
     async def UnlockKey(self, request: control.UnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:
-        """Shows or changes the unlock key."""
+        """Rotates the unlock key, or turns autolock on or off."""
         del context
-        return await self._cluster.unlock_key(request.action)
+        return control.UnlockKeyResponse(unlock_key=format_key(await change_key(self._store, request.action)))
 
     async def Migrate(self, request: control.MigrateRequest, context: _Context) -> control.MigrateResponse:
         """Moves the state to another engine."""

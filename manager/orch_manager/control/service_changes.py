@@ -10,11 +10,7 @@ from orch_manager.authorization.lookup import resolve
 from orch_manager.control.object_checks import check_spec, check_version
 from orch_manager.control.references import check_not_removed
 from orch_manager.control.stacks.membership import StackMembership
-from orch_manager.control.stacks.versions import (
-    rollback_spec,
-    with_new_spec,
-    with_replicas,
-)
+from orch_manager.control.stacks.versions import rollback_spec, with_new_spec, with_replicas
 from orch_manager.control_loops.orchestrator import jobs, schedules
 from orch_manager.state.containers import update_tasks
 from orch_manager.state.objects import copy_spec, missing_references
@@ -25,15 +21,8 @@ from orch_manager.store.transaction import Transaction
 from orch_model.job_runs import active_run
 from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone, is_suspended
 from orch_model.services.releases import ROLLBACK_STATES
-from orch_proto.control_pb2 import (
-    ScaleServicesRequest,
-    UpdateRequest,
-)
-from orch_proto.objects_pb2 import (
-    Service,
-    Stack,
-    Task,
-)
+from orch_proto.control_pb2 import ScaleServicesRequest, UpdateRequest
+from orch_proto.objects_pb2 import Service, Stack, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateState
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
@@ -78,7 +67,7 @@ def write_spec(
     check_not_removed(transaction, spec, service.spec, what)
     context = RequestContext(now_ms, is_rollback=rollback)
     warnings = admit_services(transaction, [ServiceWrite(spec, service)], what, context)
-    edited, _ = with_new_spec(service, spec, now_ms, is_rollback=rollback)
+    edited = with_new_spec(service, spec, now_ms, is_rollback=rollback)
     membership.assign(transaction, edited, what)
     check_quotas(transaction, [edited], what)
     is_restart = spec.task.force_update > service.spec.task.force_update and not rollback

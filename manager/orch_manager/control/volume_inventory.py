@@ -30,6 +30,8 @@ from orch_support import loggers
 
 _log = loggers.get("volumes")
 _CHANGES_PER_WRITE: Final = 200
+#: By then, a node that has attached has usually stopped its forgotten containers and turned their files into volumes.
+_SETTLE_S: Final = 60.0
 
 
 class VolumeInventory:
@@ -43,6 +45,7 @@ class VolumeInventory:
         """Checks each node that attaches, or whose copy is or was superseded. Runs while this manager leads."""
         async with asyncio.TaskGroup() as group:
             due: set[str] = set()
+            settling: set[str] = set()
 
             async def check(node_id: str) -> None:
                 due.discard(node_id)
@@ -53,7 +56,18 @@ class VolumeInventory:
                     due.add(node_id)
                     group.create_task(self._calls.paced([partial(check, node_id)]), name="volume-inventory")
 
-            self._registry.on_attach = start
+            async def start_later(node_id: str) -> None:
+                await asyncio.sleep(_SETTLE_S)
+                settling.discard(node_id)
+                start(node_id)
+
+            def on_attach(node_id: str) -> None:
+                start(node_id)
+                if node_id not in settling:
+                    settling.add(node_id)
+                    group.create_task(start_later(node_id), name="volume-inventory")
+
+            self._registry.on_attach = on_attach
             try:
                 with self._store.watch(VolumeCopy) as watch:
                     async for event in watch:

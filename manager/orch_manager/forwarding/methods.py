@@ -53,6 +53,7 @@ _HERE: Final = (
     # Fetches the leader's view itself, and falls back to the local view.
     "Control/ClusterInfo",
     "Control/Backup",
+    "Control/GetUnlockKey",
     # Agents are redirected to the leader, because their streams must not pass through another manager.
     "Dispatcher/Attach",
     "Relay/Open",
@@ -62,7 +63,7 @@ _HERE: Final = (
     "Relay/ReportNodeRefusal",
     "Raft/Stream",
     "Raft/Snapshot",
-    "Raft/ResolveAddress",
+    "Raft/Probe",
     # The sealing key goes only to the manager whose own certificate asks for it.
     "Raft/GetDatastore",
     "Migration/Step",
@@ -82,7 +83,6 @@ _LEADER_READS: Final = (
     "Control/Logs",
     "Control/ListDestinations",
     "Control/ListTraffic",
-    "CA/NodeCertificateStatus",
     "CA/RootStatus",
     "CA/ListUsers",
 )
@@ -114,7 +114,6 @@ _LEADER_WRITES: Final = (
     "CA/JoinTokens",
     "CA/RotateRoot",
     "Raft/Join",
-    "Raft/Leave",
 )
 
 
@@ -130,7 +129,6 @@ _NO_LEADER_CHECK: Final = frozenset(
         "Control/Migrate",
         "Control/TestDestinations",
         "Raft/Join",
-        "Raft/Leave",
     )
 )
 

@@ -4,26 +4,21 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
 from orch_consensus.engine import Member, MembershipAction, Suffrage
 from orch_consensus.errors import MembershipError
-from orch_consensus.membership import Membership
 from orch_manager.engines import datastore_access, peer_node_id
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.members.changes import MembershipChanger
 from orch_manager.members.roles import Roles, should_be_manager
 from orch_manager.store.store import Store
-from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto import raft_pb2 as raft
 from orch_proto.objects_pb2 import Node
 from orch_proto.raft_pb2_grpc import RaftServicer, RaftStub
-from orch_proto.specs_pb2 import NodeRole
-from orch_raft.membership_encoding import membership_to_proto
 from orch_raft.transport.service import RaftService
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.authorization import current_call
@@ -53,7 +48,6 @@ class MembershipHandler(RaftServicer):
         changes: applies membership changes.
         roles: compares desired roles with Raft membership.
         channels: used to check that a joining manager is reachable.
-        own_address: this manager's advertised address.
         replication: returns the receiver of the embedded engine's messages, or None on etcd.
         unlock_key: returns the cluster's unlock key, which is empty if autolock is off.
     """
@@ -66,7 +60,6 @@ class MembershipHandler(RaftServicer):
         roles: Roles,
         *,
         channels: ManagerChannels,
-        own_address: str,
         replication: Callable[[], RaftService | None],
         unlock_key: Callable[[], bytes],
     ) -> None:
@@ -75,7 +68,6 @@ class MembershipHandler(RaftServicer):
         self._changes = changes
         self._roles = roles
         self._channels = channels
-        self._own_address = own_address
         self._replication = replication
         self._unlock_key = unlock_key
 
@@ -137,7 +129,7 @@ class MembershipHandler(RaftServicer):
                     await self._admit(member, address, what)
                 except MembershipError as error:
                     raise FailedPrecondition(what, str(error), "the node retries automatically") from error
-        return self._joined(request.raft_id)
+        return raft.RaftJoinResponse(advice=self._store.engine.quorum.size_warning(len(self._store.engine.members)))
 
     async def _admit(self, member: Member, address: Address, what: str) -> None:
         status = self._store.engine.status()
@@ -174,7 +166,7 @@ class MembershipHandler(RaftServicer):
         stub = RaftStub(self._channels.get(address))
         try:
             with rpc_errors("reach it"):
-                await stub.ResolveAddress(raft.RaftResolveAddressRequest(raft_id=raft_id), timeout=_DIAL_TIMEOUT_S)
+                await stub.Probe(raft.RaftProbeRequest(raft_id=raft_id), timeout=_DIAL_TIMEOUT_S)
         except OrchError as error:
             self._channels.drop(address)
             raise FailedPrecondition(
@@ -183,60 +175,16 @@ class MembershipHandler(RaftServicer):
                 "check --advertise-addr, and that the firewall lets managers reach each other",
             ) from error
 
-    def _joined(self, raft_id: int) -> raft.RaftJoinResponse:
-        members = self._store.engine.status().members
-        advice = self._store.engine.quorum.size_warning(len(members))
-        return raft.RaftJoinResponse(
-            raft_id=raft_id, advice=advice, membership=membership_to_proto(Membership(members))
-        )
-
-    # ---- leave and address lookup --------------------------------------------------------------------
-
-    async def Leave(self, request: raft.RaftLeaveRequest, context: _Context) -> raft.RaftLeaveResponse:
-        """Demotes the calling manager. The reconciler then removes it from Raft.
+    async def Probe(self, request: raft.RaftProbeRequest, context: _Context) -> raft.RaftProbeResponse:
+        """Confirms that an address leads to this manager, even before it is a member.
 
         Raises:
-            FailedPrecondition: the remaining managers would lose quorum.
+            NotFound: this manager has another member ID.
         """
         del context
-        what = "cannot leave the managers"
-        member = self._member(request.raft_id, what)
-        current_call().require_node(member.node_id)
-
-        def write(transaction: Transaction) -> None:
-            reason = self._roles.removal_problem(transaction, member.node_id)
-            if reason:
-                raise FailedPrecondition(what, reason, "restore the unreachable managers or add new ones first")
-            if transaction.get(Node, member.node_id) is not None:
-                edited = transaction.edit(Node, member.node_id)
-                edited.spec.desired_role = NodeRole.NODE_ROLE_WORKER
-                transaction.update(edited)
-
-        with translate_errors(what):
-            await self._store.update(write, reason="manager leaves")
-        return raft.RaftLeaveResponse()
-
-    async def ResolveAddress(
-        self, request: raft.RaftResolveAddressRequest, context: _Context
-    ) -> raft.RaftResolveAddressResponse:
-        """Returns a member's address. A joining manager resolves its own ID even before it is a member.
-
-        Raises:
-            NotFound: the member is unknown.
-        """
-        del context
-        await asyncio.sleep(0)
-        if request.raft_id == self._store.engine.status().member_id:
-            return raft.RaftResolveAddressResponse(address=self._own_address)
-        return raft.RaftResolveAddressResponse(
-            address=self._member(request.raft_id, "cannot resolve the member's address").address
-        )
-
-    def _member(self, raft_id: int, what: str) -> Member:
-        for member in self._store.engine.status().members:
-            if member.raft_id == raft_id:
-                return member
-        raise NotFound(what, f"no manager has the member ID {raft_id:x}", "list them with orch cluster info")
+        if request.raft_id != self._store.engine.status().member_id:
+            raise NotFound("cannot confirm the member ID", "another manager has that address")
+        return raft.RaftProbeResponse()
 
 
 def _reachable_address(text: str, context: _Context, what: str) -> Address:

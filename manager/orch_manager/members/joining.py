@@ -120,7 +120,7 @@ class JoinClient:
         )
         with rpc_errors(f"join the managers through {address}"):
             response = await RaftStub(self._channels.get(address)).Join(request, timeout=_CALL_TIMEOUT_S)
-        _log.info("membership.joined", through=address, managers=len(response.membership.members))
+        _log.info("membership.joined", through=address)
         if response.advice:
             _log.warning("membership.size_discouraged", advice=response.advice)
 

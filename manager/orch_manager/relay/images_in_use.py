@@ -7,15 +7,13 @@ from collections.abc import Iterator
 from orch_manager.state import task_states
 from orch_manager.state.stack_versions import last_that_ran, rollback_target
 from orch_manager.store.tables import StoreReader
+from orch_model.access.image_scope import tagged_name
 from orch_model.images.image_mounts import all_images
 from orch_model.services.releases import version_has_run
 from orch_proto.dispatcher_pb2 import WantedImagesRequest, WantedImagesResponse
 from orch_proto.objects_pb2 import Service, Stack, Task
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_rpc.authorization import current_call
-
-_DEFAULT_REGISTRY = "docker.io/"
-_LIBRARY = "library/"
 
 
 def images_in_use(reader: StoreReader, request: WantedImagesRequest) -> WantedImagesResponse:
@@ -60,6 +58,5 @@ def _containers(reader: StoreReader) -> Iterator[ContainerSpec]:
 
 
 def _normalized(name: str) -> str:
-    """Normalises an image name, so that `docker.io/library/web` equals `web:latest`."""
-    short = name.removeprefix(_DEFAULT_REGISTRY).removeprefix(_LIBRARY)
-    return short if ":" in short.rpartition("/")[2] or "@" in short else f"{short}:latest"
+    """Returns the same text for `docker.io/library/web` and `web:latest`."""
+    return name if "@" in name else tagged_name(name)

@@ -60,7 +60,7 @@ class LineMerger:
         """Returns the seconds until `take` releases the next line, or None if the buffer is empty."""
         if not self._held:
             return None
-        return max(0.0, min(arrived_s for _, _, arrived_s, _ in self._held[:1]) + WINDOW_S - self._now_s())
+        return max(0.0, self._held[0][2] + WINDOW_S - self._now_s())
 
     def take(self) -> list[LogLine]:
         """Returns the lines that no open stream can still precede, and those that have waited long enough."""

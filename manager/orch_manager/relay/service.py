@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any
 
+from orch_manager.errors import translate_errors
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.build_credentials import build_credentials
 from orch_manager.relay.delivery import ImageDelivery
@@ -60,6 +61,8 @@ class RelayService(RelayServicer):
     async def WantedImages(self, request: WantedImagesRequest, context: Any) -> WantedImagesResponse:
         """Returns which of a node's images the cluster still uses."""
         del context
+        with translate_errors("cannot list the images in use"):
+            await self._store.read_barrier()  # the node deletes the others, so a deposed leader must not answer
         return await self._store.read_in_thread(str(current_call().caller), lambda: images_in_use(self._store, request))
 
     async def BuildLogin(self, request: BuildLoginRequest, context: Any) -> RegistryLogin:

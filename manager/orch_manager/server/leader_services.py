@@ -1,4 +1,4 @@
-"""Starts and stops everything that runs only on the leader: control loops, dispatcher and transition log."""
+"""Starts and stops everything that runs only on the leader, such as the control loops and the dispatcher."""
 
 from __future__ import annotations
 

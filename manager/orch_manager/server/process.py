@@ -26,7 +26,7 @@ from orch_manager.ca.revocation import CertificateCheck, DemotedManagers, Remove
 from orch_manager.ca.service import CAService
 from orch_manager.certificates.issuer import Issuer
 from orch_manager.clock import Clock, IdSource, SystemClock
-from orch_manager.control.autolock import UnlockKeys, current_key
+from orch_manager.control.autolock import current_key
 from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.destinations import DestinationApi
 from orch_manager.control.listing import Lister
@@ -187,7 +187,6 @@ class Manager:
         cluster = ClusterApi(
             self.store,
             self.leader,
-            UnlockKeys(self.store),
             self._census,
             clock=self._clock,
             node_id=options.node_id,
@@ -312,7 +311,6 @@ class Manager:
                 self._changes,
                 self._roles,
                 channels=self._channels,
-                own_address=str(self._options.advertise_address or ""),
                 replication=partial(engines.replication_service, self.store.engine, self._options.transport),
                 unlock_key=lambda: current_key(self.store.all(Cluster)),
             )

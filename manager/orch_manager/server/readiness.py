@@ -30,7 +30,7 @@ else:
 _STATELESS_CALLS: Final = (
     "/orch.v1.Raft/Stream",
     "/orch.v1.Raft/Snapshot",
-    "/orch.v1.Raft/ResolveAddress",
+    "/orch.v1.Raft/Probe",
     "/orch.v1.Control/ClusterInfo",
     "/grpc.health.v1.",
 )

@@ -166,7 +166,7 @@ def test_previous_version_applies_while_waiting() -> None:
     changed = ServiceSpec()
     changed.CopyFrom(current.spec)
     changed.task.container.image = "web:2"
-    waiting, _ = with_new_spec(current, changed, 1)
+    waiting = with_new_spec(current, changed, 1)
     assert waiting.waits_for
     assert slots.effective_version(waiting) == (current.spec, current.spec_version)
     initial_tasks = [task(1, task_states.RUNNING), task(2, task_states.FAILED)]
@@ -176,7 +176,7 @@ def test_previous_version_applies_while_waiting() -> None:
         if isinstance(action, Create)
     ]
     assert [(item.slot, item.desired_state) for item in created] == [(2, task_states.READY)]
-    back, _ = with_new_spec(waiting, current.spec, 2)
+    back = with_new_spec(waiting, current.spec, 2)
     assert not back.waits_for, "the desired version is running"
 
 
@@ -188,8 +188,8 @@ def test_a_new_version_waits_and_a_scale_does_not() -> None:
         spec.CopyFrom(current.spec)
     scaled.mode.replicated.replicas = 3
     changed.task.container.image = "web:2"
-    assert with_new_spec(current, scaled, 0)[0].waits_for == ""
-    assert with_new_spec(current, changed, 0)[0].waits_for != ""
+    assert with_new_spec(current, scaled, 0).waits_for == ""
+    assert with_new_spec(current, changed, 0).waits_for != ""
 
 
 def test_update_of_one_shot_service_completes() -> None:

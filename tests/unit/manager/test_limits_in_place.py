@@ -33,7 +33,7 @@ def changed(service: Service, memory_mib: int, image: str = "web:1") -> Service:
     spec.CopyFrom(service.spec)
     spec.task.resources.limits.memory_bytes = memory_mib << 20
     spec.task.container.image = image
-    return with_new_spec(service, spec, NOW_MS)[0]
+    return with_new_spec(service, spec, NOW_MS)
 
 
 def actions(service: Service, tasks: list[Task]) -> list[Action]:

@@ -20,6 +20,7 @@ from orch_proto.control_pb2 import UnlockKeyAction
 from orch_proto.specs_pb2 import NodeRole
 from orch_raft.storage import check_unlock_key, is_locked
 from orch_rpc.backups import read_backup, write_part
+from orch_rpc.channels import STALE_METADATA
 from orch_rpc.errors import InvalidArgument, rpc_errors
 from unit.managers.manager_cluster import CLUSTER_ID, ManagerNode, managers, raises_with, until
 
@@ -131,7 +132,6 @@ def test_locked_manager_needs_its_key(tmp_path: Path) -> None:
             await until(lambda: _all_sealed(cluster.nodes, first), "all have sealed their keys")
             second = await unlock_key(cluster.nodes[2], UnlockKeyAction.UNLOCK_KEY_ACTION_ROTATE)
             assert first != second
-            assert await unlock_key(cluster.nodes[0], UnlockKeyAction.UNLOCK_KEY_ACTION_SHOW) == second
 
             await until(lambda: _all_sealed(cluster.nodes, second), "all have sealed their keys with the second key")
             await until(lambda: _data_keys_changed(cluster.nodes), "what a holder of the first key could read is gone")
@@ -148,6 +148,11 @@ def test_locked_manager_needs_its_key(tmp_path: Path) -> None:
             await node.start()
             assert not (node.directory / "unlock.key").exists()
             await until(lambda: _has(node, {"kept"}), "the unlocked manager follows")
+            for other in (cluster.nodes[0], cluster.nodes[2]):
+                await other.stop(signal.SIGKILL)
+            async with node.control() as stub:  # the last manager can still show the key
+                shown = await stub.GetUnlockKey(control.GetUnlockKeyRequest(), metadata=STALE_METADATA)
+            assert shown.unlock_key == second
             assert not await unlock_key(node, UnlockKeyAction.UNLOCK_KEY_ACTION_DISABLE)
             await until(lambda: _none_sealed(cluster.nodes), "all have unsealed their keys")
             await node.stop(signal.SIGKILL)

@@ -293,15 +293,11 @@ def test_a_worker_cannot_act_as_another_node(tmp_path: Path) -> None:
             image.node_id = mine.name
             with pytest.raises(PermissionDenied, match="runs it"), rpc_errors("fetch"):
                 await anext(aiter(RelayStub(channel).FetchImage(image)))
-        async with manager.as_identity(mine) as (authority, api):
+        async with manager.as_identity(mine) as (_, api):
             with pytest.raises(PermissionDenied, match=f"worker {mine.name} may not do this"), rpc_errors("list"):
                 await api.List(control.ListRequest(kind=ObjectKind.OBJECT_KIND_SECRET))
             with pytest.raises(PermissionDenied), rpc_errors("get"):
                 await api.Get(control.GetRequest(kind=ObjectKind.OBJECT_KIND_TASK, reference="x"))
-            with pytest.raises(PermissionDenied, match="may only act for itself"), rpc_errors("status"):
-                await authority.NodeCertificateStatus(ca.NodeCertificateStatusRequest(node_id=other.name))
-            own = await authority.NodeCertificateStatus(ca.NodeCertificateStatusRequest(node_id=mine.name))
-            assert own.certificate.certificate_pem == mine.certificate_pem
 
     with_manager(tmp_path, scenario)
 

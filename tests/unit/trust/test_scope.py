@@ -87,6 +87,7 @@ def test_a_limited_user_can_manage_their_own_stacks(scope: StackScope) -> None:
         ("DiffStack", control.DiffStackRequest(name="blog")),
         ("Logs", control.LogsRequest(stack="blog")),
         ("Logs", control.LogsRequest(targets=["shop_web", "blog-w"])),
+        ("GetUnlockKey", control.GetUnlockKeyRequest()),
         ("UnlockKey", control.UnlockKeyRequest()),
     ],
 )

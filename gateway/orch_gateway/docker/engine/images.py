@@ -120,8 +120,10 @@ async def remove_image(request: ApiRequest) -> web.Response:
 
 
 async def prune_images(request: ApiRequest) -> web.Response:
-    """Removes the images that no task or service needs."""
+    """Removes the images that no task or service needs. A user with a stack prefix owns none of those."""
     filters = request.filters("dangling", "label", "label!", "until")
+    if request.backend.principal.stack_prefix:  # a denial would fail `docker system prune`
+        return web.json_response({"ImagesDeleted": None, "SpaceReclaimed": 0})
     pruned = await request.backend.client.images.prune(
         tagged=filters.flag("dangling") is False, only=filters.prune_filter(), node=await request.backend.node_id()
     )
@@ -137,7 +139,8 @@ async def prune_build_cache(request: ApiRequest) -> web.Response:
     keys = _BUILD_CACHE_FILTERS.split()
     freed_bytes = 0
     # An error would fail `docker system prune --filter`, after it has removed everything else.
-    if not any(map(request.filters(*keys).values, keys)) and not request.integer("keep-storage", 0):
+    is_partial = any(map(request.filters(*keys).values, keys)) or request.integer("keep-storage", 0)
+    if not is_partial and not request.backend.principal.stack_prefix:
         node_id = await request.backend.node_id()
         freed_bytes = (await request.backend.client.images.prune_build_cache(node=node_id)).freed_bytes
     return web.json_response({"CachesDeleted": None, "SpaceReclaimed": freed_bytes})

@@ -5,12 +5,9 @@ The code has no side effects. Both apply and plan use it, so a plan always match
 
 from __future__ import annotations
 
-import hashlib
-import hmac
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Mapping
 from functools import cached_property, partial
-from typing import Any, Final
+from typing import Final
 
 from orch_manager.admission.pods import gaining_members
 from orch_manager.admission.policies import check_volume, describe_grants
@@ -18,43 +15,34 @@ from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
 from orch_manager.authorization.protection import Protection
 from orch_manager.clock import IdSource
-from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes, route_changes
 from orch_manager.control.stacks.dry_run import service_context
 from orch_manager.control.stacks.history import push_version
 from orch_manager.control.stacks.images import Pin, apply_pins, pins_of
+from orch_manager.control.stacks.parts import Deployment, StackParts
 from orch_manager.control.stacks.route_ports import set_route_ports
-from orch_manager.control.stacks.snapshots import content_ids, snapshot
-from orch_manager.control.stacks.specs import (
-    in_dependency_order,
-)
+from orch_manager.control.stacks.snapshots import snapshot
+from orch_manager.control.stacks.specs import in_dependency_order
 from orch_manager.control.stacks.versions import with_new_spec, with_only_spec, with_update_resumed
 from orch_manager.control.stacks.volume_warnings import two_writers
-from orch_manager.control_loops.allocator.addresses import AllocationError
-from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.dependencies import restarts_with, start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
 from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
-from orch_manager.state.registry_credentials import check_mountable
 from orch_manager.state.routes import note_last_route
 from orch_manager.state.stack_versions import is_same_release, last_that_ran
-from orch_manager.state.volume_copies import current_copies
-from orch_manager.state.volume_options import with_passwords
-from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
+from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
-from orch_model.labels import SUPERSEDED_LABEL
 from orch_model.limits import stack_size_problems
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.services.pods import partner_of
 from orch_proto import defaults
-from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange, Grant, ObjectChange
+from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange
 from orch_proto.objects_pb2 import (
     RELEASE_OUTCOME_ROLLED_BACK,
-    Config,
     Network,
     Node,
     Secret,
@@ -64,10 +52,10 @@ from orch_proto.objects_pb2 import (
     Task,
     Volume,
 )
-from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateState
 from orch_rpc.authorization import current_call
-from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfDate
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, OutOfDate
 
 #: The size limit of the source text stored with a stack version.
 _SOURCE_CHARACTERS: Final = 64 * 1024
@@ -75,33 +63,6 @@ _AFTER_ROLLBACK: Final = {
     UpdateState.UPDATE_STATE_ROLLBACK_STARTED: UpdateState.UPDATE_STATE_UPDATING,
     UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED: UpdateState.UPDATE_STATE_COMPLETED,
 }
-
-
-@dataclass(slots=True)
-class Deployment:
-    """The objects that a deploy writes, in order, and the changes that it reports."""
-
-    stack_id: str
-    version: int
-    creates: list[StoreObject] = field(default_factory=list)
-    updates: list[StoreObject] = field(default_factory=list)
-    deletes: list[tuple[Kind, str]] = field(default_factory=list)
-    changes: list[ObjectChange] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
-    grants: list[Grant] = field(default_factory=list)
-    #: The last version that ran before this deploy, or 0.
-    last_good_version: int = 0
-
-    @property
-    def changed(self) -> bool:
-        """Whether the deploy writes anything."""
-        return bool(self.creates or self.updates or self.deletes)
-
-    def note(self, kind: ChangeKind.ValueType, item: StoreObject, fields: Iterable[Any] = ()) -> None:
-        """Adds a change to the report."""
-        schema = SCHEMA[type(item)]
-        name = item.annotations.name if isinstance(item, Stack) else item.spec.annotations.name  # type: ignore[union-attr]
-        self.changes.append(ObjectChange(change=kind, kind=schema.number, id=item.id, name=name, fields=fields))
 
 
 class DeploymentPlanner:
@@ -136,11 +97,6 @@ class DeploymentPlanner:
         self._now_ms = now_ms
         self._restored = restored
         self._what = f"cannot {'roll back' if restored else 'deploy'} stack {self._spec.name}"
-        self._networks: dict[str, str] = {}
-        self._subnets = SubnetPlan(reader)
-        self._new_networks: dict[str, NetworkSpec] = {}
-        self._secrets: dict[str, str] = {}
-        self._configs: dict[str, str] = {}
         self._resumed: list[Service] = []
         #: Names of the services that get new tasks.
         self._replaced: set[str] = set()
@@ -148,6 +104,7 @@ class DeploymentPlanner:
         self._gaining: set[str] = set()
         self._stack = self._current_stack()
         self._result = Deployment(self._stack.id if self._stack else ids.new(), 0)
+        self._parts = StackParts(reader, request.spec, self._result, ids=ids, restored=restored, what=self._what)
 
     def compute(self) -> Deployment:
         """Computes the deployment.
@@ -158,17 +115,11 @@ class DeploymentPlanner:
             AlreadyExists: a name belongs to an object outside the stack.
             NotFound: an external object does not exist.
         """
-        self._resolve_externals()
-        for network in self._spec.networks:
-            self._network(network)
-        for secret in self._spec.secrets:
-            self._content(Secret, secret, self._secrets)
-        for config in self._spec.configs:
-            self._content(Config, config, self._configs)
-        for volume in self._spec.volumes:
-            self._volume(volume)
+        self._parts.deploy()
         writes = [self._service_write(spec) for spec in in_dependency_order(self._spec.services)]
-        self._result.warnings += admit_services(self._reader, writes, self._what, self._context(), self._new_networks)
+        self._result.warnings += admit_services(
+            self._reader, writes, self._what, self._context(), self._parts.new_networks
+        )
         for volume in self._spec.volumes:  # after the services, whose refusal covers the whole stack
             stored = next(iter(self._reader.find(Volume, name=volume.annotations.name)), Volume())
             check_volume(self._reader, volume, stored.spec, self._what)
@@ -238,152 +189,12 @@ class DeploymentPlanner:
         push_version(self._reader, stack, version)
         self._result.updates.append(stack)
 
-    # ---- name ownership ------------------------------------------------------------------------------
-
-    def _resolve_externals(self) -> None:
-        externals: tuple[tuple[Any, Iterable[str], dict[str, str]], ...] = (
-            (Network, self._spec.external_networks, self._networks),
-            (Secret, self._spec.external_secrets, self._secrets),
-            (Config, self._spec.external_configs, self._configs),
-        )
-        for kind, names, known in externals:
-            label = SCHEMA[kind].label
-            for name in names:
-                found = next(iter(self._reader.find(kind, name=name)), None)
-                if found is None or pruning.is_marked(found):
-                    advice = f"create it first: orch {label} create {name}"
-                    raise NotFound(self._what, f"{label} {name} is declared external and does not exist", advice)
-                if kind is Secret:
-                    check_mountable(found, self._what)
-                known[name] = found.id
-
-    def _own(self, kind: Any, name: str) -> Any:
-        """Returns this stack's object with that name, or None. Raises AlreadyExists if it has another owner."""
-        found = next(iter(self._reader.find(kind, name=name)), None)
-        if found is None or (self._stack is not None and found.stack_id == self._stack.id):
-            return found
-        if pruning.is_marked(found):
-            self._result.updates.append(pruning.renamed(found))
-            return None
-        owner = self._reader.get(Stack, found.stack_id)
-        owner_text = f"stack {owner.annotations.name}" if owner is not None else "no stack"
-        label = SCHEMA[kind].label
-        reason = f"{label} {name} exists and belongs to {owner_text}"
-        raise AlreadyExists(self._what, reason, f"rename it, declare it external, or remove that {label} first")
-
-    # ---- parts ---------------------------------------------------------------------------------------
-
-    def _network(self, spec: NetworkSpec) -> None:
-        current: Network | None = self._own(Network, spec.annotations.name)
-        if current is None:
-            try:
-                self._subnets.take(spec)
-            except AllocationError as error:
-                reason = f"network {spec.annotations.name}: {error}"
-                raise FailedPrecondition(self._what, reason, error.advice) from error
-            new = Network(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id)
-            self._new_networks[new.id] = spec
-            self._networks[spec.annotations.name] = new.id
-            self._result.creates.append(new)
-            self._result.note(ChangeKind.CHANGE_KIND_CREATE, new)
-            return
-        self._networks[spec.annotations.name] = current.id
-        differing = field_changes(current.spec, spec)
-        fixed = [change.path for change in differing if not change.path.startswith("labels.")]
-        if fixed:
-            self._result.warnings.append(
-                f"network {spec.annotations.name} is unchanged: {', '.join(fixed)} of a network cannot "
-                "change; remove the stack first to recreate it"
-            )
-            spec, differing = current.spec, []
-        if differing or current.pending_delete:
-            edited = copy_of(current)
-            edited.spec.CopyFrom(spec)
-            edited.pending_delete = False  # it may have been pruned by a deploy that then failed
-            self._result.updates.append(edited)
-            self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, differing)
-            return
-        self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
-
-    def _content(self, kind: Any, spec: SecretSpec | ConfigSpec, known: dict[str, str]) -> None:
-        """Deploys a secret or config. Content is immutable, so new content creates an object that takes the name."""
-        name = spec.annotations.name
-        current: Any = self._own(kind, name)
-        if self._restored is not None:
-            known[name] = self._restore_content(kind, spec, current, content_ids(self._restored, kind)[name])
-            return
-        is_kept = name in (self._spec.kept_secrets if kind is Secret else self._spec.kept_configs)
-        if is_kept and (current is None or current.spec.templated != spec.templated):
-            why = "has no stored content to keep" if current is None else "needs its content for a new template_driver"
-            raise FailedPrecondition(self._what, f"{SCHEMA[kind].label} {name} {why}", "deploy it with orch deploy")
-        same = is_kept or (current is not None and hmac.compare_digest(current.spec.data, spec.data))
-        if same and current.spec.templated == spec.templated:
-            known[name] = current.id
-            if current.spec.annotations != spec.annotations:
-                edited = copy_of(current)
-                edited.spec.annotations.CopyFrom(spec.annotations)
-                self._result.updates.append(edited)
-                self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, field_changes(current.spec, edited.spec))
-            else:
-                self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
-            return
-        new = kind(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id)
-        if kind is Config:
-            new.content_digest = hashlib.sha256(spec.data).hexdigest()
-        known[name] = new.id
-        if current is not None:
-            self._supersede(current, new.id)
-        self._result.creates.append(new)
-        change = ChangeKind.CHANGE_KIND_CREATE if current is None else ChangeKind.CHANGE_KIND_REPLACE
-        self._result.note(change, new)
-
-    def _supersede(self, current: Secret | Config, successor_id: str) -> None:
-        superseded = pruning.renamed(current)
-        superseded.spec.annotations.labels[SUPERSEDED_LABEL] = successor_id
-        self._result.updates.append(superseded)
-
-    def _restore_content(self, kind: Any, spec: SecretSpec | ConfigSpec, current: Any, object_id: str) -> str:
-        """Gives a kept secret or config its name back. It keeps its ID, so tasks that still use it keep running."""
-        kept: Any = self._reader.get(kind, object_id)
-        if kept is None or kept.stack_id != self._result.stack_id:
-            reason = f"the {SCHEMA[kind].label} {spec.annotations.name} of that version has been removed"
-            raise FailedPrecondition(self._what, reason, "deploy the earlier stack file instead")
-        if kept.spec.annotations == spec.annotations:
-            self._result.note(ChangeKind.CHANGE_KIND_NONE, kept)
-            return object_id
-        is_replaced = current is not None and current.id != object_id
-        if is_replaced:
-            self._supersede(current, object_id)
-        edited = copy_of(kept)
-        edited.spec.annotations.CopyFrom(spec.annotations)
-        self._result.updates.append(edited)
-        self._result.note(ChangeKind.CHANGE_KIND_REPLACE if is_replaced else ChangeKind.CHANGE_KIND_UPDATE, edited)
-        return object_id
-
-    def _volume(self, spec: Any) -> None:
-        """Deploys a volume. An existing volume without a stack is adopted, which preserves its data."""
-        found = next(iter(self._reader.find(Volume, name=spec.annotations.name)), None)
-        if found is not None and found.stack_id not in ("", self._result.stack_id):
-            self._own(Volume, spec.annotations.name)
-        spec = with_passwords(spec, (found or Volume()).spec)
-        if found is None:
-            new = Volume(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id)
-            self._result.creates.append(new)
-            exists = current_copies(self._reader, spec.annotations.name)
-            self._result.note(ChangeKind.CHANGE_KIND_UPDATE if exists else ChangeKind.CHANGE_KIND_CREATE, new)
-        elif found.spec != spec or found.stack_id != self._result.stack_id:
-            edited = copy_of(found)
-            edited.spec.CopyFrom(spec)
-            edited.stack_id = self._result.stack_id
-            self._result.updates.append(edited)
-            self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, field_changes(found.spec, spec))
-        else:
-            self._result.note(ChangeKind.CHANGE_KIND_NONE, found)
+    # ---- services ------------------------------------------------------------------------------------
 
     def _service_write(self, desired: ServiceSpec) -> ServiceWrite:
         name = desired.annotations.name
-        current: Service | None = self._own(Service, name)
-        find = partial(self._find_declared, name)
+        current: Service | None = self._parts.own(Service, name)
+        find = partial(self._parts.find_declared, name)
         spec = completed_spec(self._reader, desired, current, find, defined_volumes=self._volume_names)
         if self._restored is not None:
             is_derived = spec.HasField("autoscale") or partner_of(spec.task)
@@ -407,22 +218,6 @@ class DeploymentPlanner:
     def _changes_release(self) -> bool:
         """Whether a rollback is about more than replica counts and labels."""
         return bool(self._stack and self._restored and not is_same_release(self._stack.current, self._restored))
-
-    def _find_declared(self, service: str, kind: Any, object_id: str, name: str) -> tuple[str, str]:
-        """Resolves a reference by name. A stack's services may use only what the stack declares."""
-        known = {Network: self._networks, Secret: self._secrets, Config: self._configs}[kind]
-        if name not in known:
-            label = SCHEMA[kind].label
-            reason = f"service {service} uses {label} {name}, which the stack does not declare"
-            raise InvalidArgument(self._what, reason, f"declare it under {label}s, or as external")
-        if self._restored is None or not object_id or object_id == known[name]:
-            return known[name], name
-        used: Any = self._reader.get(kind, object_id)
-        if used is not None and not pruning.is_marked(used):
-            return object_id, name  # the service had an earlier content than the rest of that version
-        label = SCHEMA[kind].label
-        self._result.warnings.append(f"service {service} gets the current {label} {name}: the earlier one is gone")
-        return known[name], name
 
     def _service(self, spec: ServiceSpec, current: Service | None) -> None:
         if current is not None:
@@ -463,7 +258,7 @@ class DeploymentPlanner:
             self._change_service(current, spec)
 
     def _change_service(self, current: Service, spec: ServiceSpec) -> None:
-        edited, _ = with_new_spec(current, spec, self._now_ms, is_rollback=self._restored is not None)
+        edited = with_new_spec(current, spec, self._now_ms, is_rollback=self._restored is not None)
         if (name := spec.annotations.name) in self._gaining:
             edited = with_only_spec(current, spec, self._now_ms)
             why = f"the pod of service {name} gains privileges, so this update has no canary and no automatic rollback"
@@ -486,7 +281,7 @@ class DeploymentPlanner:
     @cached_property
     def _network_names(self) -> dict[str, str]:
         stored = {network.id: network.spec.annotations.name for network in self._reader.all(Network)}
-        return stored | {network_id: name for name, network_id in self._networks.items()}
+        return stored | {network_id: name for name, network_id in self._parts.networks.items()}
 
     def _is_frozen(self, service: Service) -> bool:
         """Returns whether an unchanged service would run again or resume, and the caller may not make it."""
@@ -532,19 +327,4 @@ class DeploymentPlanner:
             self._result.updates.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_REMOVE, edited, route_changes(service.spec, None))
         if self._request.prune:
-            self._prune(self._stack.id)
-
-    def _prune(self, stack_id: str) -> None:
-        users = pruning.outside_users(self._reader, stack_id)
-        marked: list[Network | Secret | Config] = [
-            *pruning.marked_networks(self._reader, stack_id, self._networks),
-            *pruning.marked_contents(self._reader.find(Secret, stack_id=stack_id), self._secrets),
-            *pruning.marked_contents(self._reader.find(Config, stack_id=stack_id), self._configs),
-        ]
-        for item in marked:
-            if item.id in users:
-                what = f"{SCHEMA[type(item)].label} {item.spec.annotations.name}"
-                self._result.warnings.append(f"{what} is not removed: {users[item.id]} uses it")
-            else:
-                self._result.updates.append(item)
-                self._result.note(ChangeKind.CHANGE_KIND_REMOVE, item)
+            self._parts.prune()

@@ -15,10 +15,11 @@ from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.protection import Protection
 from orch_manager.authorization.scope import check_again, rechecked
 from orch_manager.clock import Clock, IdSource
-from orch_manager.control.stacks.deploy import Deployment, DeploymentPlanner
+from orch_manager.control.stacks.deploy import DeploymentPlanner
 from orch_manager.control.stacks.dry_run import DryRun
 from orch_manager.control.stacks.images import Pin, ResolvedImages, check_restorable, pins_of, resolve_images
 from orch_manager.control.stacks.masking import masked
+from orch_manager.control.stacks.parts import Deployment
 from orch_manager.control.stacks.rollback import version_to_restore
 from orch_manager.control.stacks.route_ports import read_exposed_ports
 from orch_manager.control.stacks.volume_warnings import external_without_data, volume_warnings
@@ -89,8 +90,6 @@ class StackApi:
                 name = request.spec.name
                 call.action = AuditAction(f"check the privileges of stack {name}", f"stack {name}")
                 return Deployment("", 0, grants=deployment.grants)
-            for kind, object_id in deployment.deletes:
-                transaction.delete(kind, object_id)
             for item in deployment.updates:
                 transaction.update(item)
             for item in deployment.creates:
@@ -109,7 +108,6 @@ class StackApi:
             version=deployment.version,
             changes=deployment.changes,
             warnings=[*facts.warnings, *deployment.warnings],
-            applied_index=self._store.index if deployment.changed else 0,
             last_good_version=deployment.last_good_version,
             restored_version=restored.number if restored else 0,
             grants=deployment.grants,

@@ -28,10 +28,8 @@ _RESUMED: Final = {
 }
 
 
-def with_new_spec(
-    service: Service, spec: ServiceSpec, now_ms: int, *, is_rollback: bool = False
-) -> tuple[Service, bool]:
-    """Returns a copy of a service with another spec, and whether a rolling update begins."""
+def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollback: bool = False) -> Service:
+    """Returns a copy of a service with another spec."""
     edited = copy_of(service)
     spec = _without_canary_restarts(spec, service)
     edited.spec.CopyFrom(spec)
@@ -39,11 +37,11 @@ def with_new_spec(
     edited.idle_since_unix_ms = 0  # only tasks can show that the change works
     if is_standalone(service):
         edited.spec_version += spec.task.force_update != service.spec.task.force_update
-        return edited, False
+        return edited
     _set_rollback_target(edited, service)
     if is_job(service):
         schedules.note_new_spec(edited, service, now_ms)
-        return edited, True
+        return edited
     state = service.update_status.state
     has_previous = service.HasField("previous_spec")
     new_tasks = task_states.needs_new_tasks(service.spec, spec)
@@ -76,14 +74,14 @@ def with_new_spec(
         edited.waits_for = ""  # the desired version is already running
     elif (new_tasks and not task_states.only_limits_differ(service.spec, spec)) or service.waits_for:
         start_waiting(edited, now_ms)
-    return edited, rolls
+    return edited
 
 
 def with_only_spec(service: Service, spec: ServiceSpec, now_ms: int) -> Service:
     """Returns a copy of a service with a spec that needs new tasks. Earlier versions get no new task or sharer."""
     edited = copy_of(service)
     edited.ClearField("previous_spec")
-    edited, _ = with_new_spec(edited, spec, now_ms, is_rollback=True)  # canaries need a stable version
+    edited = with_new_spec(edited, spec, now_ms, is_rollback=True)  # canaries need a stable version
     edited.ClearField("previous_spec")
     edited.previous_spec_version, edited.first_open_version = 0, edited.spec_version
     return edited
@@ -136,7 +134,7 @@ def with_replicas(service: Service, replicas: int, now_ms: int) -> Service:
     edited = copy_of(service)
     if is_job(service):
         edited.spec.mode.replicated_job.total_completions = replicas
-        return with_new_spec(service, edited.spec, now_ms)[0]
+        return with_new_spec(service, edited.spec, now_ms)
     edited.idle_since_unix_ms = 0
     if replicas != service.spec.mode.replicated.replicas:
         edited.spec.mode.replicated.replicas = replicas
@@ -174,7 +172,7 @@ def _set_rollback_target(edited: Service, service: Service) -> None:
 
 
 def _carry_over(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
-    """Repeats a change of labels, replicas, routes or update settings in the rollback target, so that it stays."""
+    """Repeats a change of labels, replicas, routes or other settings in the rollback target, so that it stays."""
     before, after, labels = old.annotations.labels, new.annotations.labels, target.annotations.labels
     labels.update({key: value for key, value in after.items() if before.get(key) != value})
     for key in before.keys() - after.keys():
