@@ -65,11 +65,11 @@ def test_nodes_join_after_a_restore_on_another_host(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_host_that_joins_again_keeps_its_volumes(tmp_path: Path, busybox: Path) -> None:
+def test_a_host_that_joins_again_keeps_its_volumes(tmp_path: Path, busybox: str) -> None:
     """After `node rm --rejoin`, a task waits for its host, which is a new node with the labels of the old one."""
     playground = Playground(f"again-{os.getpid()}", unique_subnet(7), tmp_path, workers=1)
     with running_playground(playground):
-        build_test_image(playground, busybox)
+        build_test_image(playground, Path(busybox))
         playground.orch("node", "update", "--label-add", "disk=fast", "node-2")
         create = "service create --name db --constraint node.hostname==node-2 --mount type=volume,src=data,dst=/data"
         playground.orch(*create.split(), "test:1", "sleep", "600")

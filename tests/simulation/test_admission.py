@@ -11,7 +11,7 @@ import pytest
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ApplyStackRequest, CreateRequest, UpdateRequest
-from orch_proto.objects_pb2 import Node, Service
+from orch_proto.objects_pb2 import Node, Secret, Service, Stack
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
 from simulation.cluster import SimulatedCluster, service, stack
@@ -159,5 +159,27 @@ def test_a_rollback_is_admitted_like_an_update() -> None:
         request = UpdateRequest(kind=types.OBJECT_KIND_SERVICE, id="shop_a", rollback=True)
         with pytest.raises(FailedPrecondition, match="published by service shop_b"):
             await cluster.manager.control.Update(request, None)
+
+    simulate(scenario)
+
+
+def test_a_removed_stack_keeps_the_secret_that_another_one_uses() -> None:
+    """The other stack's next task could not start without it. The secret goes with its last user."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        owner, user = stack(service("web", 1)), stack(service("app", 1, stack="blog"), name="blog")
+        owner.secrets.add(data=b"x").annotations.name = "shop_key"
+        user.external_secrets.append("shop_key")
+        user.services[0].task.container.secrets.add(secret_name="shop_key")
+        await cluster.apply(owner)
+        await cluster.apply(user)
+        await cluster.remove("shop")
+        await asyncio.sleep(30)
+        assert len(cluster.store.all(Secret)) == 1
+        with pytest.raises(FailedPrecondition, match="service blog_app still uses"):
+            await cluster.apply(owner)
+        await cluster.remove("blog")
+        await asyncio.sleep(30)
+        assert (cluster.store.all(Secret), cluster.store.all(Stack)) == ([], [])
 
     simulate(scenario)

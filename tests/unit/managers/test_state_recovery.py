@@ -153,6 +153,10 @@ def test_locked_manager_needs_its_key(tmp_path: Path) -> None:
             async with node.control() as stub:  # the last manager can still show the key
                 shown = await stub.GetUnlockKey(control.GetUnlockKeyRequest(), metadata=STALE_METADATA)
             assert shown.unlock_key == second
+            for other in (cluster.nodes[0], cluster.nodes[2]):
+                (other.directory / "unlock.key").write_text(shown.unlock_key)
+                await other.start()
+            await cluster.leader()
             assert not await unlock_key(node, UnlockKeyAction.UNLOCK_KEY_ACTION_DISABLE)
             await until(lambda: _none_sealed(cluster.nodes), "all have unsealed their keys")
             await node.stop(signal.SIGKILL)

@@ -15,6 +15,7 @@ from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
 from orch_manager.authorization.protection import Protection
 from orch_manager.clock import IdSource
+from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes, route_changes
 from orch_manager.control.stacks.dry_run import service_context
 from orch_manager.control.stacks.history import push_version
@@ -31,6 +32,7 @@ from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
 from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
+from orch_manager.state.queries import label_of, name_of
 from orch_manager.state.routes import note_last_route
 from orch_manager.state.stack_versions import is_same_release, last_that_ran
 from orch_manager.store.schema import copy_of
@@ -43,6 +45,7 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange
 from orch_proto.objects_pb2 import (
     RELEASE_OUTCOME_ROLLED_BACK,
+    Config,
     Network,
     Node,
     Secret,
@@ -150,7 +153,12 @@ class DeploymentPlanner:
     def _current_stack(self) -> Stack | None:
         stack = next(iter(self._reader.find(Stack, name=self._spec.name)), None)
         if stack is not None and stack.pending_delete:
-            raise FailedPrecondition(self._what, "it is being removed", "wait until it is gone: orch stack ls")
+            why, users = "it is being removed", pruning.outside_users(self._reader, stack.id)
+            for kind in (Network, Secret, Config):
+                for item in (item for item in self._reader.find(kind, stack_id=stack.id) if item.id in users):
+                    why += f", but {users[item.id]} still uses its {label_of(kind)} {name_of(item)}"
+                    raise FailedPrecondition(self._what, why, "remove that user, or let it use another one")
+            raise FailedPrecondition(self._what, why, "wait until it is gone: orch stack ls")
         version = stack.current.number if stack is not None else 0
         if self._request.if_absent and stack is not None:
             raise OutOfDate(self._what, "it exists already", "review the current version and try again")

@@ -142,7 +142,7 @@ class RemovalLoop:
 
     def _remove_rest(self, transaction: Transaction, stack: Stack) -> None:
         """Deletes a stack with its networks, secrets and configs. Volumes are kept because they hold user data."""
-        users = {item.target: service.id for service in transaction.all(Service) for item in service.spec.task.networks}
+        users = {key: each.id for each in transaction.all(Service) for key in tolerate(each, used_ids, each.spec) or ()}
         retained = False
         for kind in (Network, Secret, Config):
             for item in transaction.find(kind, stack_id=stack.id):
