@@ -4,6 +4,7 @@
 #   deploy/install.sh                 install or upgrade, and start the node daemon
 #   deploy/install.sh --no-start      install or upgrade only
 #   deploy/install.sh --stage DIR     install under DIR, for inspection or testing
+#   deploy/install.sh --uninstall     remove everything but the data; see uninstall.sh
 #
 # An upgrade restarts the node daemon; containers keep running.
 set -euo pipefail
@@ -11,13 +12,15 @@ set -euo pipefail
 umask 022
 export PATH="$PATH:/usr/sbin:/sbin"
 
+if [[ " $* " == *" --uninstall "* ]]; then exec bash "$(dirname "$0")/uninstall.sh" "$@"; fi
+
 start=yes
 stage=
 while [ $# -gt 0 ]; do
   case "$1" in
     --no-start) start= ;;
     --stage) stage=$(realpath -m "${2:?--stage needs a directory}"); start=; shift ;;
-    *) printf 'install: unknown option %s: use --no-start or --stage DIR\n' "$1" >&2; exit 2 ;;
+    *) printf 'install: unknown option %s: use --no-start, --stage DIR or --uninstall\n' "$1" >&2; exit 2 ;;
   esac
   shift
 done
@@ -29,6 +32,7 @@ if [ -z "$stage" ]; then
   [ -z "$start" ] || [ -d /run/systemd/system ] ||
     fail "this host does not run systemd: install with --no-start and let your init system run /opt/orch/venv/bin/orchd"
 fi
+install -D -m 755 deploy/uninstall.sh "$stage/opt/orch/uninstall.sh"
 deploy/prepare-host.sh --packages-only
 
 python=$(deploy/prepare-host.sh --print-python)
@@ -38,7 +42,7 @@ install -d "$stage/opt/orch/share" "$stage/usr/local/bin" "$stage/etc/systemd/sy
 if ! "$venv/bin/python" -I -c 'import pip' 2>/dev/null || { [ -n "${PYTHON:-}" ] && [ ! "$venv/bin/python" -ef "$python" ]; }; then
   "$python" -I -m venv --clear "$venv"
 fi
-pip() { "$venv/bin/python" -I -m pip "$1" --quiet --quiet --disable-pip-version-check --no-input "${@:2}"; }
+pip() { "$venv/bin/python" -I -m pip "$1" --quiet --quiet --disable-pip-version-check --no-input --no-cache-dir "${@:2}"; }
 # The stamp covers every input of the environment. It is written last, so an interrupted installation is redone.
 stamp=$(find agent cli client common gateway manager proto deploy docs tools/build_hook.py tools/man_page.py pyproject.toml \
   requirements-dev.lock \( -name __pycache__ -o -name '.*' \) -prune -o -type f -exec sha256sum {} + | LC_ALL=C sort | sha256sum)
@@ -67,6 +71,10 @@ cp -r docs deploy/prometheus deploy/grafana "$stage/opt/orch/share/"
 # Copies keep the modes of the source tree, and an earlier installation may have used a stricter umask.
 chmod -R go+rX "$stage/opt/orch"
 install -m 644 deploy/orchd.service "$stage/etc/systemd/system/orchd.service"
+# uninstall.sh keeps the daemon's settings with the data.
+if [ -d "$stage/var/lib/orch/orchd.service.d" ] && [ ! -e "$stage/etc/systemd/system/orchd.service.d" ]; then
+  mv "$stage/var/lib/orch/orchd.service.d" "$stage/etc/systemd/system/"
+fi
 ln -sf /opt/orch/venv/bin/orch "$stage/usr/local/bin/orch"
 
 # `docker -H ssh://NODE` runs `docker` on the node. Provide a stub, but only while there is no real client.

@@ -93,8 +93,8 @@ install_packages() {
   say "installing $*"
   # Only the programs are needed, so prevent packages from starting their services.
   local policy=/usr/sbin/policy-rc.d made_policy=
-  if [ ! -e "$policy" ]; then
-    printf '#!/bin/sh\nexit 101\n' | as_root tee "$policy" >/dev/null
+  if [ ! -e "$policy" ] || grep -qs "^# orch's installer" "$policy"; then # an interrupted run leaves its file
+    printf "#!/bin/sh\n# orch's installer wrote this file, and deletes it again.\nexit 101\n" | as_root tee "$policy" >/dev/null
     as_root chmod 755 "$policy"
     made_policy=yes
   fi

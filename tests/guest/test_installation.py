@@ -173,16 +173,22 @@ def cut_power(manager: Host, worker: Host) -> None:
 
 
 def remove(manager: Host, worker: Host) -> None:
-    """The guide's steps leave no process, mount, cgroup, link, firewall table or unit."""
-    for host, leave in ((worker, "orch cluster leave"), (manager, "orch cluster leave --force")):
-        host.run(f"{leave} && systemctl disable --now orchd")
-        host.run("rm -r /opt/orch /usr/local/bin/orch /etc/systemd/system/orchd.service* /run/orch /var/lib/orch")
-        host.run(f"rm {SHELL_FILES} /usr/local/bin/docker && test ! -L /run/docker.sock")
-        host.run("systemctl daemon-reload && groupdel orch && userdel orch-proxy")
-        state = host.run(
-            "ps -eo args; cat /proc/mounts; find /sys/fs/cgroup -type d; ip link; nft list tables; systemctl --all"
-        )
-        assert [line for line in state.splitlines() if any(name in line for name in ("orch", "orn-", "httpd"))] == []
+    """A manager that other nodes depend on needs --force. Neither host keeps anything but its data."""
+    assert "quorum" in manager.run("! orch/deploy/install.sh --uninstall 2>&1")
+    _wait_for_site(manager, worker)
+    for host, command in ((worker, "/opt/orch/uninstall.sh"), (manager, "orch/deploy/install.sh --uninstall --force")):
+        assert "/var/lib/orch" in host.run(command)
+        assert_only_data_is_left(host)
+
+
+def assert_only_data_is_left(host: Host) -> None:
+    state = host.run(
+        "ps -eo args; cat /proc/mounts /etc/passwd /etc/group; ip link; nft list tables; systemctl --all; "
+        "find /sys/fs/cgroup -type d; find /etc /opt /run /tmp /usr/local; ls -A /root/.cache; true"
+    )
+    names = ("orch", "orn-", "httpd", "haproxy -", "bin/docker", "docker.sock")
+    assert [line for line in state.splitlines() if any(name in line for name in names)] == []
+    host.run("test -d /var/lib/orch/volumes")
 
 
 STEPS = (join_behind_firewall, check_sandbox, restart_daemons, fill_run_directory, reboot_each, cut_power, remove)

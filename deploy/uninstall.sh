@@ -1,0 +1,151 @@
+#!/usr/bin/env bash
+# Removes orch from this host and keeps its data. deploy/install.sh installs this script as /opt/orch/uninstall.sh.
+#
+#   uninstall.sh               stop the containers and remove orch
+#   uninstall.sh --force       also on a manager that other nodes depend on
+#   uninstall.sh --stage DIR   remove the files that `install.sh --stage DIR` wrote
+#
+# The node does not leave its cluster, because that would delete state. To the cluster, the host has shut down.
+# The script is safe to rerun, also after an interrupted installation.
+set -euo pipefail
+shopt -s nullglob
+export PATH="$PATH:/usr/sbin:/sbin"
+
+fail() { printf 'uninstall: %s\n' "$*" >&2; exit 1; }
+force=
+stage=
+while [ $# -gt 0 ]; do
+  case "$1" in
+    --uninstall) ;;
+    --force) force=yes ;;
+    --stage) stage=$(realpath -m "${2:?--stage needs a directory}"); shift ;;
+    *) printf 'uninstall: unknown option %s: use --force or --stage DIR\n' "$1" >&2; exit 2 ;;
+  esac
+  shift
+done
+[ -n "$stage" ] || [ "$(id -u)" = 0 ] || fail "removing orch needs root: run this script with sudo"
+cd /
+
+has_systemd() { [ -z "$stage" ] && [ -d /run/systemd/system ]; }
+state=
+if has_systemd; then
+  state=$(systemctl show -p Environment -p ExecStart orchd.service | grep -oP '(--state-dir[= ]|ORCHD_STATE_DIR=)\K/[^ ;"]+' | tail -1) || true
+fi
+state=$(realpath -m "${state:-$stage/var/lib/orch}")
+is_daemon_running() { [ -e "$state/orchd.lock" ] && ! flock --nonblock "$state/orchd.lock" true; }
+
+# Prints the IDs of the processes whose command line matches a pattern.
+processes() {
+  local file words
+  for file in /proc/[0-9]*/cmdline; do
+    if mapfile -d '' words 2>/dev/null <"$file" && [[ ${words[*]-} =~ $1 ]]; then echo "${file//[^0-9]/}"; fi
+  done
+}
+
+# A manager that is not running is already missing from the quorum.
+check_quorum() {
+  if [ -n "$force" ] || [ ! -d "$state/manager" ] || ! is_daemon_running; then return; fi
+  local nodes
+  nodes=$(/opt/orch/venv/bin/orch --host unix:///run/orch/manager.sock node ls --quiet | wc -l) ||
+    fail "this node is a manager and cannot tell whether other nodes depend on it: fix the error above, or add --force"
+  [ "$nodes" = 1 ] || fail "this node is a manager of $nodes nodes, which could lose their quorum: first run" \
+    "orch node demote on it (after orch node promote on another, if it is the only one), or add --force"
+}
+
+# SIGPWR gives each task its stop signal and grace period, as at a shutdown of the host.
+stop_daemon() {
+  local pid=0
+  if has_systemd; then pid=$(systemctl show -p MainPID --value orchd.service); fi
+  if [ "$pid" != 0 ]; then
+    echo 'Stopping the containers and the daemon'
+    install -d /run/systemd/system/orchd.service.d
+    printf '[Service]\nRestart=no\n' >/run/systemd/system/orchd.service.d/uninstall.conf
+    systemctl daemon-reload
+    kill -PWR "$pid" || true
+    while [ -e "/proc/$pid" ]; do sleep 0.2; done
+  fi
+  if has_systemd; then systemctl stop orchd.service orch-containers.scope 2>/dev/null || true; fi
+  ! is_daemon_running || fail "orchd runs outside systemd: send it SIGPWR, remove it from your init system, and run this again"
+}
+
+# Kills the runtime's processes and any container that is left, and removes their cgroups.
+remove_processes() {
+  local groups=() mount group file pids attempt
+  for mount in $(findmnt -rn -t cgroup,cgroup2 -o TARGET); do
+    for group in "$mount"/{orch,system.slice/{orch-containers.scope,orchd.service}}; do
+      if [ -d "$group" ]; then groups+=("$group"); fi
+    done
+  done
+  for attempt in {1..100}; do
+    pids=$(processes '^(/opt/orch/venv/bin/python|[^ ]*haproxy ).* /run/orch/(runtime|network|ingress)')
+    for group in "${groups[@]}"; do
+      # In cgroup v1, a paused container ignores even SIGKILL.
+      for file in $(find "$group" -name freezer.state 2>/dev/null); do echo THAWED >"$file" || true; done
+      pids+=" $(find "$group" -name cgroup.procs -exec cat {} + 2>/dev/null || true)"
+    done
+    [[ $pids == *[0-9]* ]] || break
+    [ "$attempt" != 100 ] || fail "cannot end the processes" $pids": reboot the host and run this again"
+    kill -KILL $pids 2>/dev/null || true
+    sleep 0.1
+  done
+  for group in "${groups[@]}"; do find "$group" -depth -type d -delete 2>/dev/null || [ ! -d "$group" ] || fail "cannot remove the cgroup $group"; done
+}
+
+remove_kernel_state() {
+  local target link family
+  # A disk that is mounted on the state directory, or on a directory directly in it, is the administrator's.
+  findmnt -rn -o TARGET | sort -r | while read -r target; do
+    target=$(printf '%b' "$target")
+    case "$target" in /run/orch | /run/orch/* | "$state"/*/*) umount --lazy "$target" ;; esac
+  done
+  for link in /sys/class/net/*; do
+    if [[ ${link##*/} == orn-* ]] || grep -qsx 'orch' "$link/ifalias"; then ip link delete "${link##*/}" 2>/dev/null || true; fi
+  done
+  for family in ip ip6; do nft delete table "$family" orch 2>/dev/null || true; done
+  { printf orch-default >/sys/kernel/security/apparmor/.remove; } 2>/dev/null || true
+}
+
+if [ -z "$stage" ]; then
+  check_quorum
+  stop_daemon
+  remove_processes
+  remove_kernel_state
+  if [ "$(readlink /run/docker.sock)" = /run/orch/docker.sock ]; then rm /run/docker.sock; fi
+  rm -rf --one-file-system /run/orch /run/systemd/system/orchd.service.d
+  # --force, because a playground's HAProxy may still run as this user.
+  if getent passwd orch-proxy >/dev/null; then userdel --force orch-proxy; fi
+  for group in orch-proxy orch; do
+    if getent group "$group" >/dev/null; then groupdel --force "$group"; fi
+  done
+  if grep -qs "^# orch's installer" /usr/sbin/policy-rc.d; then rm /usr/sbin/policy-rc.d; fi
+fi
+
+# The daemon's settings are data too, and may say where the rest is. deploy/install.sh restores them.
+unit=$stage/etc/systemd/system/orchd.service
+if [ -d "$unit.d" ]; then
+  [ -d "$stage/var/lib/orch" ] || install -d -m 700 "$stage/var/lib/orch"
+  rm -rf "$stage/var/lib/orch/orchd.service.d"
+  mv "$unit.d" "$stage/var/lib/orch/"
+fi
+stub=$stage/usr/local/bin/docker
+if [ ! -L "$stub" ] && grep -qs "^# orch's docker stub" "$stub"; then rm "$stub"; fi
+share=$stage/usr/local/share
+rm -f "$unit" "$stage"/etc/systemd/system/*.wants/orchd.service "$stage/usr/local/bin/orch" "$share/man/man1/orch.1" \
+  "$share/bash-completion/completions/orch" "$share/zsh/site-functions/_orch" "$stage/etc/fish/completions/orch.fish"
+rmdir "$share"/{man/man1,bash-completion{/completions,},zsh{/site-functions,}} "$stage"/etc/fish{/completions,} 2>/dev/null || true
+if has_systemd; then
+  systemctl daemon-reload
+  systemctl reset-failed orchd.service orch-containers.scope 2>/dev/null || true
+fi
+# This goes last, because it holds this script.
+rm -rf "$stage/opt/orch"
+
+echo 'orch is uninstalled. The packages of the distribution, such as haproxy, stay installed.'
+if others=$(processes "^$stage/opt/orch/venv/bin/") && [ -n "$others" ]; then
+  echo 'These processes, such as playgrounds or rootless nodes, still run its code:' $others
+fi
+if [ -d "$state" ]; then
+  echo "Its volumes, images and cluster state are in $state, where a new installation finds them."
+  echo "To delete them: sudo rm -rf --one-file-system $state"
+  echo 'If the node is still in a cluster and will not return, remove it on a manager with: orch node rm NODE'
+fi
