@@ -29,7 +29,7 @@ cd /
 has_systemd() { [ -z "$stage" ] && [ -d /run/systemd/system ]; }
 state=
 if has_systemd; then
-  state=$(systemctl show -p Environment -p ExecStart orchd.service | grep -oP '(--state-dir[= ]|ORCHD_STATE_DIR=)\K/[^ ;"]+' | tail -1) || true
+  state=$(systemctl show -p ExecStart orchd.service | grep -oP -e '--state-dir[= ]\K/[^ ;]+' | tail -1) || true
 fi
 state=$(realpath -m "${state:-$stage/var/lib/orch}")
 is_daemon_running() { [ -e "$state/orchd.lock" ] && ! flock --nonblock "$state/orchd.lock" true; }
@@ -45,8 +45,9 @@ processes() {
 # A manager that is not running is already missing from the quorum.
 check_quorum() {
   if [ -n "$force" ] || [ ! -d "$state/manager" ] || ! is_daemon_running; then return; fi
-  local nodes
-  nodes=$(/opt/orch/venv/bin/orch --host unix:///run/orch/manager.sock node ls --quiet | wc -l) ||
+  local nodes orch=(/opt/orch/venv/bin/orch --host unix:///run/orch/manager.sock)
+  if "${orch[@]}" node info | grep -x 'Role: *worker' >/dev/null; then return; fi
+  nodes=$("${orch[@]}" node ls --quiet | wc -l) ||
     fail "this node is a manager and cannot tell whether other nodes depend on it: fix the error above, or add --force"
   [ "$nodes" = 1 ] || fail "this node is a manager of $nodes nodes, which could lose their quorum: first run" \
     "orch node demote on it (after orch node promote on another, if it is the only one), or add --force"
@@ -96,7 +97,7 @@ remove_kernel_state() {
   # A disk that is mounted on the state directory, or on a directory directly in it, is the administrator's.
   findmnt -rn -o TARGET | sort -r | while read -r target; do
     target=$(printf '%b' "$target")
-    case "$target" in /run/orch | /run/orch/* | "$state"/*/*) umount --lazy "$target" ;; esac
+    case "$target" in /run/orch | /run/orch/* | "$state"/*/*) umount --lazy "$target" || ! mountpoint -q "$target" ;; esac
   done
   for link in /sys/class/net/*; do
     if [[ ${link##*/} == orn-* ]] || grep -qsx 'orch' "$link/ifalias"; then ip link delete "${link##*/}" 2>/dev/null || true; fi

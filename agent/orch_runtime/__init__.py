@@ -3,3 +3,8 @@
 Modules that the supervisor loads set ``TYPE_CHECKING = False`` instead of importing `typing`. That import takes 8 ms
 and adds 0.8 MiB to the 4.4 MiB of private memory that the supervisor forks for every container.
 """
+
+import sys
+
+if sys.platform != "linux":
+    sys.exit("orch-runtime: containers need Linux; on this system, use orch with a remote cluster")

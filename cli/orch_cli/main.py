@@ -19,6 +19,9 @@ _INTERRUPTED = 130  # 128 + SIGINT, by shell convention
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs a command and returns its exit status. ``argv`` defaults to ``sys.argv[1:]``."""
     streams = sys.stdout, sys.stderr
+    if sys.platform == "win32":  # a redirected stream would use the legacy code page
+        for stream in filter(None, streams):
+            stream.reconfigure(encoding="utf-8")
     sys.stdout, sys.stderr = (stream and EscapingStream(stream) for stream in streams)  # None if closed
     try:
         found = _load_command() if argv is None else dispatch(argv)

@@ -6,13 +6,19 @@ import asyncio
 import os
 import signal
 import sys
-import termios
-import tty
+import threading
 from collections.abc import AsyncGenerator, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, contextmanager, suppress
+
+from orch_model.services.container_settings import signal_number
+
+if sys.platform != "win32":
+    import termios
+    import tty
 
 READ_BYTES = 65536
-_FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+_FORWARDED_SIGNALS = ("SIGINT", "SIGTERM", "SIGQUIT", "SIGHUP", "SIGUSR1", "SIGUSR2")
 
 
 @contextmanager
@@ -43,18 +49,23 @@ def handling_signals(call: Callable[[int], object], *numbers: int) -> Iterator[N
     loop = asyncio.get_running_loop()
     earlier = {number: signal.getsignal(number) for number in numbers}
     for number in numbers:
-        loop.add_signal_handler(number, call, int(number))
+        if sys.platform == "win32":  # its event loop has no signal handlers
+            signal.signal(number, lambda received, _: loop.call_soon_threadsafe(call, received))
+        else:
+            loop.add_signal_handler(number, call, int(number))
     try:
         yield
     finally:
         for number, handler in earlier.items():
-            loop.remove_signal_handler(number)
+            if sys.platform != "win32":
+                loop.remove_signal_handler(number)
             signal.signal(number, handler)
 
 
 def forwarding_signals(call: Callable[[int], None]) -> AbstractContextManager[None]:
-    """Passes termination and user signals to ``call`` instead of exiting."""
-    return handling_signals(call, *_FORWARDED_SIGNALS)
+    """Passes termination and user signals to ``call`` instead of exiting, with the numbers that they have on Linux."""
+    numbers = {getattr(signal, name): signal_number(name) for name in _FORWARDED_SIGNALS if hasattr(signal, name)}
+    return handling_signals(lambda number: call(numbers[number]), *numbers)
 
 
 async def standard_input() -> AsyncGenerator[bytes]:
@@ -67,11 +78,14 @@ async def standard_input() -> AsyncGenerator[bytes]:
         loop.remove_reader(0)
         ready.set()
 
-    try:
-        loop.add_reader(0, on_ready)
-    except OSError:
-        # epoll does not support regular files, which are always ready.
-        while data := await asyncio.to_thread(os.read, 0, READ_BYTES):
+    # epoll rejects regular files. macOS misses their end, and Windows can watch only sockets.
+    is_watched = False
+    if sys.platform == "linux":
+        with suppress(OSError):
+            loop.add_reader(0, on_ready)
+            is_watched = True
+    if not is_watched:
+        while data := await _read_in_thread():
             yield data
         return
     try:
@@ -85,6 +99,21 @@ async def standard_input() -> AsyncGenerator[bytes]:
             yield data
     finally:
         loop.remove_reader(0)
+
+
+def _read_in_thread() -> asyncio.Future[bytes]:
+    """Reads standard input once. Unlike `asyncio.to_thread`, a read that blocks does not delay the exit."""
+    result: Future[bytes] = Future()
+    result.set_running_or_notify_cancel()
+
+    def read() -> None:
+        try:
+            result.set_result(os.read(0, READ_BYTES))
+        except OSError as error:
+            result.set_exception(error)
+
+    threading.Thread(target=read, daemon=True).start()
+    return asyncio.wrap_future(result)
 
 
 def write_output(stdout: bytes, stderr: bytes) -> None:

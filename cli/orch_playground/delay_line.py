@@ -8,7 +8,6 @@ exist, and runs until it is killed, which removes them.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import random
 import select
@@ -19,6 +18,9 @@ import time
 from collections import deque
 from collections.abc import Callable
 from typing import Final
+
+if sys.platform != "win32":
+    import fcntl
 
 #: Queue capacity per direction. Further frames are dropped, as in a switch with full buffers.
 MAX_FRAMES: Final = 20_000

@@ -6,10 +6,10 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import shutil
 import struct
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +17,9 @@ from orch import OrchError
 from orch_playground import tools
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import wait_until
+
+if sys.platform != "win32":
+    import fcntl
 
 _MAX_BYTES: Final = 64 << 30
 _RELEASE_TIMEOUT_S: Final = 2.0

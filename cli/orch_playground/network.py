@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import shutil
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from ipaddress import IPv4Address, IPv4Network
@@ -15,6 +15,9 @@ from typing import Final, TextIO
 from orch import FailedPrecondition
 from orch_playground import partition, tools
 from orch_playground.layout import Layout, NodeLayout
+
+if sys.platform != "win32":
+    import fcntl
 
 _LINKS: Final = Path("/sys/class/net")
 _ROUTES: Final = Path("/proc/net/route")

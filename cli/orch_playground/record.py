@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -15,6 +15,9 @@ from typing import Final
 from orch import FailedPrecondition, NotFound
 from orch_playground.layout import DEFAULT_SUBNET, NAMESPACES, Layout, NodeLayout, selected_name
 from orch_playground.processes import ProcessId
+
+if sys.platform != "win32":
+    import fcntl
 
 #: A valid record is only a few hundred bytes long.
 _MAX_BYTES: Final = 64 * 1024

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-import pwd
+import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
@@ -41,6 +41,9 @@ from orch_rpc.addresses import parse_address
 from orch_rpc.callers import LOGIN_KEY, PAGE_KEY
 from orch_rpc.channels import STALE_METADATA, tls_channel, unix_channel
 from orch_rpc.errors import OrchError, PermissionDenied, Unavailable
+
+if sys.platform != "win32":
+    import pwd
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub

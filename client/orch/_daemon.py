@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
@@ -204,7 +205,7 @@ async def connect_daemon(host: str = "", *, wait_s: float = 0.0) -> AsyncIterato
     # The path changes when a rootless daemon starts.
     while not os.access(path := daemon_socket(host), os.F_OK) and time.monotonic() < deadline_s:  # noqa: ASYNC110
         await asyncio.sleep(_POLL_S)
-    if os.geteuid() == 0:
+    if sys.platform != "linux" or os.geteuid() == 0:
         advice = "start it: systemctl start orchd, or `orch playground up`"
     else:
         advice = "start a rootless daemon with `orchd &`, or the system daemon with: sudo systemctl start orchd"

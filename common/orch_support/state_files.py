@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
@@ -49,6 +50,8 @@ def remove_file(path: Path) -> None:
 
 def sync_directory(path: Path) -> None:
     """Makes the creations, renames and removals in a directory survive a power loss."""
+    if sys.platform == "win32":  # it cannot open a directory
+        return
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

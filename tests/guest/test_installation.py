@@ -184,7 +184,7 @@ def remove(manager: Host, worker: Host) -> None:
 def assert_only_data_is_left(host: Host) -> None:
     state = host.run(
         "ps -eo args; cat /proc/mounts /etc/passwd /etc/group; ip link; nft list tables; systemctl --all; "
-        "find /sys/fs/cgroup -type d; find /etc /opt /run /tmp /usr/local; ls -A /root/.cache; true"
+        "find /sys/fs/cgroup -type d; find /etc /opt /run /tmp /usr/local; true"
     )
     names = ("orch", "orn-", "httpd", "haproxy -", "bin/docker", "docker.sock")
     assert [line for line in state.splitlines() if any(name in line for name in names)] == []

@@ -55,5 +55,6 @@ def test_a_reinstallation_finds_the_data(tmp_path: Path, busybox: str) -> None:
         wait_for(lambda: host.run(read, check=False) == "stopped\n", "the stack returns with its volume", LIMIT_S)
 
         host.run("until pgrep haproxy; do sleep 1; done", timeout_s=LIMIT_S)
-        host.run("pkill -KILL -x orchd; systemctl stop orchd; rm -r /opt/orch/venv && /opt/orch/uninstall.sh")
+        host.run("kill -KILL $(systemctl show -p MainPID --value orchd) && systemctl stop orchd")
+        host.run("rm -r /opt/orch/venv && /opt/orch/uninstall.sh")
         assert_only_data_is_left(host)

@@ -79,6 +79,16 @@ def test_stale_references_are_detected(reference: str) -> None:
     assert stale_references(f"See `{reference}` and `orch_cli/main.py:main`.") == [reference]
 
 
+def test_nothing_installs_orch_from_an_index() -> None:
+    """The name orch belongs to a stranger on PyPI, and orch-cluster is not published there."""
+    by_name = re.compile(
+        r"\b(?:pip[3x]?|uv (?:tool|pip)) (?:install|download|run)\b[^\n`]*\s['\"]?orch(?:[-_]cluster)?(?![\w./-])"
+    )
+    assert by_name.search("pipx install --force 'orch[fast]'")
+    files = {path for name, paths in paths_by_suffix().items() if name.endswith((".md", ".sh")) for path in paths}
+    assert [file for file in files if by_name.search(file.read_text("utf-8"))] == []
+
+
 def test_every_test_directory_is_documented() -> None:
     """The development page mentions every directory of tests."""
     page = (ROOT / "docs" / "development.md").read_text("utf-8")

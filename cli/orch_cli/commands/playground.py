@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 from ipaddress import IPv4Network
@@ -143,6 +144,8 @@ def _configure_delay(parser: argparse.ArgumentParser) -> None:
 
 
 def _require_root() -> None:
+    if sys.platform != "linux":
+        raise FailedPrecondition("cannot use a playground", "it needs Linux", "run the command in a virtual machine")
     if os.geteuid() != 0:
         raise PermissionDenied(
             "cannot use a playground", "network namespaces require root", "run the command with sudo"

@@ -58,6 +58,8 @@ async def _run(arguments: argparse.Namespace) -> int:
 
 def _serve(code: str, arguments: argparse.Namespace) -> None:
     """Replaces this process with one that serves the page."""
+    if sys.platform == "win32":
+        raise CliError("cannot serve the page on Windows", "", "let a manager serve it: see orchd --ui")
     try:
         listening = socket.create_server(("127.0.0.1", arguments.port))
     except (OSError, OverflowError) as error:
@@ -84,7 +86,8 @@ def _show(url: str, code: str, arguments: argparse.Namespace, machine: str) -> N
 
 def _open_browser(link: str) -> bool:
     """Returns whether there is a browser. It gets the link in a private file, since any user can read arguments."""
-    if any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")):
+    has_display = any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))
+    if has_display or (sys.platform == "darwin" and "SSH_CONNECTION" not in os.environ):
         # Sandboxed browsers can read neither /tmp nor hidden files.
         with (
             suppress(OSError),

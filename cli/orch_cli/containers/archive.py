@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import stat
+import sys
 import tarfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -72,9 +73,8 @@ def pack(path: str, name: str, target: BinaryIO, *, follow_link: bool) -> list[s
 def _attributes(path: str) -> dict[str, str]:
     """Returns a file's extended attributes as PAX headers. The receiver decides which to keep."""
     with suppress(OSError):
-        return {
-            _ATTRIBUTE + name: os.getxattr(path, name).decode(errors="surrogateescape") for name in os.listxattr(path)
-        }
+        names = os.listxattr(path) if sys.platform == "linux" else []
+        return {_ATTRIBUTE + name: os.getxattr(path, name).decode(errors="surrogateescape") for name in names}
     return {}
 
 
@@ -230,7 +230,7 @@ class Unpacker:
         allowed = ("user.", "security.capability", "system.posix_acl_") if self._keep_owners else ("user.",)
         for header, value in info.pax_headers.items():
             name = header.removeprefix(_ATTRIBUTE)
-            if name != header and name.startswith(allowed):
+            if name != header and name.startswith(allowed) and sys.platform == "linux":
                 # Not every file system supports them, and that should not fail the copy.
                 with suppress(OSError):
                     os.setxattr(descriptor, name, value.encode(errors="surrogateescape"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from contextlib import ExitStack, aclosing
 
 from orch import Process
@@ -12,7 +13,7 @@ from orch_support.detach_keys import DetachKeys
 
 
 async def forward_streams(process: Process, keys: DetachKeys, *, detach_at_end: bool = False) -> int | None:
-    """Connects a process to the user's streams, in raw mode if both sides have a terminal.
+    """Connects a process to the user's streams, in raw mode if both sides have a terminal, except on Windows.
 
     Args:
         process: the remote process.
@@ -23,7 +24,7 @@ async def forward_streams(process: Process, keys: DetachKeys, *, detach_at_end: 
         The exit code, or None after detaching.
     """
     with ExitStack() as stack:
-        if process.has_terminal and os.isatty(0):
+        if process.has_terminal and os.isatty(0) and sys.platform != "win32":
             stack.enter_context(handling_signals(lambda _: process.resize(*terminal_size()), signal.SIGWINCH))
             if process.has_stdin:
                 stack.enter_context(raw_terminal(0))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
+import sys
 import threading
 import time
 from collections.abc import Container, Iterator
@@ -58,11 +59,12 @@ def list_directory(
     newest_ns = time.time_ns() - _RECENT_CHANGE_NS
     try:
         for path, status, target in _walk(directory, rules, used, stop):
-            mode = status.st_mode
+            mode, changed_ns = status.st_mode, status.st_ctime_ns
+            if sys.platform == "win32":  # As in Docker, all files are executable. st_ctime is the creation there.
+                mode, changed_ns = mode & ~0o022 | 0o111, max(changed_ns, status.st_mtime_ns)
             entry: Entry = [path, mode, max(0, status.st_mtime_ns)]
             if stat.S_ISREG(mode):
                 size += status.st_size
-                changed_ns = status.st_ctime_ns
                 entry += (status.st_size, changed_ns if changed_ns < newest_ns else 0, status.st_ino)
             elif stat.S_ISLNK(mode):
                 entry.append(target)

@@ -36,7 +36,7 @@ def encode_request(spec: Build, *, progress: bool) -> dict[str, object]:
 
 
 def _relative_path(path: str, directory: str) -> str:
-    return os.path.relpath(path, directory) if path.startswith(f"{directory}/") else path
+    return os.path.relpath(path, directory) if path.startswith(directory + os.sep) else path
 
 
 def _read_dockerfile(path: str) -> str:

@@ -20,6 +20,9 @@ from orch_model.builds.session import BuildSession, SessionBroken
 from orch_model.builds.spec import Build
 from orch_rpc.errors import InvalidArgument, OrchError, Unavailable, from_call_error
 
+#: Windows lacks the first of these options, and only Windows has the second.
+_READ_FLAGS = os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
+
 
 def build(
     session: BuildSession,
@@ -133,7 +136,7 @@ def parse_image_id(result: object) -> str:
 def _send_file(session: BuildSession, directory: str, entry: Entry) -> None:
     path = f"{directory}/{entry[0]}"
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        descriptor = os.open(path, _READ_FLAGS)
         try:
             while len(data := os.read(descriptor, protocol.PART_BYTES)) == protocol.PART_BYTES:
                 session.send(protocol.PART, data)
@@ -162,7 +165,7 @@ def _create_cache_owner(path: str) -> str:
     secret = os.urandom(32).hex()
     try:
         os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "w") as stream:
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as stream:
             stream.write(secret)
     except OSError:  # a concurrent build created it first, or the directory is not writable
         return ""

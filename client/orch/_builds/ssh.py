@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+import socket
 import stat
+import sys
 import threading
 from collections.abc import Mapping
-from socket import AF_UNIX, SHUT_RDWR, SOCK_STREAM, socket
 
 from orch._builds.request import read_bytes
 from orch_model.builds import session as protocol
@@ -24,6 +25,8 @@ def agent_path(name: str, path: str) -> str:
         InvalidArgument: the entry does not lead to an agent or a private key.
     """
     what = f"--ssh {name}={path}" if path else f"--ssh {name}"
+    if sys.platform == "win32":
+        raise InvalidArgument(what, "forwarding an agent needs Linux or macOS", "use --secret, or WSL")
     if not (path := path or os.environ.get("SSH_AUTH_SOCK", "")):
         raise InvalidArgument(what, "SSH_AUTH_SOCK is not set", 'start an agent: eval "$(ssh-agent)"; ssh-add')
     try:
@@ -46,7 +49,7 @@ class SshAgentProxy:
     def __init__(self, session: BuildSession, sockets: Mapping[str, str]) -> None:
         self._session = session
         self._sockets = sockets
-        self._open: dict[bytes, socket] = {}
+        self._open: dict[bytes, socket.socket] = {}
         self._send_lock = threading.Lock()
 
     def received(self, kind: bytes, content: bytes) -> None:
@@ -59,7 +62,7 @@ class SshAgentProxy:
                 if kind == protocol.AGENT_DATA:
                     connection.sendall(rest)
                 else:
-                    connection.shutdown(SHUT_RDWR)
+                    connection.shutdown(socket.SHUT_RDWR)
             except OSError:  # the agent exited; the reader thread reports it
                 return
 
@@ -69,7 +72,7 @@ class SshAgentProxy:
             self.received(protocol.AGENT_CLOSE, number)
 
     def _connect(self, number: bytes, path: str) -> None:
-        connection = socket(AF_UNIX, SOCK_STREAM)
+        connection = socket.socket(socket.AF_UNIX)
         try:
             connection.connect(path)
         except OSError:
@@ -79,7 +82,7 @@ class SshAgentProxy:
         self._open[number] = connection
         threading.Thread(target=self._forward, args=(number, connection), daemon=True).start()
 
-    def _forward(self, number: bytes, connection: socket) -> None:
+    def _forward(self, number: bytes, connection: socket.socket) -> None:
         try:
             while data := connection.recv(_READ_BYTES):
                 self._send(protocol.AGENT_DATA, number + data)

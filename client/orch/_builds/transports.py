@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -42,7 +43,7 @@ async def build_locally(
         OrchError: as in `Images.build`.
     """
     manager_socket = find_target(host)
-    if not isinstance(manager_socket, str):
+    if not isinstance(manager_socket, str) or sys.platform == "win32":
         return None
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as builder:
         builder.settimeout(0)
@@ -60,7 +61,7 @@ async def build_through_manager(
     """Builds an image on a node, by default the manager's, and returns its ID."""
     ours, theirs = socket.socketpair()
     call = ImageBuildCall(name=build.image or next(iter(build.tags), ""))
-    reader, writer = await asyncio.open_unix_connection(sock=theirs)
+    reader, writer = await asyncio.open_connection(sock=theirs)
 
     async def relay() -> None:
         # The session completes `call` before it sends its first byte.

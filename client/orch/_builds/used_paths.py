@@ -7,6 +7,7 @@ The node parses the Dockerfile; the scan here understands plain COPY lines only,
 from __future__ import annotations
 
 import os
+import posixpath
 import re
 
 from orch_model.builds.file_patterns import component_regex
@@ -64,7 +65,7 @@ class UsedPaths:
     def __contains__(self, path: object) -> bool:
         ancestor = str(path)
         while ancestor and ancestor not in self._matched:
-            ancestor = os.path.dirname(ancestor)
+            ancestor = posixpath.dirname(ancestor)
         return ancestor in self._matched or path in self._traversed
 
     def _names(self, path: str, pattern: str) -> list[str]:
@@ -81,13 +82,13 @@ class UsedPaths:
         while pending and links <= _LINKS_MAX:
             name = pending.pop()
             if name == "..":
-                path = os.path.dirname(path)
+                path = posixpath.dirname(path)
             elif name not in ("", "."):
-                path = os.path.join(path, name)
+                path = posixpath.join(path, name)
                 self._traversed.add(path)
                 if os.path.islink(f"{self._directory}/{path}"):
                     target = os.readlink(f"{self._directory}/{path}")
-                    path = "" if target.startswith("/") else os.path.dirname(path)
+                    path = "" if target.startswith("/") else posixpath.dirname(path)
                     pending += reversed(target.split("/"))
                     links += 1
         return path

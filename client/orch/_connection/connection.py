@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import socket
+import sys
 from collections.abc import AsyncGenerator, AsyncIterable, Callable
 from contextlib import aclosing
 from functools import cached_property, partial
@@ -143,6 +145,9 @@ def check_socket(path: str, peer: str, advice: str) -> None:
         PermissionDenied: the user may not open the socket.
     """
     what = f"cannot reach {peer}"
+    # On macOS, ssh may forward a socket.
+    if sys.platform == "win32" or (sys.platform != "linux" and not os.path.exists(path)):
+        raise Unavailable(what, "only Linux runs a node", "select a remote cluster with --host or orch context use")
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
             probe.settimeout(_CONNECT_TIMEOUT_S)

@@ -12,6 +12,7 @@ import re
 import shlex
 import shutil
 import socket
+import sys
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
@@ -66,6 +67,8 @@ async def ssh_channel(
         Unavailable: the login failed, or the node has no orch or no such socket.
         PermissionDenied: the user may not open the socket.
     """
+    if sys.platform == "win32":  # it has neither Unix sockets nor sockets as standard input
+        raise Unavailable(f"cannot connect to {url}", "ssh:// needs Linux or macOS", "use orch context import, or WSL")
     if (program := shutil.which("ssh")) is None:
         raise Unavailable(f"cannot connect to {url}", "there is no ssh on PATH", "install an OpenSSH client")
     with tempfile.TemporaryDirectory(prefix="orch-") as directory, socket.socket(socket.AF_UNIX) as listener:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from dataclasses import replace
 from typing import Final
 
@@ -24,11 +25,11 @@ def default_host() -> str:
     For a user other than root, this is their rootless daemon if it is running or there is no system daemon.
     """
     run_dir, runtime = _SYSTEM_RUN_DIR, os.environ.get("XDG_RUNTIME_DIR", "")
-    if os.geteuid() != 0 and runtime.startswith("/"):
+    if sys.platform == "linux" and os.geteuid() != 0 and runtime.startswith("/"):
         own = os.path.join(runtime, "orch")
         if os.path.exists(os.path.join(own, DAEMON_SOCKET)) or not os.path.exists(_SYSTEM_RUN_DIR):
             run_dir = own
-    return f"unix://{os.path.join(run_dir, MANAGER_SOCKET)}"
+    return f"unix://{run_dir}/{MANAGER_SOCKET}"
 
 
 def find_target(host: str | Context = "") -> str | Context:

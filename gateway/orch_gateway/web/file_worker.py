@@ -37,5 +37,6 @@ if __name__ == "__main__":
         (resource.RLIMIT_AS, defaults.PAGE_FILE_MEMORY_BYTES),
         (resource.RLIMIT_CPU, defaults.PAGE_FILE_TIMEOUT_MS // 1000),  # in case the gateway has died
     ):
-        resource.setrlimit(limit, (value, value))
+        if limit != resource.RLIMIT_AS or sys.platform == "linux":  # macOS rejects that limit
+            resource.setrlimit(limit, (value, value))
     json.dump(_run(json.load(sys.stdin.buffer)), sys.stdout)

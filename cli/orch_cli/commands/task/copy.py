@@ -41,7 +41,7 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 def parse_location(text: str) -> CopyLocation:
     """Parses ``TASK:PATH``, a local path or ``-``. As in Docker, a local name with a colon needs a leading ``./``."""
     target, colon, path = text.partition(":")
-    if not colon or not target or target.startswith((".", "/")) or "/" in target:
+    if not colon or not target or target.startswith((".", "/")) or "/" in target or os.path.isabs(text):
         return CopyLocation("", text)
     return CopyLocation(target, path)
 
@@ -77,6 +77,8 @@ async def _copy_out(cluster: orch.Client, source: CopyLocation, destination: str
         raise UsageError(
             "cannot write a tar archive", "standard output is a terminal", "redirect it, or specify a directory"
         )
+    if destination != "-" and sys.platform == "win32":  # the unpacker's defences need dir_fd
+        raise UsageError("cannot unpack files on Windows", "", "use - as the destination to get a tar archive")
     async with aclosing(
         cluster.tasks.copy_from(source.target, source.path, follow_link=arguments.follow_link)
     ) as chunks:

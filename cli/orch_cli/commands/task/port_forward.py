@@ -12,6 +12,7 @@ from typing import Final
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
+from orch_cli.terminal import handling_signals
 from orch_model.services.port_checks import parse_port
 
 
@@ -42,8 +43,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         for local, port in ports:
             forward = cluster.tasks.forward_port(arguments.target, port, local_port=local, address=str(address))
             lines.append(f"Forwarding {host}:{await stack.enter_async_context(forward)} to {arguments.target}:{port}")
-        for number in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        stack.enter_context(handling_signals(lambda _: stop.set(), signal.SIGINT, signal.SIGTERM))
         if not address.is_loopback:
             note(f"warning: everyone who reaches this machine at {address} can connect, without signing in")
         print("\n".join(lines), flush=True)
