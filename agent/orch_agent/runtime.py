@@ -99,26 +99,26 @@ class Runtime:
         if request.partner:
             plan["partner"] = request.partner
         plan["attachable"] = not start
-        operation = protocol.OP_RUN if start else protocol.OP_CREATE
+        operation = names.OP_RUN if start else names.OP_CREATE
         return view_from_state(protocol.parse_state(await self.link.call(operation, {"plan": plan}, retry=True)))
 
     async def start(self, container_id: str) -> ContainerView:
         """Starts a created container. Does nothing if it is running."""
-        state = await self.link.call(protocol.OP_START, {"id": container_id}, retry=True)
+        state = await self.link.call(names.OP_START, {"id": container_id}, retry=True)
         return view_from_state(protocol.parse_state(state))
 
     async def kill(self, container_id: str, number: int) -> None:
         """Sends a signal to the container's main process."""
         self._record_event(container_id, "kill", {"signal": str(number)})
-        await self.link.call(protocol.OP_KILL, {"id": container_id, "signal": number}, retry=True)
+        await self.link.call(names.OP_KILL, {"id": container_id, "signal": number}, retry=True)
 
     async def resume(self, container_id: str) -> None:
         """Resumes a paused container. Does nothing if it is running."""
-        await self.link.call(protocol.OP_RESUME, {"id": container_id}, retry=True)
+        await self.link.call(names.OP_RESUME, {"id": container_id}, retry=True)
 
     async def update(self, container_id: str, limits: LimitsPlan) -> None:
         """Changes the limits of a running container atomically."""
-        await self.link.call(protocol.OP_UPDATE, {"id": container_id, "limits": limits}, retry=True)
+        await self.link.call(names.OP_UPDATE, {"id": container_id, "limits": limits}, retry=True)
 
     async def set_quota_groups(self, memory_bytes: Mapping[str, int]) -> None:
         """Replaces the limits of all quota groups, without waiting for the link to become ready."""
@@ -131,14 +131,14 @@ class Runtime:
     async def delete(self, container_id: str) -> None:
         """Removes a container, killing it first if necessary. Does nothing if it does not exist."""
         try:
-            await self.link.call(protocol.OP_DELETE, {"id": container_id, "force": True}, retry=True)
+            await self.link.call(names.OP_DELETE, {"id": container_id, "force": True}, retry=True)
         except LinkRefused as error:
             if error.kind != ContainerNotFound.kind:
                 raise
 
     async def delete_now(self, container_id: str) -> None:
         """Removes a container without waiting for the link to become ready."""
-        await self.link.call_now(protocol.OP_DELETE, {"id": container_id, "force": True})
+        await self.link.call_now(names.OP_DELETE, {"id": container_id, "force": True})
 
     async def execute(
         self,
@@ -166,22 +166,22 @@ class Runtime:
             "max_output_bytes": max_output_bytes,
             "reap": reap,
         }
-        response = await self.link.call(protocol.OP_EXEC, fields, timeout_s=timeout_s + EXEC_SPARE_S)
+        response = await self.link.call(names.OP_EXEC, fields, timeout_s=timeout_s + EXEC_SPARE_S)
         return protocol.parse_exec(response)
 
     async def containers(self) -> dict[str, ContainerView]:
         """Returns all containers by ID, without waiting for the link to become ready."""
-        response = await self.link.call_now(protocol.OP_LIST, {"brief": True})
+        response = await self.link.call_now(names.OP_LIST, {"brief": True})
         views = (view_from_state(protocol.parse_state(entry)) for entry in response["containers"])
         return {view.id: view for view in views}
 
     async def subscribe(self) -> None:
         """Subscribes to events on the current connection."""
-        await self.link.call_now(protocol.OP_SUBSCRIBE)
+        await self.link.call_now(names.OP_SUBSCRIBE)
 
     async def stats(self, ids: list[str] | None = None) -> list[protocol.ContainerStats]:
         """Returns the counters of all running containers, or of those with these IDs, which must exist."""
-        response = await self.link.call(protocol.OP_STATS, {"ids": ids}, timeout_s=STATS_WAIT_S)
+        response = await self.link.call(names.OP_STATS, {"ids": ids}, timeout_s=STATS_WAIT_S)
         return [protocol.parse_stats(entry) for entry in response["stats"]]
 
 
@@ -193,16 +193,16 @@ def exit_from_event(event: protocol.ExitEvent) -> ContainerExit:
 def view_from_state(state: protocol.ContainerState) -> ContainerView:
     """Converts the supervisor's container state into the agent's representation."""
     ended = None
-    if state.status == protocol.STATUS_EXITED:
+    if state.status == names.STATUS_EXITED:
         code = state.exit_code if state.exit_known else None
         ended = ContainerExit(code, state.oom_killed, state.finished_at_unix_ms)
-    is_starting = state.status in (protocol.STATUS_CREATING, protocol.STATUS_CREATED)
+    is_starting = state.status in (names.STATUS_CREATING, names.STATUS_CREATED)
     return ContainerView(
         state.id,
         state.pid,
         state.started_at_unix_ms,
         ended,
         is_starting,
-        state.status == protocol.STATUS_PAUSED,
+        state.status == names.STATUS_PAUSED,
         tuple(state.warnings),
     )

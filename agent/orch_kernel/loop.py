@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 READ = select.EPOLLIN
 WRITE = select.EPOLLOUT
+EDGE_READ = select.EPOLLIN | select.EPOLLET
 _MAX_EVENTS = 256
 _IDLE_WAIT_S = 3600.0
 _QUIET_AFTER_S = 0.002
@@ -35,6 +36,8 @@ class Loop:
     def __init__(self, on_error: Callable[[Exception], None]) -> None:
         self._epoll = select.epoll()
         self._handlers: dict[int, Callable[[int], None]] = {}
+        #: The descriptors that were forgotten in this iteration. A new one may have their number already.
+        self._forgotten: set[int] = set()
         self._timers: list[tuple[float, int, Timer]] = []
         self._order = itertools.count()
         self._soon: deque[Callable[[], None]] = deque()
@@ -60,6 +63,7 @@ class Loop:
     def forget(self, fd: int) -> None:
         """Stops watching a descriptor. Call this before closing it."""
         if self._handlers.pop(fd, None) is not None:
+            self._forgotten.add(fd)
             self._epoll.unregister(fd)
 
     def after(self, delay_s: float, action: Callable[[], None]) -> Timer:
@@ -89,9 +93,10 @@ class Loop:
 
     def _run_once(self) -> None:
         events = self._epoll.poll(self._wait_s(), _MAX_EVENTS)
+        self._forgotten.clear()
         for fd, flags in events:
             handler = self._handlers.get(fd)
-            if handler is not None:
+            if handler is not None and fd not in self._forgotten:
                 # `_guarded` is inlined here to avoid creating a closure per packet.
                 try:
                     handler(flags)

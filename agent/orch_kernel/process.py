@@ -203,3 +203,12 @@ def exit_status_of_pidfd(pidfd: int) -> int | None:
     mask = struct.unpack_from("=Q", buffer)[0]
     # struct pidfd_info: mask, cgroupid (u64), then pid tgid ppid ruid rgid euid egid suid sgid fsuid fsgid, exit_code.
     return int(struct.unpack_from("=i", buffer, 60)[0]) if mask & PIDFD_INFO_EXIT else None
+
+
+def stat_fields(pid: int | str) -> list[bytes]:
+    """Returns the fields of /proc/PID/stat from the third on (proc_pid_stat(5)), or none if the process is gone."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
+            return file.read(4096).rpartition(b")")[2].split()
+    except OSError:
+        return []

@@ -1,4 +1,4 @@
-"""A blocking client of the supervisor, for ``orch-runtime``, tests and tools."""
+"""A blocking client of the supervisor, for builds, upgrades and ``orch-runtime``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Self
 
 from orch_kernel.buffers import enlarge_buffers
-from orch_runtime import protocol
+from orch_runtime import names, protocol
 from orch_runtime.errors import RuntimeUnavailable
 from orch_runtime.plan import LimitsPlan, Plan
 from orch_runtime.protocol import ContainerState, ContainerStats, ExecResult, ExitEvent, OomEvent
@@ -27,7 +27,7 @@ class RuntimeClient:
         self._seq = 0
         self._events: list[ExitEvent | OomEvent] = []
         self._responses: dict[int, dict[str, Any]] = {}
-        self._buffer = bytearray(protocol.MAX_MESSAGE_BYTES)
+        self._buffer = bytearray(names.MAX_MESSAGE_BYTES)
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._socket.settimeout(connect_timeout_s)
         try:
@@ -38,7 +38,7 @@ class RuntimeClient:
                 f"cannot connect to the runtime at {path}: {error.strerror or error}; start it with "
                 "`orch-runtime keeper`"
             ) from error
-        enlarge_buffers(self._socket, protocol.MAX_MESSAGE_BYTES * 2)
+        enlarge_buffers(self._socket, names.MAX_MESSAGE_BYTES * 2)
 
     def close(self) -> None:
         """Closes the connection."""
@@ -93,31 +93,31 @@ class RuntimeClient:
 
     def create(self, plan: Plan, descriptors: Sequence[int] = ()) -> ContainerState:
         """Creates a container without starting its program."""
-        return protocol.parse_state(self.wait(self.send(protocol.OP_CREATE, plan=plan, descriptors=descriptors)))
+        return protocol.parse_state(self.wait(self.send(names.OP_CREATE, plan=plan, descriptors=descriptors)))
 
     def start(self, container_id: str) -> ContainerState:
         """Starts a created container."""
-        return protocol.parse_state(self.call(protocol.OP_START, id=container_id))
+        return protocol.parse_state(self.call(names.OP_START, id=container_id))
 
     def run(self, plan: Plan, descriptors: Sequence[int] = ()) -> ContainerState:
         """Creates and starts a container. `descriptors` (stdin, stdout, stderr) replace the plan's log."""
-        return protocol.parse_state(self.wait(self.send(protocol.OP_RUN, plan=plan, descriptors=descriptors)))
+        return protocol.parse_state(self.wait(self.send(names.OP_RUN, plan=plan, descriptors=descriptors)))
 
     def kill(self, container_id: str, signal: int = 15, *, all_processes: bool = False) -> None:
         """Sends a signal to the container's init process, or to all of its processes."""
-        self.call(protocol.OP_KILL, id=container_id, signal=int(signal), all=all_processes)
+        self.call(names.OP_KILL, id=container_id, signal=int(signal), all=all_processes)
 
     def delete(self, container_id: str, *, force: bool = False) -> None:
         """Deletes an exited container. With `force`, a running container is killed first."""
-        self.call(protocol.OP_DELETE, id=container_id, force=force)
+        self.call(names.OP_DELETE, id=container_id, force=force)
 
     def state(self, container_id: str) -> ContainerState:
         """Returns the state of a container."""
-        return protocol.parse_state(self.call(protocol.OP_STATE, id=container_id))
+        return protocol.parse_state(self.call(names.OP_STATE, id=container_id))
 
     def list(self) -> Sequence[ContainerState]:
         """Returns all containers, including exited ones that have not been deleted."""
-        return [protocol.parse_state(entry) for entry in self.call(protocol.OP_LIST)["containers"]]
+        return [protocol.parse_state(entry) for entry in self.call(names.OP_LIST)["containers"]]
 
     def exec(
         self,
@@ -135,7 +135,7 @@ class RuntimeClient:
         `env` extends the container's environment. `cwd` and `user` default to the container's.
         """
         response = self.call(
-            protocol.OP_EXEC,
+            names.OP_EXEC,
             timeout_s=timeout_ms / 1000 + self._timeout_s,
             id=container_id,
             args=list(args),
@@ -149,25 +149,25 @@ class RuntimeClient:
 
     def stats(self, ids: Sequence[str] | None = None) -> Sequence[ContainerStats]:
         """Returns the resource usage of the given containers, or of all running ones."""
-        response = self.call(protocol.OP_STATS, ids=None if ids is None else [*ids])
+        response = self.call(names.OP_STATS, ids=None if ids is None else [*ids])
         return [protocol.parse_stats(entry) for entry in response["stats"]]
 
     def update(self, container_id: str, limits: LimitsPlan) -> Sequence[str]:
         """Changes the limits of a running container and returns any warnings."""
-        response = self.call(protocol.OP_UPDATE, id=container_id, limits=limits)
+        response = self.call(names.OP_UPDATE, id=container_id, limits=limits)
         return [str(entry) for entry in response.get("warnings", ())]
 
     def pause(self, container_id: str) -> None:
         """Freezes all processes of a container."""
-        self.call(protocol.OP_PAUSE, id=container_id)
+        self.call(names.OP_PAUSE, id=container_id)
 
     def resume(self, container_id: str) -> None:
         """Resumes a paused container."""
-        self.call(protocol.OP_RESUME, id=container_id)
+        self.call(names.OP_RESUME, id=container_id)
 
     def subscribe(self) -> None:
         """Subscribes to events, which `events` then yields."""
-        self.call(protocol.OP_SUBSCRIBE)
+        self.call(names.OP_SUBSCRIBE)
 
     def events(self, timeout_s: float) -> Iterator[ExitEvent | OomEvent]:
         """Yields events as they arrive, for `timeout_s` seconds."""
@@ -189,11 +189,11 @@ class RuntimeClient:
 
     def version(self) -> Mapping[str, Any]:
         """Returns the supervisor's version, PID, cgroup version and counters."""
-        return self.call(protocol.OP_VERSION)
+        return self.call(names.OP_VERSION)
 
     def shutdown(self, *, force: bool = False) -> None:
         """Stops the keeper and its managed processes.
 
         This fails while containers are running, unless `force` is set, which kills them.
         """
-        self.call(protocol.OP_SHUTDOWN, force=force)
+        self.call(names.OP_SHUTDOWN, force=force)

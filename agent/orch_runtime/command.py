@@ -17,9 +17,9 @@ from pathlib import Path
 
 from orch_kernel import KernelError
 from orch_runtime.client import RuntimeClient
-from orch_runtime.daemon import DEFAULT_POOL_SIZE, SOCKET_NAME, keeper_argv
+from orch_runtime.daemon import keeper_argv
 from orch_runtime.errors import RuntimeFailure, StartFailed
-from orch_runtime.protocol import STATUS_EXITED
+from orch_runtime.names import DEFAULT_POOL_SIZE, SOCKET_NAME, STATUS_EXITED
 
 DEFAULT_ROOT = "/run/orch/runtime"
 DEFAULT_CGROUP_PARENT = "/orch/runtime"

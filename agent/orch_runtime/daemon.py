@@ -19,9 +19,7 @@ from orch_runtime.client import RuntimeClient
 from orch_runtime.code_version import code_version
 from orch_runtime.errors import RuntimeUnavailable
 from orch_runtime.log import log_location, logs_to_journal
-
-SOCKET_NAME = "runtime.sock"
-DEFAULT_POOL_SIZE = 4
+from orch_runtime.names import DEFAULT_POOL_SIZE, SOCKET_NAME
 
 
 def keeper_argv(

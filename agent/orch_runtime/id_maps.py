@@ -4,22 +4,11 @@ from __future__ import annotations
 
 import os
 
-from orch_kernel import KernelError
 from orch_kernel import process as kernel
+from orch_runtime.cgroups.interface import write_file
 
 #: One line of uid_map or gid_map: the first ID inside, the first ID outside, and the number of IDs.
 IdMap = tuple[int, int, int]
-
-
-def _write(pid: int, file: str, text: str) -> None:
-    try:
-        fd = os.open(f"/proc/{pid}/{file}", os.O_WRONLY | os.O_CLOEXEC)
-        try:
-            os.write(fd, text.encode())
-        finally:
-            os.close(fd)
-    except OSError as error:
-        raise KernelError(f"write {text!r} to", error.errno or 0, f"{file} of the container") from error
 
 
 def open_mapped_namespace(maps: tuple[IdMap, ...]) -> int:
@@ -36,7 +25,7 @@ def open_mapped_namespace(maps: tuple[IdMap, ...]) -> int:
         os._exit(0)
     try:
         for file in ("uid_map", "gid_map"):
-            _write(pid, file, "".join(f"{inside} {outside} {size}\n" for inside, outside, size in maps))
+            write_file(f"/proc/{pid}/{file}", "".join(f"{inside} {outside} {size}\n" for inside, outside, size in maps))
         return os.open(f"/proc/{pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
     finally:
         for fd in (waiting, done, pidfd):

@@ -349,16 +349,8 @@ def start_time(pid: int) -> int:
 
     The PID and start time together identify a process even if the PID is reused.
     """
-    try:
-        fd = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
-    except OSError:
-        return 0
-    try:
-        return int(os.read(fd, 4096).rpartition(b")")[2].split()[19])
-    except (OSError, IndexError):
-        return 0
-    finally:
-        os.close(fd)
+    fields = process.stat_fields(pid)
+    return int(fields[19]) if fields else 0
 
 
 class BestEffortStderr(io.TextIOBase):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+SOCKET_NAME = "runtime.sock"
+DEFAULT_POOL_SIZE = 4
 MAX_MESSAGE_BYTES = 4 << 20
 MAX_EXEC_OUTPUT_BYTES = 1 << 20
 DEFAULT_PIDS_LIMIT = 4096
@@ -16,10 +18,10 @@ OP_DELETE = "delete"
 OP_STATE = "state"
 OP_LIST = "list"
 OP_ATTACH = "attach"
-OP_CLOSE_INPUT = "close_input"
+OP_CLOSE_INPUT = "close-input"
 OP_EXEC = "exec"
 OP_EXEC_SIGNAL = "exec-signal"
-OP_EXEC_LEAVE = "exec-leave"
+OP_EXEC_DETACH = "exec-detach"
 OP_PROCESSES = "processes"
 OP_STATS = "stats"
 OP_UPDATE = "update"

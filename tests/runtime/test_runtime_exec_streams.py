@@ -173,7 +173,7 @@ def test_detached_command_survives(own_node: RuntimeNode, *, terminal: bool) -> 
                 os.close(fd)
         other = Terminal(caller, plan["id"], ["sleep", "78"])
         wait_for(lambda: "sleep 78" in commands(client, plan["id"]), "both run")
-        caller.wait(caller.send("exec-leave", descriptors=descriptors, exec=seq))
+        caller.wait(caller.send("exec-detach", descriptors=descriptors, exec=seq))
         for fd in descriptors:
             os.close(fd)
         kill_and_wait(own_node.pids()["supervisor"])
@@ -194,7 +194,7 @@ def test_timeout_survives_supervisor_crash(own_node: RuntimeNode) -> None:
     with own_node.client() as client:
         client.run(plan)
         left = Terminal(client, plan["id"], ["sleep", "79"], timeout_ms=2000)
-        client.wait(client.send("exec-leave", descriptors=[left.fd], exec=left.seq))
+        client.wait(client.send("exec-detach", descriptors=[left.fd], exec=left.seq))
         left.close()
         kill_and_wait(own_node.pids()["supervisor"])
     with own_node.client() as client:

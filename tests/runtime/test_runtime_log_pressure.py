@@ -8,6 +8,7 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -39,7 +40,7 @@ def test_a_full_disk_stops_no_container(node: RuntimeNode, client: RuntimeClient
 
 
 def test_logging_resumes_when_space_is_freed(node: RuntimeNode, client: RuntimeClient, small_disk: Path) -> None:
-    """Logging resumes once the disk has free space again."""
+    """Logging resumes once the disk has free space again, and the log says what is missing."""
     filler = small_disk / "filler"
     filler.write_bytes(bytes(256 * 1024))
     path = small_disk / "log"
@@ -50,7 +51,10 @@ def test_logging_resumes_when_space_is_freed(node: RuntimeNode, client: RuntimeC
     filler.unlink()
     client.exec(plan["id"], ["touch", "/go"])
     node.wait_exit(client, plan["id"])
-    assert [json.loads(line)["log"] for line in path.read_text().splitlines() if line] == ["late\n"]
+    assert [json.loads(line)["log"] for line in path.read_text().splitlines() if line] == [
+        "orch: 1 lines were dropped because the log could not be written; check the disk space of the node\n",
+        "late\n",
+    ]
     client.delete(plan["id"])
 
 
@@ -74,9 +78,9 @@ def test_truncated_line_does_not_corrupt_the_next(node: RuntimeNode, client: Run
     client.exec(plan["id"], ["touch", "/go"])
     node.wait_exit(client, plan["id"])
     lines = path.read_text().splitlines()
-    assert not lines[-2].endswith("}")
+    assert not lines[-3].endswith("}")
     assert json.loads(lines[-1])["log"] == "late\n"
-    assert client.state(plan["id"]).logs_dropped == 2001 - (len(lines) - 1)
+    assert client.state(plan["id"]).logs_dropped == 2001 - (len(lines) - 2)
     client.delete(plan["id"])
 
 
@@ -96,6 +100,19 @@ def test_stopped_supervisor_loses_no_output(node: RuntimeNode, client: RuntimeCl
     assert node.wait_exit(client, plan["id"]).exit_code == 0
     lines = [json.loads(line)["log"] for line in node.log_path(plan["id"]).read_text().splitlines()]
     assert lines == [f"{number}\n" for number in range(30001)]
+    client.delete(plan["id"])
+
+
+def test_a_leftover_writer_does_not_stall_the_supervisor(node: RuntimeNode, client: RuntimeClient) -> None:
+    """With `pid: host`, a background process outlives the container. Its flood must not delay the exit for ever."""
+
+    def share_pids(config: dict[str, Any]) -> None:
+        config["linux"]["namespaces"].remove({"type": "pid"})
+
+    log = LogOptions(str(node.directory / "flood.log"), max_bytes=1 << 20, max_files=1)
+    plan = node.plan(["sh", "-c", "yes $(seq 100) & yes $(seq 100) & sleep 0.1"], change=share_pids, log=log)
+    client.run(plan)
+    assert node.wait_exit(client, plan["id"]).exit_code == 0
     client.delete(plan["id"])
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import ContainerExists, ContainerNotFound, StartFailed, WrongState
+from orch_runtime.supervisor.core import MAX_IN_FLIGHT
 from runtime.runtime_node import RuntimeNode, first_exit, wait_for
 
 
@@ -79,6 +80,44 @@ def test_init_has_its_own_name(node: RuntimeNode, client: RuntimeClient) -> None
     script = "cat /proc/1/comm; tr -d '\\0' </proc/1/cmdline"
     _, output = node.run_to_completion(client, node.plan(["sh", "-c", script], init=True))
     assert output.split() == ["orch-init", "orch-init"]
+
+
+@pytest.mark.parametrize("user", ["root", "web"])
+def test_the_log_is_reachable_through_init(node: RuntimeNode, client: RuntimeClient, user: str) -> None:
+    """Cron jobs and commands can write to /proc/1/fd/1, although the init process stays closed to them."""
+    plan = node.plan(["sleep", "60"], init=True, user=user)
+    client.run(plan)
+    result = client.exec(plan["id"], ["sh", "-c", "echo out >/proc/1/fd/1 && echo err >/proc/1/fd/2"])
+    assert (result.exit_code, result.output) == (0, "")
+    assert "denied" in client.exec(plan["id"], ["cat", "/proc/1/environ"]).output
+    client.delete(plan["id"], force=True)
+    assert (node.output(plan["id"], "stdout"), node.output(plan["id"], "stderr")) == ("out\n", "err\n")
+
+
+def test_a_queued_container_does_not_stand_for_the_node(own_node: RuntimeNode) -> None:
+    """A container that waits for its turn has no PID and no cgroup. Requests for it must not reach the others."""
+    with own_node.client() as client:
+        bystander = own_node.plan(["sleep", "60"])
+        client.run(bystander)
+
+        def start_slowly(config: dict[str, Any]) -> None:
+            config["hooks"] = {"startContainer": [{"path": "/bin/sleep", "args": ["sleep", "60"], "timeout": 60}]}
+
+        slow = [own_node.plan(["true"], change=start_slowly) for _ in range(MAX_IN_FLIGHT)]
+        queued = own_node.plan(["true"])
+        for plan in (*slow, queued):
+            client.send("run", plan=plan)
+        try:
+            assert client.call("processes", id=queued["id"])["pids"] == []
+            with pytest.raises(WrongState):
+                client.update(queued["id"], {"pids_max": 1})
+            for all_processes in (False, True):
+                with pytest.raises(WrongState):
+                    client.kill(queued["id"], signal.SIGKILL, all_processes=all_processes)
+            assert client.exec(bystander["id"], ["echo", "alive"]).output == "alive\n"
+        finally:
+            for plan in slow:
+                client.kill(plan["id"], signal.SIGKILL)
 
 
 def test_init_reaps_and_passes_the_code(node: RuntimeNode, client: RuntimeClient) -> None:

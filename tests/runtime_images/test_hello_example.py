@@ -13,8 +13,8 @@ from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore
 from orch_runtime.client import RuntimeClient
 from orch_runtime.config import compile_config, default_config
+from orch_runtime.names import STATUS_EXITED
 from orch_runtime.plan import OverlayRootfs
-from orch_runtime.protocol import STATUS_EXITED
 
 HELLO = Path(__file__).parents[2] / "compose-examples" / "hello"
 

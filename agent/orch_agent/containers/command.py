@@ -77,7 +77,7 @@ class Command(StreamForwarder):
         """Hands the command's streams to the supervisor, which discards the output so that the command never blocks."""
         self.end_input()
         fields = {"exec": self._sequence}
-        _, detached = self._supervisor.send(names.OP_EXEC_LEAVE, fields, [fd for fd, _ in self.outputs])
+        _, detached = self._supervisor.send(names.OP_EXEC_DETACH, fields, [fd for fd, _ in self.outputs])
         with suppress(LinkRefused):  # The command has already exited.
             await detached
         if self.detached:  # Otherwise the client is gone.

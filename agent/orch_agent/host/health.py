@@ -13,7 +13,7 @@ from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.packet_client import PacketLink
 from orch_network.protocol import OP_PING
 from orch_proto import defaults
-from orch_runtime.protocol import OP_VERSION
+from orch_runtime.names import OP_VERSION
 from orch_support import loggers
 from orch_support.waiting import until_tick_s
 

@@ -66,7 +66,7 @@ async def send_signal(runtime: Runtime, task_id: str, number: int) -> None:
     try:
         await runtime.kill(task_id, number)
     except LinkRefused:
-        return  # The container has already exited.
+        return  # The container has already exited, or has no process yet.
     except LinkLost as error:
         log.warning("task.signal_failed", task=task_id, signal=number, why=str(error))
 

@@ -32,6 +32,7 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime import protocol as runtime_protocol
+from orch_runtime.names import OP_RESUME
 from orch_support import loggers
 from orch_support.clock import now_unix_ms
 from orch_support.waiting import wait_for_event
@@ -411,7 +412,7 @@ class Worker:
         for task_id, controller in self.controllers.items():
             if (marker := self._records.commit_pause(task_id)).exists():
                 with suppress(LinkRefused):  # It has exited.
-                    await self._context.runtime.link.call_now(runtime_protocol.OP_RESUME, {"id": task_id})
+                    await self._context.runtime.link.call_now(OP_RESUME, {"id": task_id})
                 controller.tracker.record_pause(paused=False)
                 marker.unlink(missing_ok=True)
         self._adopted.set()

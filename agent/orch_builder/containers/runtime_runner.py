@@ -31,8 +31,9 @@ from orch_runtime.config.mounts import NO_SYMLINKS_OPTION
 from orch_runtime.config.seccomp_profile import Host, resolve_profile
 from orch_runtime.config.unconfined import unconfine
 from orch_runtime.errors import RuntimeFailure, RuntimeUnavailable
+from orch_runtime.names import STATUS_EXITED
 from orch_runtime.plan import OverlayRootfs, Plan
-from orch_runtime.protocol import STATUS_EXITED, ContainerState
+from orch_runtime.protocol import ContainerState
 
 #: Generous, because compiling can take many minutes.
 RUN_TIMEOUT_S = 3600.0

@@ -11,6 +11,7 @@ import os
 
 from orch_kernel import KernelError
 from orch_kernel.descriptors import pidfd_open, pidfd_send_signal
+from orch_kernel.process import stat_fields
 from orch_runtime.cgroups.interface import CgroupBackend, read_file
 from orch_runtime.names import DEFAULT_PIDS_LIMIT
 
@@ -21,7 +22,8 @@ if TYPE_CHECKING:
 _REASON = "no cgroup is delegated to the user that runs orchd"
 _LIMITS = (
     ("memory", ("memory_bytes", "memory_swap_bytes", "memory_reservation_bytes")),
-    ("cpu", ("cpu_shares", "cpu_quota_us")),
+    ("cpu", ("cpu_shares", "cpu_quota_us", "cpus")),
+    ("block I/O", ("block_weight", "block_devices")),
 )
 _NS_PER_TICK = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -104,7 +106,7 @@ class NoCgroups(CgroupBackend):
         pids = self.processes(name)
         user = system = pages = 0
         for pid in pids:
-            fields = read_file(f"/proc/{pid}/stat").rpartition(")")[2].split()
+            fields = stat_fields(pid)
             if len(fields) > 14:  # starts at field 3; fields 14 to 17 are utime, stime, cutime and cstime
                 user += int(fields[11]) + int(fields[13])
                 system += int(fields[12]) + int(fields[14])

@@ -28,8 +28,11 @@ _CONTROLLERS = ("memory", "cpu", "pids", "io", "cpuset")
 
 
 def shares_to_weight(shares: int) -> int:
-    """Converts cpu.shares (2 to 262144; 0: the default) to cpu.weight (1 to 10000) by the OCI formula."""
-    return 100 if shares == 0 else 1 + ((shares - 2) * 9999) // 262142
+    """Converts cpu.shares (default 1024, also given as 0) to cpu.weight (1 to 10000, default 100).
+
+    A linear map between the ranges would turn the default into 39, and so punish tasks that reserve a CPU.
+    """
+    return min(max((shares or 1024) * 100 // 1024, 1), 10_000)
 
 
 def io_weight(weight: int) -> int:

@@ -18,8 +18,9 @@ import socket
 
 from orch_kernel import KernelError
 from orch_kernel import process as kernel
+from orch_kernel.fdstore import unpack_descriptors
 from orch_runtime.child import apparmor, execute, hooks, identity, rootfs, stage, terminal, userns
-from orch_runtime.child.init import run_init
+from orch_runtime.child.init import cover_descriptors, run_init
 from orch_runtime.child.reaper import rename_process
 from orch_runtime.child.steps import (
     close_all_except,
@@ -149,10 +150,7 @@ def _receive_plan(channel: socket.socket) -> tuple[Plan, list[int]]:
             continue
     if not data:
         os._exit(0)
-    received = array.array("i")
-    for level, kind, payload in ancillary:
-        if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
-            received.frombytes(payload[: len(payload) - len(payload) % 4])
+    received = unpack_descriptors(ancillary)
     plan, layout = marshal.loads(data)  # noqa: S302 -- from our own parent, over our own socket pair
     return plan, [received[position] if position >= 0 else -1 for position in layout]
 
@@ -203,6 +201,7 @@ def _start_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> Non
     execute.enter_working_directory(process["cwd"], create=True)
     identity.set_rlimits(process["rlimits"], warnings)
     env = execute.environment(process["env"], home)
+    cover_descriptors(plan, host_uid, warnings)
     master = -1
     size = plan["terminal"]
     if size is not None:

@@ -10,6 +10,7 @@ import stat
 from orch_kernel import KernelError, mounts
 from orch_kernel import process as kernel
 from orch_kernel.seccomp import load_filter
+from orch_runtime.capabilities import NUMBERS
 from orch_runtime.errors import SetupFailed
 
 TYPE_CHECKING = False
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
     from orch_runtime.plan import ProcessPlan, UserPlan
 
 _MAX_FILE_BYTES = 1 << 20
-_CAP_SETGID = 6
 # setresuid(2) treats the next value as "keep the current ID", which would leave the process running as root.
 _MAX_ID = (1 << 32) - 2
 
@@ -127,7 +127,7 @@ def _set_groups(groups: list[int], gid: int) -> None:
     except PermissionError:
         # A user namespace can deny setgroups despite CAP_SETGID (user_namespaces(7)). That is harmless if no other
         # groups are needed.
-        if set(groups) - {gid} or not kernel.effective_capabilities() >> _CAP_SETGID & 1:
+        if set(groups) - {gid} or not kernel.effective_capabilities() >> NUMBERS["CAP_SETGID"] & 1:
             raise
 
 

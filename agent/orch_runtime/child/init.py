@@ -1,7 +1,8 @@
 """A minimal PID 1 for `init: true`.
 
 It starts the program, forwards signals, reaps orphans and exits with the program's code. It is a fork of the supervisor
-that never calls execve, so it uses only about 0.4 MB of private memory.
+that never calls execve, so it uses only about 0.4 MB of private memory. It holds the supervisor's memory, so the
+container must not be able to inspect it.
 """
 
 from __future__ import annotations
@@ -10,10 +11,44 @@ import os
 import signal
 from collections.abc import Callable
 
+from orch_kernel import KernelError, mounts
 from orch_kernel import process as kernel
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from orch_runtime.plan import Plan
 
 # These concern the init process itself.
 _NOT_FORWARDED = (signal.SIGCHLD, signal.SIGTTIN, signal.SIGTTOU)
+_DESCRIPTORS = "/proc/1/fd"
+
+
+def cover_descriptors(plan: Plan, uid: int, warnings: list[str]) -> None:
+    """Mounts a directory on /proc/1/fd, in which `run_init` links to the program's standard streams.
+
+    Images log through /proc/1/fd/1, but the kernel denies that to all who may not inspect the process.
+    """
+    # A privileged container can inspect its init process, and needs a /proc without covers for nested containers.
+    if not plan["init"] or "pid" in plan["shared"] or not any(stage["masked"] for stage in plan["stage"]):
+        return
+    options = [("size", "4k"), ("nr_inodes", "8"), ("mode", "755"), ("uid", str(uid))]
+    try:
+        root = os.open("/", os.O_PATH)
+        target = mounts.open_in_root(root, _DESCRIPTORS, os.O_PATH)
+        tree = mounts.detached_filesystem("tmpfs", options, mounts.MOUNT_ATTR_NOSUID | mounts.MOUNT_ATTR_NODEV)
+        mounts.move_mount_fd(tree, target, _DESCRIPTORS)
+        for fd in (root, target, tree):
+            os.close(fd)
+    except KernelError as error:
+        warnings.append(f"{_DESCRIPTORS}/1 is not available ({error}); write to /proc/2/fd/1 instead")
+
+
+def _link_streams() -> None:
+    try:
+        for number in (0, 1, 2):
+            os.symlink(f"../../{os.getpid()}/fd/{number}", f"{_DESCRIPTORS}/{number}")
+    except OSError:
+        return  # the directory is not covered
 
 
 def run_init(start_program: Callable[[], None], status_fd: int) -> None:
@@ -26,12 +61,11 @@ def run_init(start_program: Callable[[], None], status_fd: int) -> None:
     program = os.fork()
     if program == 0:
         os.setsid()
+        _link_streams()
         start_program()
         os._exit(126)
     os.close(status_fd)
-    for number in (0, 1, 2):
-        # Do not keep the program's pipes open after it has closed them.
-        os.close(number)
+    os.close(0)  # a writer must notice when the program closes its input
     kernel.close_range(3)
     kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
     while True:

@@ -25,7 +25,7 @@ def rename_process(title: bytes) -> None:
 
     Call this while the host's /proc is still visible.
     """
-    fields = _stat_fields("self")
+    fields = kernel.stat_fields("self")
     start, end = int(fields[_ARGUMENTS_START]), int(fields[_ARGUMENTS_END])
     try:
         with open("/proc/self/comm", "wb", buffering=0) as name:
@@ -87,12 +87,5 @@ def _kill_descendants() -> None:
 
 
 def _is_child(pid: str) -> bool:
-    try:
-        return int(_stat_fields(pid)[_PARENT]) == os.getpid()
-    except (OSError, IndexError):
-        return False  # Another process has reaped it, so it was not our child.
-
-
-def _stat_fields(pid: str) -> list[bytes]:
-    with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
-        return file.read().rpartition(b")")[2].split()
+    fields = kernel.stat_fields(pid)
+    return bool(fields) and int(fields[_PARENT]) == os.getpid()

@@ -25,17 +25,14 @@ def _overlay_by_path(rootfs: RootfsPlan, base: str) -> int:
     """Mounts the overlay with mount(2), because before Linux 6.7 the new mount API cannot take many layers."""
     process.unshare(process.CLONE_NEWNS)
     mounts.mount("", "/", "", mounts.MS_REC | mounts.MS_PRIVATE)
-    data = f"upperdir={rootfs['upper']},workdir={rootfs['work']},lowerdir={':'.join(rootfs['lower'])}"
-    if in_user_namespace():
-        data += ",userxattr"
-    if len(data) > 4000:
+    data = f"upperdir={rootfs['upper']},workdir={rootfs['work']}{',userxattr' if in_user_namespace() else ''},lowerdir="
+    lower = rootfs["lower"]
+    if len(data + ":".join(lower)) > 4000:
         # mount(2) accepts one page of options. Relative layer paths are shorter.
-        common = os.path.commonpath(rootfs["lower"])
+        common = os.path.commonpath(lower)
         os.chdir(common)
-        relative = [os.path.relpath(path, common) for path in rootfs["lower"]]
-        data = f"upperdir={rootfs['upper']},workdir={rootfs['work']},lowerdir={':'.join(relative)}"
-        if in_user_namespace():
-            data += ",userxattr"
+        lower = [os.path.relpath(path, common) for path in lower]
+    data += ":".join(lower)
     mounts.mount("overlay", base, "overlay", 0, data)
     return mounts.open_tree(mounts.AT_FDCWD, base, mounts.OPEN_TREE_CLONE)
 

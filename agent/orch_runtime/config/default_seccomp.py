@@ -38,7 +38,7 @@ io_destroy io_getevents io_pgetevents io_pgetevents_time64 io_setup io_submit
 _MEMORY = """
 brk madvise map_shadow_stack membarrier memfd_create memfd_secret mincore mlock mlock2 mlockall mmap mmap2 mprotect
 mremap mseal msync munlock munlockall munmap pkey_alloc pkey_free pkey_mprotect remap_file_pages process_mrelease
-cacheflush arm_sync_file_range
+cacheflush
 """
 _PROCESSES = """
 arch_prctl capget capset execve execveat exit exit_group fork vfork get_thread_area set_thread_area set_tls get_tls

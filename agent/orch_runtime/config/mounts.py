@@ -32,7 +32,7 @@ IDMAP_OPTION = "ridmap"
 _PROPAGATION = {"private": 1 << 18, "rprivate": 1 << 18, "slave": 1 << 19, "rslave": 1 << 19}
 _IGNORED_OPTIONS = {
     "defaults", "newinstance", "async", "atime", "diratime", "norelatime", "nostrictatime", "nolazytime",
-    "tmpcopyup-off", IDMAP_OPTION,
+    IDMAP_OPTION,
 }  # fmt: skip
 #: An orch extension: `x-orch.subpath=a/b` bind-mounts a path within the source, which may contain symlinks.
 SUBPATH_OPTION = "x-orch.subpath="
@@ -82,7 +82,6 @@ def read_mount(reader: ConfigReader) -> MountPlan:
             subpath = option.removeprefix(SUBPATH_OPTION)
         elif option not in _IGNORED_OPTIONS and option != NO_SYMLINKS_OPTION and not option.startswith(HIDE_OPTION):
             data.append(option)
-    reader.ignore("options")
     reader.finish()
     if bind and kind in FILESYSTEMS:
         raise reader.fail("options", f"cannot turn a mount of type {kind} into a bind mount")
@@ -101,7 +100,7 @@ def read_mount(reader: ConfigReader) -> MountPlan:
         "flags": flags,
         "data": ",".join(data),
         "attributes": attributes,
-        "idmap": bind and IDMAP_OPTION in reader.texts("options", 64),
+        "idmap": bind and IDMAP_OPTION in options,
         "propagation": propagation,
         "recursive": recursive,
         "subpath": subpath,

@@ -14,6 +14,7 @@ import time
 from orch_kernel import KernelError, process
 from orch_kernel.buffers import enlarge_buffers
 from orch_kernel.fdstore import unpack_descriptors
+from orch_runtime.capabilities import last_capability
 from orch_runtime.child import container as container_child
 from orch_runtime.keeper import start_time
 from orch_runtime.log import WARNING, log
@@ -107,8 +108,7 @@ class ChildPool:
         self._start_rate = StartRate(size, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
         self._is_closed = False
         self._host_mounts_fd = os.open("/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
-        with open("/proc/sys/kernel/cap_last_cap", encoding="ascii") as file:
-            self._last_capability = int(file.read())
+        self._last_capability = last_capability()
         self._controllers = cgroups.container_mounts()
         self._idle: list[Child] = []
         self._stages: list[StagePlan] = []
@@ -325,6 +325,3 @@ def send_plan(child: Child, message: bytes, descriptors: list[int]) -> None:
     if len(message) > 150_000:
         enlarge_buffers(child.channel, 2 * len(message) + 65536)
     socket.send_fds(child.channel, [message], descriptors)
-
-
-__all__ = ["Child", "ChildPool", "send_plan"]

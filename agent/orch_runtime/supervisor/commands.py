@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import json
 import os
-import select
 
 from orch_kernel.descriptors import P_PIDFD
+from orch_kernel.loop import EDGE_READ
 from orch_runtime.child.reaper import ABORT_SIGNAL
 from orch_runtime.keeper import start_time
-from orch_runtime.supervisor.files import replace_file
+from orch_runtime.supervisor.files import replace_file, unread_bytes
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 
 HANG_UP_S = 2.0  # between SIGHUP and SIGKILL
 RECORD_PREFIX = "command-"
-_EDGE_READ = 1 | (1 << 31)
+_READ_BYTES = 65536
+_DISCARD_ROUNDS = 16
 
 
 class RunningCommand:
@@ -71,18 +72,21 @@ class RunningCommand:
 
         self._timeout = self._loop.after(timeout_ms / 1000, on_timeout)
 
+    def _read_output(self) -> int:
+        """Reads once, so that a flood cannot keep the loop from the timeout. Returns the number of bytes."""
+        try:
+            data = os.read(self._output, _READ_BYTES)
+        except BlockingIOError:
+            return 0
+        if not data:
+            self._close_output()
+        room = self._limit - len(self._collected)
+        self._truncated = self._truncated or len(data) > room
+        self._collected += data[:room]
+        return len(data)
+
     def _on_output(self, _events: int) -> None:
-        while self._output >= 0:
-            try:
-                data = os.read(self._output, 65536)
-            except BlockingIOError:
-                return
-            if not data:
-                self._close_output()
-                return
-            room = self._limit - len(self._collected)
-            self._truncated = self._truncated or len(data) > room
-            self._collected += data[:room]
+        self._read_output()
 
     def _close_output(self) -> None:
         if self._output >= 0:
@@ -111,7 +115,9 @@ class RunningCommand:
         assert exited is not None
         # All of the command's output is in the pipe now. Do not wait for end of file, because a background process may
         # keep the pipe open.
-        self._on_output(select.EPOLLIN)
+        remaining = unread_bytes(self._output) if self._output >= 0 else 0
+        while remaining > 0 and (count := self._read_output()):
+            remaining -= count
         self._close_output()
         self.finish(exited.si_status if exited.si_code == os.CLD_EXITED else 128 + exited.si_status)
 
@@ -157,7 +163,7 @@ class StreamingCommand(RunningCommand):
         """Writes the record that the next supervisor needs to adopt the command."""
         record = {
             "start_time": self.start_time,
-            "left": self.is_detached,
+            "detached": self.is_detached,
             "ends_at_monotonic_ms": self.ends_at_monotonic_ms,
         }
         replace_file(self._record, json.dumps(record).encode())
@@ -192,7 +198,14 @@ class StreamingCommand(RunningCommand):
         self._streams = streams
         for fd in streams:
             os.set_blocking(fd, False)
-            self._loop.watch(fd, lambda _events, fd=fd: _drop(fd), _EDGE_READ)  # type: ignore[misc]
+            self._loop.watch(fd, lambda _events, fd=fd: self._discard(fd), EDGE_READ)  # type: ignore[misc]
+
+    def _discard(self, fd: int) -> None:
+        try:
+            if not self._exited and all(os.read(fd, _READ_BYTES) for _ in range(_DISCARD_ROUNDS)):
+                self._loop.after(0, lambda: self._discard(fd))  # a flood must not starve the loop
+        except OSError:  # no more data, or the terminal's slave side is closed
+            return
 
     def signal(self, number: int) -> None:
         """Sends a signal, unless the keeper has reaped the command and its PID may have been reused."""
@@ -213,11 +226,3 @@ class StreamingCommand(RunningCommand):
         except FileNotFoundError:
             pass  # already removed with the container
         super().finish(code)
-
-
-def _drop(fd: int) -> None:
-    try:
-        while os.read(fd, 65536):
-            pass
-    except OSError:  # no more data, or the terminal's slave side is closed
-        return

@@ -24,6 +24,7 @@ from orch_runtime.errors import (
     SupervisorRefused,
     WrongState,
 )
+from orch_runtime.keeper import JOURNAL
 from orch_runtime.supervisor.children import ChildPool
 from orch_runtime.supervisor.container import Container, StateWriter
 from orch_runtime.supervisor.exits import ExitJournal
@@ -42,13 +43,20 @@ if TYPE_CHECKING:
 
 MAX_CONTAINERS = 4096
 MAX_IN_FLIGHT = 6
-MAX_QUEUED = 4096
 _OOM_VICTIM_S = 0.2
 
 
 def unix_ms() -> int:
     """Returns the time in Unix milliseconds."""
     return time.time_ns() // 1_000_000
+
+
+def _check_has_processes(container: Container) -> None:
+    if container.status == names.STATUS_EXITED:
+        raise WrongState(f"container {container.id} has exited")
+    if not container.cgroup:
+        # PID 0 is this process group, and the empty name is the cgroup of all containers.
+        raise WrongState(f"container {container.id} has not started yet; try again")
 
 
 class Supervisor:
@@ -64,7 +72,7 @@ class Supervisor:
         self.pool = pool
         self.store = store
         self._states = StateWriter(loop)
-        self.journal = ExitJournal(f"{root}/exits.journal")
+        self.journal = ExitJournal(f"{root}/{JOURNAL}")
         self.containers: dict[str, Container] = {}
         self.by_pid: dict[int, Container] = {}
         self.publish: Callable[[dict[str, object]], None] = lambda _event: None
@@ -99,7 +107,10 @@ class Supervisor:
         *,
         start: bool,
     ) -> None:
-        """Creates a container and optionally starts it. Repeating the same plan returns the existing container."""
+        """Creates a container and optionally starts it. Repeating the same plan returns the existing container.
+
+        The caller still owns `descriptors`.
+        """
         container_id = check_plan(plan, descriptors)
         message = marshal.dumps(plan, 2)  # type: ignore[arg-type]  # a TypedDict is a dict
         checksum = zlib.crc32(message)
@@ -118,8 +129,9 @@ class Supervisor:
             return
         if self.closing:
             raise SupervisorRefused("the runtime is shutting down")
-        if len(self.containers) >= MAX_CONTAINERS or len(self._queue) >= MAX_QUEUED:
+        if len(self.containers) >= MAX_CONTAINERS:
             raise SupervisorRefused(f"there are {len(self.containers)} containers; the limit is {MAX_CONTAINERS}")
+        descriptors = [os.dup(fd) for fd in descriptors]
         container = Container(container_id, f"{self.root}/containers/{container_id}")
         container.checksum = checksum
         container.apply_plan(plan)
@@ -428,8 +440,7 @@ class Supervisor:
 
     def kill(self, container: Container, number: int, *, all_processes: bool) -> None:
         """Sends a signal to a container. SIGKILL also works on a paused container."""
-        if container.status == names.STATUS_EXITED:
-            raise WrongState(f"container {container.id} has exited")
+        _check_has_processes(container)
         if not 1 <= number < signal.NSIG:
             raise InvalidConfig("signal", f"{number} is not a signal")
         if all_processes and number == 9:
@@ -490,6 +501,5 @@ class Supervisor:
 
     def update(self, container: Container, limits: LimitsPlan) -> list[str]:
         """Changes a container's limits and returns any warnings."""
-        if container.status == names.STATUS_EXITED:
-            raise WrongState(f"container {container.id} has exited")
+        _check_has_processes(container)
         return change_limits(self.cgroups, container.cgroup, limits)

@@ -14,6 +14,7 @@ import time
 
 from orch_kernel import process
 from orch_runtime import names
+from orch_runtime.capabilities import last_capability
 from orch_runtime.child.exec_command import run_exec_child
 from orch_runtime.errors import InvalidConfig, SupervisorRefused, WrongState
 from orch_runtime.keeper import start_time
@@ -42,8 +43,7 @@ class Execs:
     def __init__(self, supervisor: Supervisor) -> None:
         self._supervisor = supervisor
         self._own_pids_fd = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
-        with open("/proc/sys/kernel/cap_last_cap", encoding="ascii") as file:
-            self._last_capability = int(file.read())
+        self._last_capability = last_capability()
         self.running = 0
         self._streaming: dict[int, StreamingCommand] = {}
         supervisor.on_other_exit = self._on_exit
@@ -182,7 +182,7 @@ class Execs:
             )
             self._streaming[pid] = command
             command.drain(self._supervisor.store.restored.pop(command.store_name, []))
-            if not record["left"]:
+            if not record["detached"]:
                 command.hang_up()
             elif record["ends_at_monotonic_ms"]:
                 command.kill_after(max(record["ends_at_monotonic_ms"] - time.monotonic_ns() // 1_000_000, 0))
@@ -246,6 +246,3 @@ def _merge(base: ProcessPlan, request: dict[str, object]) -> ProcessPlan:
     if user:
         merged["user"] = {**base["user"], "name": user, "additional_gids": [], "groups": []}
     return merged
-
-
-__all__ = ["Execs"]

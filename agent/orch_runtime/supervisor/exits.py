@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 
+from orch_runtime.keeper import JOURNAL_EMPTY_BYTES
 from orch_runtime.supervisor.failures import log_failure
 
-JOURNAL_CONSUME_BYTES = 64 << 10
 _READ_BYTES = 65536
 
 
@@ -55,4 +55,4 @@ class ExitJournal:
 
     def consumed(self) -> int:
         """Returns the offset to report to the keeper, or 0 while the journal is small."""
-        return self._offset if self._offset >= JOURNAL_CONSUME_BYTES else 0
+        return self._offset if self._offset >= JOURNAL_EMPTY_BYTES else 0

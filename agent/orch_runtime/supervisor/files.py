@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
+import socket
+import sys
+import termios
 
 from orch_kernel import KernelError
 
@@ -31,3 +35,21 @@ def close_all(descriptors: list[int]) -> None:
     for fd in descriptors:
         if fd >= 0:
             os.close(fd)
+
+
+def unread_bytes(pipe: int) -> int:
+    """Returns the number of bytes in a pipe."""
+    return int.from_bytes(fcntl.ioctl(pipe, termios.FIONREAD, bytes(4)), sys.byteorder)
+
+
+def listen_at(path: str) -> socket.socket:
+    """Listens on a root-only SOCK_SEQPACKET socket, replacing any old file."""
+    try:
+        os.unlink(path)
+    except FileNotFoundError:
+        pass
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    listener.bind(path)
+    os.chmod(path, 0o600)
+    listener.listen(128)
+    return listener

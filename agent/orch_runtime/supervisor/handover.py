@@ -14,9 +14,11 @@ import os
 import select
 import socket
 
-from orch_kernel import fdstore, process
+from orch_kernel import fdstore
 from orch_runtime import names
+from orch_runtime.child.steps import close_all_except
 from orch_runtime.supervisor.failures import log_failure
+from orch_runtime.supervisor.files import listen_at
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -56,16 +58,9 @@ def _held(supervisor: Supervisor) -> Iterator[tuple[str, list[int]]]:
 
 
 def _hold(path: str, held: dict[str, list[int]]) -> None:
-    try:
-        os.unlink(path)
-    except FileNotFoundError:
-        pass
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    listener.bind(path)
-    os.chmod(path, 0o600)
-    listener.listen(1)
+    listener = listen_at(path)
     # Close everything else, so that clients and children see end of file instead of waiting.
-    _close_all_but({0, 1, 2, listener.fileno(), *(fd for descriptors in held.values() for fd in descriptors)})
+    close_all_except(listener.fileno(), *(fd for descriptors in held.values() for fd in descriptors))
     exit_poller = select.poll()
     for name, descriptors in held.items():
         if name.startswith(names.PIDFD_PREFIX):
@@ -88,14 +83,6 @@ def _hold(path: str, held: dict[str, list[int]]) -> None:
                     return
             except OSError:
                 continue  # the successor died during the handover; wait for the next one
-
-
-def _close_all_but(keep: set[int]) -> None:
-    first = 0
-    for fd in sorted(keep):
-        process.close_range(first, fd - 1)
-        first = fd + 1
-    process.close_range(first)
 
 
 def receive_handover(root: str, store: fdstore.FdStore) -> None:

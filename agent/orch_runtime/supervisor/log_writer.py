@@ -14,10 +14,11 @@ import json
 import os
 import re
 import sys
-import termios
 import time
 
 from orch_kernel import KernelError, process
+from orch_kernel.loop import EDGE_READ
+from orch_runtime.supervisor.files import unread_bytes
 from orch_runtime.supervisor.journal import JournalStream
 
 TYPE_CHECKING = False
@@ -31,7 +32,6 @@ LINE_BYTES = 16384
 _UNFINISHED = re.compile(rb"(\r|[\xc2-\xf4]|[\xe0-\xf4][\x80-\xbf]|[\xf0-\xf4][\x80-\xbf]{2})\Z")
 _READ_BYTES = 65536
 _ROUNDS = 16
-_EDGE_READ = 1 | (1 << 31)
 _TERMINAL_BYTES = 4096  # PIPE_BUF: writes up to this size are atomic
 _LAST_ROUNDS = 1024
 _CONGESTION_RETRY_S = 0.01
@@ -50,7 +50,7 @@ class LogFile:
         # Whether a full disk truncated the last line. It needs a newline before the next record so that readers can
         # skip it.
         self._is_torn = False
-        self.dropped = 0
+        self.dropped = self._reported = 0
 
     def _open(self) -> None:
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW, 0o640)
@@ -71,8 +71,20 @@ class LogFile:
         self._open()
 
     def write(self, lines: list[bytes]) -> None:
-        """Appends lines. If writing fails, for example on a full disk, they are dropped and counted."""
-        position = 0
+        """Appends lines. If writing fails, for example on a full disk, they are dropped and counted.
+
+        A line in their place reports them as soon as it can be written.
+        """
+        if missing := self.dropped - self._reported:
+            text = f"orch: {missing} lines were dropped because the log could not be written"
+            notice = _encode([f"{text}; check the disk space of the node\n".encode()], "stderr", timestamp())
+            if not self._append(notice):
+                self._reported = self.dropped
+        self.dropped += self._append(lines)
+
+    def _append(self, lines: list[bytes]) -> int:
+        """Returns the number of lines that could not be written."""
+        position = dropped = 0
         while position < len(lines):
             start = position
             try:
@@ -89,10 +101,10 @@ class LogFile:
                 written = os.write(self._fd, chunk)
                 self._size += written
                 self._is_torn = written < len(chunk) and chunk[written - 1 : written] != b"\n"
-                self.dropped += chunk.count(b"\n", written)
+                dropped += chunk.count(b"\n", written)
             except OSError:
-                self.dropped += len(lines) - start
-                return
+                return dropped + len(lines) - start
+        return dropped
 
     def close(self) -> None:
         """Closes the file; the next write opens it again."""
@@ -105,6 +117,11 @@ def timestamp() -> str:
     """Returns the time in RFC 3339 with nanoseconds, as Docker writes it."""
     now = time.time_ns()
     return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(now // 1_000_000_000))}.{now % 1_000_000_000:09d}Z"
+
+
+def _encode(records: list[bytes], stream: str, now: str) -> list[bytes]:
+    tail = f',"stream":"{stream}","time":"{now}"}}\n'
+    return [f'{{"log":{json.dumps(record.decode(errors="surrogateescape"))}{tail}'.encode() for record in records]
 
 
 def split_lines(data: bytes, *, at_end: bool) -> tuple[list[bytes], int]:
@@ -153,9 +170,7 @@ class AttachedClient:
         Some pipe space is reserved for the final flush, which cannot wait.
         """
         return self._lossless and any(
-            int.from_bytes(fcntl.ioctl(fd, termios.FIONREAD, bytes(4)), sys.byteorder)
-            > fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ) // 4
-            for fd in self._descriptors.values()
+            unread_bytes(fd) > fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ) // 4 for fd in self._descriptors.values()
         )
 
     def forward(self, stream: str, data: bytes) -> None:
@@ -223,7 +238,7 @@ class LogPump:
             self._file = LogFile(path, max_bytes, max_files)
         for fd in descriptors:
             os.set_blocking(fd, False)
-            loop.watch(fd, self._on_ready(fd), _EDGE_READ)
+            loop.watch(fd, self._on_ready(fd), EDGE_READ)
 
     @property
     def dropped(self) -> int:
@@ -264,8 +279,11 @@ class LogPump:
 
     def _pump(self, fd: int, *, at_end: bool, recheck_s: float = _FIRST_RECHECK_S) -> None:
         stream = self._open.get(fd)
-        rounds = 0
-        while stream is not None:
+        if stream is None:
+            return
+        # With a shared PID namespace, a writer can outlive its container and would keep the last flush going.
+        rounds, remaining = 0, unread_bytes(fd) if at_end else sys.maxsize
+        while remaining > 0:
             if rounds == _ROUNDS and not at_end:
                 # Yield so that a noisy container cannot starve others. The watch is edge-triggered, so resume from a
                 # timer.
@@ -277,8 +295,7 @@ class LogPump:
             try:
                 count = process.tee(fd, self._scratch[1], _READ_BYTES)
             except KernelError:
-                self._close(fd)
-                return
+                count = 0
             if count < 0:
                 return
             if count == 0:
@@ -294,6 +311,7 @@ class LogPump:
                     self._recheck(fd, recheck_s if rounds == 1 else _FIRST_RECHECK_S)
                 return
             self._write(records, stream, at_end=at_end and self._terminal < 0)  # an open terminal may continue the line
+            remaining -= consumed
             while consumed:
                 consumed -= len(os.read(fd, consumed))
 
@@ -303,10 +321,7 @@ class LogPump:
         now = timestamp()
         if self.journal is not None:
             self.journal.write(records, stream, now, at_end=at_end)
-        tail = f',"stream":"{stream}","time":"{now}"}}\n'
-        self._file.write(
-            [f'{{"log":{json.dumps(record.decode(errors="surrogateescape"))}{tail}'.encode() for record in records]
-        )
+        self._file.write(_encode(records, stream, now))
 
     def _close(self, fd: int) -> None:
         if self._open.pop(fd, None) is not None:
@@ -317,7 +332,7 @@ class LogPump:
         """Logs a terminal's output as stdout. The caller still owns the descriptor."""
         self._terminal = terminal
         os.set_blocking(terminal, False)
-        self._loop.watch(terminal, lambda _events: self._read_terminal(_ROUNDS), _EDGE_READ)
+        self._loop.watch(terminal, lambda _events: self._read_terminal(_ROUNDS), EDGE_READ)
 
     def _read_terminal(self, rounds: int) -> None:
         for _ in range(rounds):
@@ -355,4 +370,5 @@ class LogPump:
         for client in list(self.clients):
             client.close()
         if self._file is not None:
+            self._file.write([])  # reports dropped lines
             self._file.close()

@@ -15,15 +15,16 @@ from orch_kernel.loop import Loop
 from orch_runtime.cgroups import open_backend
 from orch_runtime.keeper import BestEffortStderr
 from orch_runtime.log import INFO, log
+from orch_runtime.names import DEFAULT_POOL_SIZE, SOCKET_NAME
 from orch_runtime.supervisor.children import ChildPool
 from orch_runtime.supervisor.core import Supervisor
 from orch_runtime.supervisor.execs import Execs
+from orch_runtime.supervisor.files import listen_at
 from orch_runtime.supervisor.handover import hand_over_and_exit, receive_handover
 from orch_runtime.supervisor.operations import Operations
 from orch_runtime.supervisor.recovery import recover
 from orch_runtime.supervisor.server import SupervisorServer
 
-_SOCKET_NAME = "runtime.sock"
 _COLLECT_AFTER_OBJECTS = 1000
 
 
@@ -39,15 +40,7 @@ def _listen(root: str, store: fdstore.FdStore) -> socket.socket:
     restored = store.restored.pop("listen", None)
     if restored is not None:
         return socket.socket(fileno=restored[0])
-    path = f"{root}/{_SOCKET_NAME}"
-    try:
-        os.unlink(path)
-    except FileNotFoundError:
-        pass
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    listener.bind(path)
-    os.chmod(path, 0o600)
-    listener.listen(128)
+    listener = listen_at(f"{root}/{SOCKET_NAME}")
     store.put("listen", [listener.fileno()])
     return listener
 
@@ -101,14 +94,12 @@ def main(arguments: list[str]) -> int:
     os.makedirs(base, 0o700, exist_ok=True)
     loop = Loop(_log_callback_error)
     cgroups = open_backend(options["--cgroup-parent"])
-    pool = ChildPool(loop, cgroups, base, int(options.get("--pool", "4")))
+    pool = ChildPool(loop, cgroups, base, int(options.get("--pool", DEFAULT_POOL_SIZE)))
     supervisor = Supervisor(root, loop, cgroups, pool, store)
     listener = _listen(root, store)
     execs = Execs(supervisor)
-    operations = Operations(supervisor, execs)
     recover(supervisor, execs)
-    server = SupervisorServer(loop, listener, operations.handlers)
-    operations.server = server
+    server = SupervisorServer(loop, listener, Operations(supervisor, execs).handlers)
     supervisor.publish = server.publish
     loop.on_quiet = lambda: pool.refill() or _collect_garbage()
     loop.watch(store.channel.fileno(), lambda _events: _on_keeper(supervisor, store.channel), select.EPOLLIN)

@@ -9,7 +9,6 @@ from orch_runtime import names
 from orch_runtime.code_version import code_version
 from orch_runtime.errors import ContainerNotFound, InvalidConfig, RuntimeFailure, SupervisorRefused, WrongState
 from orch_runtime.supervisor.attach import attach, close_input
-from orch_runtime.supervisor.files import close_all
 from orch_runtime.supervisor.quota_groups import check_group
 from orch_runtime.supervisor.usage import container_usage
 
@@ -20,7 +19,7 @@ if TYPE_CHECKING:
     from orch_runtime.supervisor.container import Container
     from orch_runtime.supervisor.core import Supervisor
     from orch_runtime.supervisor.execs import Execs
-    from orch_runtime.supervisor.server import Handler, SupervisorPeer, SupervisorServer
+    from orch_runtime.supervisor.server import Handler, Request, SupervisorPeer
 
 PROTOCOL_VERSION = 1
 _LIMIT_NAMES = {
@@ -44,7 +43,6 @@ class Operations:
     def __init__(self, supervisor: Supervisor, execs: Execs) -> None:
         self.supervisor = supervisor
         self.execs = execs
-        self.server: SupervisorServer | None = None
         self._code = code_version()
         self._running: dict[tuple[SupervisorPeer, int], StreamingCommand] = {}
         self.handlers: dict[str, Handler] = {
@@ -59,7 +57,7 @@ class Operations:
             names.OP_CLOSE_INPUT: self._close_input,
             names.OP_EXEC: self._exec,
             names.OP_EXEC_SIGNAL: self._exec_signal,
-            names.OP_EXEC_LEAVE: self._exec_leave,
+            names.OP_EXEC_DETACH: self._exec_detach,
             names.OP_PROCESSES: self._processes,
             names.OP_STATS: self._stats,
             names.OP_UPDATE: self._update,
@@ -72,153 +70,107 @@ class Operations:
             names.OP_SHUTDOWN: self._shutdown,
         }
 
-    def _respond(
-        self, connection: SupervisorPeer, seq: int, result: dict[str, object], error: Exception | None = None
-    ) -> None:
-        if error is None:
-            connection.send({"seq": seq, "ok": result})
-        else:
-            assert self.server is not None
-            self.server.fail(connection, seq, error)
+    def _container(self, request: Request) -> Container:
+        return self.supervisor.get(request.fields.get("id"))
 
-    def _launch(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], raw: bytes, fds: list[int]
-    ) -> None:
+    def _launch(self, request: Request) -> None:
         def done(container: Container, error: Exception | None) -> None:
-            self._respond(connection, seq, container.to_wire(), error)
+            request.respond(container.to_wire(), error)
 
-        if fds and len(fds) != 3:
-            for fd in fds:
-                os.close(fd)
+        if len(request.descriptors) not in (0, 3):
             raise InvalidConfig("descriptors", "must be stdin, stdout and stderr, or none")
-        self.supervisor.launch(message.get("plan"), raw, fds, done, start=message["op"] == names.OP_RUN)  # type: ignore[arg-type]
+        plan, start = request.fields.get("plan"), request.fields["op"] == names.OP_RUN
+        self.supervisor.launch(plan, request.raw, request.descriptors, done, start=start)  # type: ignore[arg-type]
 
-    def _start(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
-        container = self.supervisor.get(message.get("id"))
-        self.supervisor.start(container, lambda error: self._respond(connection, seq, container.to_wire(), error))
+    def _start(self, request: Request) -> None:
+        container = self._container(request)
+        self.supervisor.start(container, lambda error: request.respond(container.to_wire(), error))
 
-    def _kill(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
-        number = message.get("signal", 15)
+    def _kill(self, request: Request) -> dict[str, object]:
+        number = request.fields.get("signal", 15)
         if not isinstance(number, int):
             raise InvalidConfig("signal", "must be a number")
-        self.supervisor.kill(self.supervisor.get(message.get("id")), number, all_processes=bool(message.get("all")))
-        self._respond(connection, seq, {})
+        self.supervisor.kill(self._container(request), number, all_processes=bool(request.fields.get("all")))
+        return {}
 
-    def _delete(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
-        container = self.supervisor.get(message.get("id"))
-        self.supervisor.delete(container, lambda: self._respond(connection, seq, {}), force=bool(message.get("force")))
+    def _delete(self, request: Request) -> None:
+        force = bool(request.fields.get("force"))
+        self.supervisor.delete(self._container(request), lambda: request.respond({}), force=force)
 
-    def _state(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
-        self._respond(connection, seq, self.supervisor.get(message.get("id")).to_wire())
+    def _state(self, request: Request) -> dict[str, object]:
+        return self._container(request).to_wire()
 
-    def _list(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
+    def _list(self, request: Request) -> dict[str, object]:
         containers = [container.to_wire() for container in self.supervisor.containers.values()]
-        if message.get("brief"):  # annotations are user data and may not all fit in one packet
+        if request.fields.get("brief"):  # annotations are user data and may not all fit in one packet
             containers = [{**container, "annotations": {}} for container in containers]
-        self._respond(connection, seq, {"containers": containers})
+        return {"containers": containers}
 
-    def _attach(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
-    ) -> None:
-        try:
-            container, lossless = self.supervisor.get(message.get("id")), bool(message.get("lossless"))
-            self._respond(connection, seq, attach(self.supervisor, container, fds, lossless=lossless))
-        finally:
-            close_all(fds)
+    def _attach(self, request: Request) -> dict[str, object]:
+        lossless = bool(request.fields.get("lossless"))
+        return attach(self.supervisor, self._container(request), request.descriptors, lossless=lossless)
 
-    def _close_input(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
-        close_input(self.supervisor, self.supervisor.get(message.get("id")))
-        self._respond(connection, seq, {})
+    def _close_input(self, request: Request) -> dict[str, object]:
+        close_input(self.supervisor, self._container(request))
+        return {}
 
-    def _exec(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
-    ) -> None:
+    def _exec(self, request: Request) -> None:
+        peer, seq = request.peer, request.seq
+
         def done(result: dict[str, object]) -> None:
-            connection.on_close.pop(seq, None)
-            self._running.pop((connection, seq), None)
-            self._respond(connection, seq, result)
+            peer.on_close.pop(seq, None)
+            self._running.pop((peer, seq), None)
+            request.respond(result)
 
         def started() -> None:
-            connection.send({"event": names.EVENT_EXEC_STARTED, "seq": seq})
+            peer.send({"event": names.EVENT_EXEC_STARTED, "seq": seq})
 
-        try:
-            container = self.supervisor.get(message.get("id"))
-            if not fds and not message.get("terminal"):
-                self.execs.collect(container, message, done)
-                return
-            command = self.execs.run(container, message, fds, done, started)
-        finally:
-            close_all(fds)
-        self._running[connection, seq] = command
-        connection.on_close[seq] = command.hang_up
+        container = self._container(request)
+        if not request.descriptors and not request.fields.get("terminal"):
+            self.execs.collect(container, request.fields, done)
+            return
+        command = self.execs.run(container, request.fields, request.descriptors, done, started)
+        self._running[peer, seq] = command
+        peer.on_close[seq] = command.hang_up
 
-    def _command(self, connection: SupervisorPeer, exec_seq: object) -> StreamingCommand:
-        command = self._running.get((connection, exec_seq)) if isinstance(exec_seq, int) else None
+    def _command(self, request: Request) -> StreamingCommand:
+        """Returns the command on the same connection whose request number is `exec`."""
+        seq = request.fields.get("exec")
+        command = self._running.get((request.peer, seq)) if isinstance(seq, int) else None
         if command is None:
             raise ContainerNotFound(
-                f"no command with request number {exec_seq!r} is running on this connection; it may have exited"
+                f"no command with request number {seq!r} is running on this connection; it may have exited"
             )
         return command
 
-    def _exec_leave(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
-    ) -> None:
-        """Detaches the command whose request number is `exec`. The client sends its ends of the streams."""
-        try:
-            exec_seq = message.get("exec")
-            command = self._command(connection, exec_seq)
-            assert isinstance(exec_seq, int)
-            command.detach([os.dup(fd) for fd in fds])
-            connection.on_close.pop(exec_seq, None)
-        finally:
-            close_all(fds)
-        self._respond(connection, seq, {})
+    def _exec_detach(self, request: Request) -> dict[str, object]:
+        """Detaches a command. The client sends its ends of the streams."""
+        self._command(request).detach([os.dup(fd) for fd in request.descriptors])
+        request.peer.on_close.pop(request.fields["exec"], None)
+        return {}
 
-    def _exec_signal(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
-        """Signals the command on this connection whose request number is `exec`."""
-        number = message.get("signal")
+    def _exec_signal(self, request: Request) -> dict[str, object]:
+        number = request.fields.get("signal")
         if not isinstance(number, int) or not 1 <= number < 65:
             raise InvalidConfig("signal", "must be a number between 1 and 64")
-        self._command(connection, message.get("exec")).signal(number)
-        self._respond(connection, seq, {})
+        self._command(request).signal(number)
+        return {}
 
-    def _processes(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
-        container = self.supervisor.get(message.get("id"))
-        alive = container.status != names.STATUS_EXITED
-        pids = self.supervisor.cgroups.processes(container.cgroup) if alive else []
-        self._respond(connection, seq, {"pids": sorted(pids)})
+    def _processes(self, request: Request) -> dict[str, object]:
+        container = self._container(request)
+        has_processes = container.cgroup and container.status != names.STATUS_EXITED
+        return {"pids": sorted(self.supervisor.cgroups.processes(container.cgroup)) if has_processes else []}
 
-    def _stats(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
-        ids = message.get("ids")
+    def _stats(self, request: Request) -> dict[str, object]:
+        ids = request.fields.get("ids")
         if ids is not None and not isinstance(ids, list):
             raise InvalidConfig("ids", "must be a list of ids, or null for all")
         containers = self.supervisor.alive() if ids is None else [self.supervisor.get(entry) for entry in ids]
-        running = (names.STATUS_RUNNING, names.STATUS_PAUSED)
-        usage = [container_usage(self.supervisor.cgroups, entry) for entry in containers if entry.status in running]
-        self._respond(connection, seq, {"stats": usage})
+        running = [entry for entry in containers if entry.status in (names.STATUS_RUNNING, names.STATUS_PAUSED)]
+        return {"stats": [container_usage(self.supervisor.cgroups, entry) for entry in running]}
 
-    def _update(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
-        limits = message.get("limits")
+    def _update(self, request: Request) -> dict[str, object]:
+        limits = request.fields.get("limits")
         if not isinstance(limits, dict):
             raise InvalidConfig("limits", "must be an object")
         for key, value in limits.items():
@@ -228,76 +180,57 @@ class Operations:
             if not isinstance(value, kind):
                 raise InvalidConfig(f"limits.{key}", f"must be of type {kind.__name__}, not {type(value).__name__}")
         checked: LimitsPlan = limits  # type: ignore[assignment]
-        self._respond(
-            connection, seq, {"warnings": self.supervisor.update(self.supervisor.get(message.get("id")), checked)}
-        )
+        return {"warnings": self.supervisor.update(self._container(request), checked)}
 
-    def _set_groups(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
-        limits = message.get("memory_bytes")
+    def _set_groups(self, request: Request) -> dict[str, object]:
+        limits = request.fields.get("memory_bytes")
         if not isinstance(limits, dict) or not all(isinstance(limit, int) for limit in limits.values()):
             raise InvalidConfig("memory_bytes", "must be an object with a number for each group")
         self.supervisor.pool.groups.set_limits({check_group(group): limit for group, limit in limits.items()})
-        self._respond(connection, seq, {})
+        return {}
 
-    def _helper_cgroups(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
+    def _helper_cgroups(self, request: Request) -> dict[str, object]:
         """Returns the directories in which a process's memory is charged to the container `id` or to a `group`."""
         cgroups, groups = self.supervisor.cgroups, self.supervisor.pool.groups
-        container = self.supervisor.get(message["id"]) if "id" in message else None
+        container = self._container(request) if "id" in request.fields else None
         if container is None:
-            paths = groups.helper_paths(check_group(message.get("group")))
+            paths = groups.helper_paths(check_group(request.fields.get("group")))
         elif not container.cgroup:
             raise WrongState(f"container {container.id} has not started yet; try again")
         elif container.status == names.STATUS_PAUSED and cgroups.version == 2:
             paths = groups.helper_paths(os.path.dirname(container.cgroup))  # it would freeze in the container's cgroup
         else:
             paths = cgroups.memory_paths(container.cgroup)
-        self._respond(connection, seq, {"paths": paths})
+        return {"paths": paths}
 
-    def _pause(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
-        paused = message["op"] == names.OP_PAUSE
-        self.supervisor.set_paused(self.supervisor.get(message.get("id")), paused=paused)
-        self._respond(connection, seq, {})
+    def _pause(self, request: Request) -> dict[str, object]:
+        self.supervisor.set_paused(self._container(request), paused=request.fields["op"] == names.OP_PAUSE)
+        return {}
 
-    def _subscribe(
-        self, connection: SupervisorPeer, seq: int, _message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
-        connection.subscribed = True
-        self._respond(connection, seq, {})
+    def _subscribe(self, request: Request) -> dict[str, object]:
+        request.peer.subscribed = True
+        return {}
 
-    def _version(
-        self, connection: SupervisorPeer, seq: int, _message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
+    def _version(self, _request: Request) -> dict[str, object]:
         supervisor = self.supervisor
-        self._respond(
-            connection,
-            seq,
-            {
-                "protocol": PROTOCOL_VERSION,
-                "code": self._code,
-                "pid": os.getpid(),
-                "keeper_pid": os.getppid(),
-                "keeper_protocol": int(os.environ[fdstore.PROTOCOL_VARIABLE]),
-                "cgroup_version": supervisor.cgroups.version,
-                "containers": len(supervisor.containers),
-                "pool_hits": supervisor.pool.hits,
-                "pool_misses": supervisor.pool.misses,
-                "execs_running": self.execs.running,
-                "failures": supervisor.loop.failures,
-            },
-        )
+        return {
+            "protocol": PROTOCOL_VERSION,
+            "code": self._code,
+            "pid": os.getpid(),
+            "keeper_pid": os.getppid(),
+            "keeper_protocol": int(os.environ[fdstore.PROTOCOL_VARIABLE]),
+            "cgroup_version": supervisor.cgroups.version,
+            "containers": len(supervisor.containers),
+            "pool_hits": supervisor.pool.hits,
+            "pool_misses": supervisor.pool.misses,
+            "execs_running": self.execs.running,
+            "failures": supervisor.loop.failures,
+        }
 
-    def _shutdown(
-        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
-    ) -> None:
+    def _shutdown(self, request: Request) -> None:
         supervisor = self.supervisor
         alive = supervisor.alive()
-        if alive and not message.get("force"):
+        if alive and not request.fields.get("force"):
             raise SupervisorRefused(
                 f"{len(alive)} containers are still running; delete them first, or shut down with force"
             )
@@ -308,7 +241,7 @@ class Operations:
             remaining.discard(container_id)
             if not remaining:
                 supervisor.pool.empty()
-                self._finish_shutdown(connection, seq, 0)
+                self._finish_shutdown(request, 0)
 
         if not remaining:
             on_deleted("")
@@ -318,11 +251,11 @@ class Operations:
             except (RuntimeFailure, KernelError):
                 on_deleted(container.id)
 
-    def _finish_shutdown(self, connection: SupervisorPeer, seq: int, attempt: int) -> None:
+    def _finish_shutdown(self, request: Request, attempt: int) -> None:
         left = [name for name in self.supervisor.cgroups.names() if not self.supervisor.cgroups.remove(name)]
         if left and attempt < 200:
-            self.supervisor.loop.after(0.01, lambda: self._finish_shutdown(connection, seq, attempt + 1))
+            self.supervisor.loop.after(0.01, lambda: self._finish_shutdown(request, attempt + 1))
             return
         self.supervisor.cgroups.remove_parent()
-        self._respond(connection, seq, {"left": left})
+        request.respond({"left": left})
         fdstore.send(self.supervisor.store.channel, {"op": "shutdown"})

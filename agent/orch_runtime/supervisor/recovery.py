@@ -79,7 +79,7 @@ def _adopt(supervisor: Supervisor, container: Container, exits: dict[tuple[int, 
     supervisor.by_pid[container.pid] = container
     container.oom_fd = supervisor.cgroups.watch_oom(container.cgroup)
     supervisor.watch_oom(container)
-    if parent_pid(container.pid) != os.getppid():
+    if _parent_pid(container.pid) != os.getppid():
         _watch_orphan(supervisor, container)
     _restore_control(supervisor, container)
 
@@ -153,7 +153,7 @@ def _restore_input(supervisor: Supervisor, container: Container) -> None:
 def _reopen_pipes(supervisor: Supervisor, container: Container, inodes: list[int], mode: int) -> list[int]:
     """Reopens pipes through /proc/PID/fd of the container's processes after the keeper has died.
 
-    Checking PID 1 is not enough, because the init process of `init: true` closes its standard streams.
+    Checking PID 1 is not enough, because it may have closed or redirected its standard streams.
     """
     found: dict[int, int] = {}
     for pid in supervisor.cgroups.processes(container.cgroup)[:_MAX_SCANNED_PROCESSES]:
@@ -170,23 +170,15 @@ def _reopen_pipes(supervisor: Supervisor, container: Container, inodes: list[int
     return [found[inode] for inode in inodes if inode in found]
 
 
-def parent_pid(pid: int) -> int:
-    """Returns the parent PID (field 4 of /proc/PID/stat), or 0 if the process is gone."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            return int(file.read().rpartition(b")")[2].split()[1])
-    except (OSError, IndexError):
-        return 0
+def _parent_pid(pid: int) -> int:
+    fields = process.stat_fields(pid)
+    return int(fields[1]) if fields else 0
 
 
 def _zombie_status(pid: int) -> int | None:
     """Returns the wait status of a zombie (field 52 of /proc/PID/stat), or None if the process is not one."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            fields = file.read().rpartition(b")")[2].split()
-    except OSError:
-        return None
-    return int(fields[49]) if fields[0] in (b"Z", b"X") and len(fields) > 49 else None
+    fields = process.stat_fields(pid)
+    return int(fields[49]) if len(fields) > 49 and fields[0] in (b"Z", b"X") else None
 
 
 def _pidfd_exit_code(pidfd: int) -> int | None:
@@ -212,8 +204,7 @@ def _watch_orphan(supervisor: Supervisor, container: Container) -> None:
 
 def _drop_stale(supervisor: Supervisor) -> None:
     for name, descriptors in supervisor.store.restored.items():
-        for fd in descriptors:
-            os.close(fd)
+        close_all(descriptors)
         supervisor.store.drop(name)
     supervisor.store.restored.clear()
 

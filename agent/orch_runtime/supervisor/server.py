@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import socket
 
 from orch_kernel import KernelError
@@ -14,6 +13,7 @@ from orch_runtime import names
 from orch_runtime.errors import ProtocolFailure, RuntimeFailure
 from orch_runtime.log import WARNING, log
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
+from orch_runtime.supervisor.files import close_all
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
     from orch_kernel.loop import Loop
 
-    Handler = Callable[["SupervisorPeer", int, dict[str, object], bytes, list[int]], None]
+    #: Returns the response, or None if it responds later. The request's descriptors are closed when it returns.
+    Handler = Callable[["Request"], dict[str, object] | None]
 
 MAX_CONNECTIONS = 256
 MAX_WAITING = 8192
@@ -62,7 +63,7 @@ class SupervisorPeer:
             self.close()
             return
         raw = bytes(memoryview(buffer)[:size])
-        self._server.handle(self, raw, unpack_descriptors(ancillary), truncated=bool(flags & socket.MSG_TRUNC))
+        self._server.handle(Request(self, raw, unpack_descriptors(ancillary)), truncated=bool(flags & socket.MSG_TRUNC))
 
     def send(self, message: dict[str, object]) -> None:
         """Sends or queues a message. Disconnects the client if its queue overflows."""
@@ -111,6 +112,29 @@ class SupervisorPeer:
                 callback()
 
 
+class Request:
+    """A request from a client. `fields` is the parsed form of `raw`."""
+
+    def __init__(self, peer: SupervisorPeer, raw: bytes, descriptors: list[int]) -> None:
+        self.peer = peer
+        self.raw = raw
+        self.descriptors = descriptors
+        self.fields: dict[str, Any] = {}
+        self.seq = -1
+
+    def respond(self, result: dict[str, object], error: Exception | None = None) -> None:
+        """Sends the result or the error. An unexpected exception indicates a bug and is also logged."""
+        if error is None:
+            self.peer.send({"seq": self.seq, "ok": result})
+            return
+        if isinstance(error, (RuntimeFailure, KernelError)):
+            content = {**error.details(), "kind": error.kind, "message": str(error)}
+        else:
+            log_failure("request.failed", error)
+            content = {"kind": "internal", "message": f"{type(error).__name__}: {error} (see the supervisor's log)"}
+        self.peer.send({"seq": self.seq, "error": content})
+
+
 class SupervisorServer:
     """A server that accepts connections and dispatches requests to handlers."""
 
@@ -140,28 +164,19 @@ class SupervisorServer:
             return
         self.connections.add(SupervisorPeer(self, sock))
 
-    def handle(self, connection: SupervisorPeer, raw: bytes, descriptors: list[int], *, truncated: bool) -> None:
-        """Dispatches a request. The handler may respond immediately or later."""
-        seq = -1
+    def handle(self, request: Request, *, truncated: bool) -> None:
+        """Dispatches a request."""
         try:
-            message = _parse(raw, truncated=truncated)
-            seq = message["seq"]
-            passed, descriptors = descriptors, []
-            self._handlers.get(str(message.get("op")), _unknown)(connection, seq, message, raw, passed)
+            request.fields = _parse(request.raw, truncated=truncated)
+            request.seq = request.fields["seq"]
+            result = self._handlers.get(str(request.fields.get("op")), _unknown)(request)
         except Exception as error:
-            self.fail(connection, seq, error)
-        finally:
-            for fd in descriptors:
-                os.close(fd)
-
-    def fail(self, connection: SupervisorPeer, seq: int, error: Exception) -> None:
-        """Sends an error response. An unexpected exception indicates a bug and is also logged."""
-        if isinstance(error, (RuntimeFailure, KernelError)):
-            content = {**error.details(), "kind": error.kind, "message": str(error)}
+            request.respond({}, error)
         else:
-            log_failure("request.failed", error)
-            content = {"kind": "internal", "message": f"{type(error).__name__}: {error} (see the supervisor's log)"}
-        connection.send({"seq": seq, "error": content})
+            if result is not None:
+                request.respond(result)
+        finally:
+            close_all(request.descriptors)
 
     def publish(self, event: dict[str, object]) -> None:
         """Sends an event to every subscriber."""
@@ -182,7 +197,5 @@ def _parse(raw: bytes, *, truncated: bool) -> dict[str, Any]:
     return message
 
 
-def _unknown(_connection: SupervisorPeer, _seq: int, message: dict[str, object], _raw: bytes, fds: list[int]) -> None:
-    for fd in fds:
-        os.close(fd)
-    raise ProtocolFailure(f"unknown operation {message.get('op')!r}")
+def _unknown(request: Request) -> None:
+    raise ProtocolFailure(f"unknown operation {request.fields.get('op')!r}")

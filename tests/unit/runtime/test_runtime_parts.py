@@ -117,7 +117,7 @@ def test_v2_limits(tmp_path: Path) -> None:
     group = tmp_path / "orch/n/c"
     assert warnings == []
     written = {name: (group / name).read_text() for name in ("memory.max", "memory.swap.max", "cpu.weight", "cpu.max")}
-    assert written == {"memory.max": "100", "memory.swap.max": "50", "cpu.weight": "39", "cpu.max": "5000 50000"}
+    assert written == {"memory.max": "100", "memory.swap.max": "50", "cpu.weight": "100", "cpu.max": "5000 50000"}
     assert (group / "pids.max").read_text() == "10"
     backend.kill("c")
     assert (group / "cgroup.kill").read_text() == "1"
@@ -182,9 +182,9 @@ def test_v2_stats(tmp_path: Path) -> None:
     assert (stats["block_read_bytes"], stats["block_write_bytes"]) == (11, 22)
 
 
-@pytest.mark.parametrize(("shares", "weight"), [(2, 1), (1024, 39), (262144, 10000)])
+@pytest.mark.parametrize(("shares", "weight"), [(2, 1), (0, 100), (512, 50), (1024, 100), (2048, 200), (262144, 10000)])
 def test_shares_to_weight(shares: int, weight: int) -> None:
-    """The OCI formula maps the ends of one range to the ends of the other."""
+    """Weights keep the ratio to the default, so a task with more shares than that never gets less CPU time."""
     assert shares_to_weight(shares) == weight
 
 
@@ -241,3 +241,23 @@ def test_keeper_arguments() -> None:
 def test_signal_names(text: str, number: int) -> None:
     """Signals are given by name, with or without SIG, or by number."""
     assert signal_number(text) == number
+
+
+def test_a_reused_descriptor_gets_no_stale_event() -> None:
+    """An event that was collected for a descriptor is not passed to the next owner of its number."""
+    loop, stale = Loop(lambda error: pytest.fail(repr(error))), list[int]()
+    first, second, quiet = os.eventfd(1), os.eventfd(1), os.eventfd(0)
+
+    def replace_second(_events: int) -> None:
+        loop.forget(second)
+        os.dup2(quiet, second)
+        loop.watch(second, stale.append)
+        loop.stop()
+
+    loop.watch(first, replace_second)
+    loop.watch(second, lambda _events: None)
+    loop.run()
+    loop.close()
+    for fd in (first, second, quiet):
+        os.close(fd)
+    assert stale == []
