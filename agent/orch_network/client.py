@@ -1,16 +1,15 @@
-"""A blocking client of the network process, for tests and tools (the agent's own client is asynchronous)."""
+"""A blocking client of the network process, for builds and upgrades. The agent's own client is asynchronous."""
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Any, Self
 
 from orch_kernel.buffers import enlarge_buffers
 from orch_network import limits, protocol
 from orch_network.errors import ConnectionLost, NetworkError
-from orch_network.protocol import Network, Peer, PublishedPort, Service, Task, to_json
+from orch_network.protocol import Network, Task, to_json
 
 
 class NetworkClient:
@@ -57,14 +56,6 @@ class NetworkClient:
             raise NetworkError(f"{op}: the response has sequence number {response.get('seq')}, expected {self._seq}")
         return protocol.read_response(response)
 
-    def encryption_key(self) -> str:
-        """Returns the node's WireGuard public key, or "" if the kernel lacks WireGuard."""
-        return str(self.call(protocol.OP_KEY)["key"])
-
-    def peers_set(self, peers: Iterable[Peer]) -> None:
-        """Replaces the table of the other nodes."""
-        self.call(protocol.OP_PEERS_SET, peers=[to_json(peer) for peer in peers])
-
     def network_set(self, network: Network) -> None:
         """Creates or updates a network."""
         self.call(protocol.OP_NETWORK_SET, network=to_json(network))
@@ -73,10 +64,6 @@ class NetworkClient:
         """Removes a network that no task or port uses."""
         self.call(protocol.OP_NETWORK_REMOVE, id=network_id)
 
-    def subnets_set(self, subnets: Iterable[str]) -> None:
-        """Replaces the cluster's subnets, which routers never forward to the node."""
-        self.call(protocol.OP_SUBNETS_SET, subnets=list(subnets))
-
     def attach(self, task: Task) -> str:
         """Attaches a task and returns the path of its namespace."""
         return protocol.read_attached(self.call(protocol.OP_ATTACH, task=to_json(task)))
@@ -84,49 +71,3 @@ class NetworkClient:
     def detach(self, task_id: str) -> None:
         """Detaches a task."""
         self.call(protocol.OP_DETACH, task_id=task_id)
-
-    def services_set(self, network_id: str, services: Sequence[Service]) -> None:
-        """Replaces all services of a network."""
-        self.call(protocol.OP_SERVICES_KEEP, network_id=network_id, ids=[service.id for service in services])
-        for service in services:
-            self.service_patch(network_id, service)
-
-    def service_patch(self, network_id: str, service: Service) -> None:
-        """Adds or replaces a service."""
-        self.call(protocol.OP_SERVICE_PATCH, network_id=network_id, service=to_json(service))
-
-    def service_remove(self, network_id: str, service_id: str) -> None:
-        """Removes a service."""
-        self.call(protocol.OP_SERVICE_REMOVE, network_id=network_id, service_id=service_id)
-
-    def ports_set(self, ports: Iterable[PublishedPort]) -> None:
-        """Replaces all published ports."""
-        self.call(protocol.OP_PORTS_SET, ports=[to_json(entry) for entry in ports])
-
-    def port_patch(self, port: PublishedPort) -> None:
-        """Adds or replaces a published port."""
-        self.call(protocol.OP_PORT_PATCH, port=to_json(port))
-
-    def port_remove(self, protocol_name: str, published: int, host_ip: str = "") -> None:
-        """Closes a published port."""
-        self.call(protocol.OP_PORT_REMOVE, protocol=protocol_name, published=published, host_ip=host_ip)
-
-    def flows_settle(self) -> bool:
-        """Flushes the flows to removed backends. Returns False if a reply is in flight and the caller must retry."""
-        return bool(self.call(protocol.OP_FLOWS_SETTLE)["settled"])
-
-    def status(self) -> dict[str, Any]:
-        """Returns the desired and actual object counts, warnings and counters."""
-        return dict(self.call(protocol.OP_STATUS))
-
-    def stats(self) -> dict[str, Any]:
-        """Returns the counters."""
-        return dict(self.call(protocol.OP_STATS))
-
-    def reconcile(self) -> list[dict[str, str]]:
-        """Reconciles immediately and returns the repairs."""
-        return list(self.call(protocol.OP_RECONCILE)["repairs"])
-
-    def shutdown(self, *, remove: bool = False) -> None:
-        """Stops the process. With ``remove``, it first deletes everything it created."""
-        self.call(protocol.OP_SHUTDOWN, remove=remove)

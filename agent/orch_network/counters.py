@@ -31,7 +31,7 @@ class Counters:
     dns_queries: dict[str, int] = field(default_factory=dict)
     requests: dict[str, int] = field(default_factory=dict)
     failures: dict[str, int] = field(default_factory=dict)
-    flows_forgotten: int = 0
+    flows_flushed: int = 0
 
     def repaired(self, kind: str) -> None:
         """Counts a repair by kind."""

@@ -1,7 +1,7 @@
 """The network process: ``python -m orch_network.netd --root ROOT --node NAME [--resolv-conf PATH]``.
 
 It is single-threaded because it switches namespaces, and it treats its initial namespace as the host. It can be killed
-at any time: the next process recovers from the journal in ROOT/wanted and from the kernel.
+at any time: the next process recovers from the journal in ROOT/desired and from the kernel.
 """
 
 # pathlib is avoided to save memory.
@@ -83,7 +83,7 @@ class Netd:
         self._locks = take_locks(options.root)
         self._keeper = FdStore.from_environment(self._on_error)
         inherited_fds = {name: fds[0] for name, fds in self._keeper.restore().items() if fds}
-        store = DesiredStateStore(f"{options.root}/wanted", self._on_bad_file)
+        store = DesiredStateStore(f"{options.root}/desired", self._on_bad_file)
         resolver = DnsServer(self.loop, Upstream(self.loop, options.resolv_conf), self._counters)
         self.controller = NetworkController(
             paths=NetworkPaths(options.root),

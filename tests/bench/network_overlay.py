@@ -21,9 +21,9 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from network.client import NetworkClient
 from network.conftest import Lab
 from network.netlab import FRONT, service, task, tool, until
-from orch_network.client import NetworkClient
 from orch_network.protocol import Remote
 from process_state import in_network_namespace
 

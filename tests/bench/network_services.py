@@ -16,8 +16,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from network.client import NetworkClient
 from network.conftest import Lab
-from orch_network.client import NetworkClient
 from orch_network.protocol import Endpoint, Network, Remote, Service
 
 _NETWORK = Network("net1", "front", "10.0.0.0/14", "10.0.0.1", mtu=1450, vni=4711, underlay=Lab.NODE_ADDRESS)

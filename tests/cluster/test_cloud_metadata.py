@@ -22,7 +22,7 @@ def test_the_option_needs_the_node_policy(clean: Playground, tmp_path: Path) -> 
         clean.orch("cluster", "update", "--allow", "cloud-metadata")
         try:
             clean.deploy("cloud", STACK)
-            stored = Path(clean.node.manager_socket).parent.glob("net*/wanted/**/*")
+            stored = Path(clean.node.manager_socket).parent.glob("net*/desired/**/*")
             assert any(b'"cloud_metadata":true' in path.read_bytes() for path in stored if path.is_file())
             clean.orch("stack", "rm", "cloud")
         finally:

@@ -13,8 +13,8 @@ import pytest
 
 from cluster import network_tables
 from cluster.playground_driver import Playground, wait_for
+from network.client import NetworkClient
 from orch_network import limits
-from orch_network.client import NetworkClient
 from orch_proto import objects_pb2, types_pb2
 
 # The subnet holds just over twice the tasks, so an address leak soon exhausts it.

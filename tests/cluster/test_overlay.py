@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from cluster.playground_driver import Playground, wait_for
+from network.client import NetworkClient
 from network.netlab import tool
 from orch_model.templates.placeholders import container_id
-from orch_network.client import NetworkClient
 from orch_network.errors import ConnectionLost
 from orch_proto import objects_pb2, types_pb2
 

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
+from network.client import NetworkClient
 from network.netlab import EchoServer, namespace_name, until
-from orch_network.client import NetworkClient
 from orch_network.errors import ConnectionLost
 
 

@@ -133,7 +133,7 @@ def create_controller(root: str) -> NetworkController:
     controller = NetworkController(
         paths=NetworkPaths(root),
         loop=loop,
-        store=store.DesiredStateStore(f"{root}/wanted", lambda _path, failure: failures.append(failure)),
+        store=store.DesiredStateStore(f"{root}/desired", lambda _path, failure: failures.append(failure)),
         keeper=FdStore(None, failures.append),
         resolver=DnsServer(loop, Upstream(loop, "/dev/null"), counters),
         counters=counters,
@@ -208,7 +208,9 @@ def _dumped(link: NetlinkSocket, request: Callable[[Family], Request]) -> list[b
 
 def snapshot(root: str) -> dict[str, Any]:
     """Returns the stored state and the kernel state, without kernel-assigned numbers."""
-    found: dict[str, Any] = {"wanted": store.DesiredStateStore(f"{root}/wanted", lambda _line, _failure: None).names()}
+    found: dict[str, Any] = {
+        "desired": store.DesiredStateStore(f"{root}/desired", lambda _line, _failure: None).names()
+    }
     namespaces = netns.Namespaces()
     for name in ("", *sorted(path.name for path in Path(root, "netns").iterdir())):
         fd = netns.open_namespace(f"{root}/netns/{name}") if name else os.dup(namespaces.home_fd)

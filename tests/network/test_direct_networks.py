@@ -7,18 +7,17 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from network.client import NetworkClient
 from network.netlab import FRONT, addresses, call_echo, require_link_type, resolve, service, task, tool, until
-from orch_network.client import NetworkClient
-from orch_network.direct_settings import DirectSettings
 from orch_network.errors import Conflict, NetworkError
-from orch_network.protocol import Network, Task, TaskAddress
+from orch_network.protocol import DirectSettings, Network, Task, TaskAddress
 
 if TYPE_CHECKING:
     from network.conftest import Lab
 
-LAN = Network("lan", "lan", "192.0.2.0/24", "192.0.2.2", mtu=65535, wire=DirectSettings("macvlan", "out0", "bridge"))
+LAN = Network("lan", "lan", "192.0.2.0/24", "192.0.2.2", mtu=65535, direct=DirectSettings("macvlan", "out0", "bridge"))
 VLAN = Network(
-    "vlan", "vlan", "198.51.100.0/24", "198.51.100.1", mtu=65535, wire=DirectSettings("macvlan", "out0.7", "bridge")
+    "vlan", "vlan", "198.51.100.0/24", "198.51.100.1", mtu=65535, direct=DirectSettings("macvlan", "out0.7", "bridge")
 )
 
 
@@ -44,7 +43,7 @@ def test_tasks_join_the_lan(lab: Lab, net: NetworkClient) -> None:
 def test_internal_network_has_no_default_route(lab: Lab, net: NetworkClient) -> None:
     """A task on an internal network reaches its LAN neighbours but has no default route."""
     inner = Network(
-        "in", "in", "192.0.2.0/24", "192.0.2.2", internal=True, wire=DirectSettings("macvlan", "out0", "bridge")
+        "in", "in", "192.0.2.0/24", "192.0.2.2", internal=True, direct=DirectSettings("macvlan", "out0", "bridge")
     )
     net.network_set(inner)
     path = net.attach(Task("a", (TaskAddress("in", "192.0.2.50"),)))
@@ -114,10 +113,12 @@ def test_vlan_is_created_and_removed_with_its_network(lab: Lab, net: NetworkClie
 
 def test_missing_parent_interface_is_reported(lab: Lab, net: NetworkClient) -> None:
     """The error names the missing interface, and the failed attach leaves nothing behind."""
-    net.network_set(Network("x", "x", "192.0.2.0/24", "192.0.2.2", wire=DirectSettings("macvlan", "no0", "bridge")))
+    net.network_set(Network("x", "x", "192.0.2.0/24", "192.0.2.2", direct=DirectSettings("macvlan", "no0", "bridge")))
     with pytest.raises(Conflict, match="no interface no0"):
         net.attach(Task("a", (TaskAddress("x", "192.0.2.50"),), "x"))
     assert not net.reconcile()
     with pytest.raises(NetworkError, match="unknown driver"):
-        net.network_set(Network("y", "y", "192.0.2.0/24", "192.0.2.2", wire=DirectSettings("macvlan", "out0", "fast")))
+        net.network_set(
+            Network("y", "y", "192.0.2.0/24", "192.0.2.2", direct=DirectSettings("macvlan", "out0", "fast"))
+        )
     assert lab.netd is not None

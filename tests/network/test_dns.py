@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from network.client import NetworkClient
 from network.conftest import Lab
 from network.netlab import BACK, FRONT, addresses, resolve, service, task, tool, udp_socket, until
 from orch_network import limits
-from orch_network.client import NetworkClient
 from orch_network.protocol import NamedPort, Network, Task, TaskAddress
 from process_state import in_network_namespace
 

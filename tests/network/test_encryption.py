@@ -9,9 +9,9 @@ from dataclasses import replace
 
 import pytest
 
+from network.client import NetworkClient
 from network.conftest import Lab
 from network.netlab import FRONT, call_echo, task, tool, udp_socket, until
-from orch_network.client import NetworkClient
 from orch_network.errors import Conflict
 from orch_network.host.features import can_encrypt
 from orch_network.protocol import Peer, Remote, Service

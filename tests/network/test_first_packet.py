@@ -7,8 +7,8 @@ import re
 
 import pytest
 
+from network.client import NetworkClient
 from network.netlab import FRONT, task, udp_socket
-from orch_network.client import NetworkClient
 
 KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
+from network.client import NetworkClient
 from network.conftest import Lab
 from network.netlab import FIREWALL, FRONT, call_echo, service, tool, udp_socket, until
 from orch_network import limits
-from orch_network.client import NetworkClient
 from orch_network.protocol import PublishedPort, Task, TaskAddress
 from process_state import in_network_namespace
 
@@ -109,6 +109,18 @@ def test_a_flushed_ruleset_is_restored_before_the_periodic_check(lab: Lab) -> No
             lambda: all(server_name(lab.client_path, node, 8080, 0.2) for node in (lab.NODE_ADDRESS, NODE6)),
             limits.RECONCILE_EVERY_S / 3,
         )
+
+
+def test_the_operators_rules_are_reloaded_or_reported(lab: Lab, net: NetworkClient) -> None:
+    """Rules in the firewall's own file apply after `flush ruleset`. If the file lacks them, the node says so."""
+    lab.serve(lab.task_path("web"), "web", 80)
+    rules = "table ip orch { chain user { meta l4proto tcp ct original proto-dst { 8080, 8443 } reject; }; }"
+    for text, answer in ((rules, ""), (rules, ""), ("", "web"), (rules, "")):
+        tool(lab.node_path, "nft", f"flush ruleset; {text}")
+        net.reconcile()
+        assert server_name(lab.node_path, "127.0.0.1", 8080) == "web"
+        assert server_name(lab.client_path, lab.NODE_ADDRESS, 8080) == answer
+        assert ("chain user of table ip orch were deleted" in json.dumps(net.status()["notes"])) is not bool(text)
 
 
 def test_a_flow_that_began_during_a_reload_recovers(lab: Lab, net: NetworkClient) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from network.client import NetworkClient
 from network.netlab import FRONT, call_echo, task
-from orch_network.client import NetworkClient
 from orch_network.protocol import PublishedPort
 
 if TYPE_CHECKING:

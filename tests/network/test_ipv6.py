@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from network.client import NetworkClient
 from network.netlab import BACK, FRONT, addresses, call_echo, ping, resolve, task, tool, udp_socket, until
-from orch_network.client import NetworkClient
 from orch_network.protocol import Endpoint, Network, PublishedPort, Service, Task, TaskAddress
 
 if TYPE_CHECKING:

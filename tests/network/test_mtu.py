@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from network.client import NetworkClient
 from network.netlab import BACK, FRONT, call_echo, task, tool
-from orch_network.client import NetworkClient
 
 if TYPE_CHECKING:
     from network.conftest import Lab

@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from network.client import NetworkClient
 from network.netlab import FRONT, call_echo, task, until
 from orch_agent.daemon.upgrade import network_process_ids, replace_outdated_network_processes
-from orch_network.client import NetworkClient
 from orch_network.protocol import PublishedPort
 from orch_network.version import PROXY_VERSION_FILE
 from process_state import in_network_namespace

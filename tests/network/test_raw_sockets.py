@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from network.client import NetworkClient
 from network.netlab import FRONT, call_echo, family_of, ping, task, udp_socket, until
 from orch_network import limits
 from orch_network.addresses import mac_of
-from orch_network.client import NetworkClient
 from orch_network.protocol import Network, Task, TaskAddress
 from process_state import in_network_namespace
 

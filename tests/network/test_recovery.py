@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from network.client import NetworkClient
 from network.netlab import BACK, FRONT, addresses, call_echo, resolve, service, task, tool, until
-from orch_network.client import NetworkClient
 from orch_network.errors import Conflict, ConnectionLost, InvalidRequest, NetworkError, UnknownObject
 from orch_network.protocol import PublishedPort
 from orch_network.store import DesiredStateStore
@@ -199,7 +199,7 @@ def test_attach_and_detach_leak_nothing(lab: Lab, net: NetworkClient) -> None:
     assert net.reconcile() == []
     until(lambda: _links(lab.router_path("net1")) == base)
     assert [path.name for path in (lab.root / "netns").iterdir()] == ["net-net1"]
-    assert DesiredStateStore(str(lab.root / "wanted"), lambda _line, _failure: None).names() == ["network+net1"]
+    assert DesiredStateStore(str(lab.root / "desired"), lambda _line, _failure: None).names() == ["network+net1"]
 
 
 def test_address_can_be_reused_immediately(lab: Lab, net: NetworkClient) -> None:

@@ -12,10 +12,10 @@ from dataclasses import replace
 
 import pytest
 
+from network.client import NetworkClient
 from network.conftest import Lab
 from network.netlab import BACK, FIREWALL, FRONT, call_echo, family_of, tool, until
 from orch_network import protocol
-from orch_network.client import NetworkClient
 from orch_network.host.features import can_encrypt
 from orch_network.protocol import Network, PublishedPort, Remote, RouteTarget, Service, Task, TaskAddress
 from process_state import in_network_namespace

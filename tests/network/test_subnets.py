@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+from network.client import NetworkClient
 from network.conftest import Lab
 from network.netlab import BACK, FRONT, call_echo, service, task, tool
 from orch_agent.host.routes import host_routes, watch_routes
-from orch_network.client import NetworkClient
 from orch_network.protocol import Task, TaskAddress
 from process_state import in_network_namespace
 

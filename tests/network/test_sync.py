@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 import polling
+from network.client import NetworkClient
 from network.conftest import Lab
 from network.netlab import BACK, FRONT, addresses, call_echo, resolve, task, tool, until
 from orch_agent.assignments import AssignedObjects, AssignmentDelta
@@ -17,7 +18,6 @@ from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_network import limits, protocol
-from orch_network.client import NetworkClient
 from orch_proto.dispatcher_pb2 import AssignedIngress, ServiceEndpoints
 from orch_proto.objects_pb2 import Network
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_INGRESS
@@ -134,7 +134,7 @@ def test_a_resend_in_several_packets_closes_only_unwanted_ports(
 
         async def send_and_count(operation: str, fields: JsonObject) -> JsonObject:
             answer = await send(operation, fields)
-            open_ports.append(net.status()["wanted"]["ports"])
+            open_ports.append(net.status()["desired"]["ports"])
             return answer
 
         async with agent.running():
@@ -159,7 +159,7 @@ def test_a_refused_service_does_not_block_the_others(lab: Lab, net: NetworkClien
         held = AssignedObjects(networks={FRONT.id: agent.network}, services={"early": early, "web": agent.web})
         agent.sync.apply(held, AssignmentDelta(complete=True))
         async with agent.running():
-            desired = (await agent.link.call("status"))["wanted"]
+            desired = (await agent.link.call("status"))["desired"]
         assert (desired["services"], desired["ports"]) == (1, 1)
 
     asyncio.run(scenario())

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from network.client import NetworkClient
 from network.netlab import BACK, FRONT, call_echo, ping, service, task, tool, tracked, udp_socket, until
-from orch_network.client import NetworkClient
 from orch_network.datapath.rules import MESH_REPLY_MARK, REPLY_MARK
 from orch_network.protocol import Network, PublishedPort, Task, TaskAddress
 from orch_network.store import DesiredStateStore
@@ -189,7 +189,7 @@ def test_pending_connection_moves_to_another_backend(lab: Lab, net: NetworkClien
         waiting.setblocking(False)  # noqa: FBT003 -- the standard library's signature
         assert waiting.connect_ex(("10.0.1.2", 80)) == errno.EINPROGRESS
         net.service_patch("net1", service("web", "10.0.1.2", members[1]))
-        assert until(lambda: net.stats()["flows_forgotten"]) == 1
+        assert until(lambda: net.stats()["flows_flushed"]) == 1
         waiting.settimeout(20)
         assert b"web1" in waiting.recv(2048)
 
@@ -233,7 +233,7 @@ def test_stale_flows_are_flushed_after_a_restart(lab: Lab, net: NetworkClient) -
     lab.serve(lab.task_path("web"), "web", 80)
     call_echo(client, "10.0.1.10", 80)
     lab.kill()
-    desired = DesiredStateStore(str(lab.root / "wanted"), lambda _line, _failure: None)
+    desired = DesiredStateStore(str(lab.root / "desired"), lambda _line, _failure: None)
     desired.remove("task", "web")
     desired.close()
     assert "10.0.1.10" in tracked(lab.router_path("net1"))

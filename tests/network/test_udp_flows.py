@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from network.client import NetworkClient
 from network.netlab import BACK, FRONT, family_of, tool, udp_socket, until
 from orch_network.addresses import IPV4
-from orch_network.client import NetworkClient
 from orch_network.kernel import conntrack
 from orch_network.kernel.netlink import NETLINK_NETFILTER, NetlinkSocket
 from orch_network.protocol import Endpoint, PublishedPort, Service, Task, TaskAddress
@@ -152,7 +152,7 @@ def test_a_restart_completes_the_change(lab: Lab, net: NetworkClient, senders: l
     net.port_patch(port_of("a"))
     expect(net, senders, "a")
     lab.kill()
-    desired = DesiredStateStore(str(lab.root / "wanted"), lambda _line, _failure: None)
+    desired = DesiredStateStore(str(lab.root / "desired"), lambda _line, _failure: None)
     desired.save("port", "any+udp+514", port_of(successor))
     desired.close()
     lab.start()

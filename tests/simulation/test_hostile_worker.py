@@ -17,7 +17,7 @@ from orch_manager.state import task_states
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.devices import claim
 from orch_model.ids import ID_LENGTH
-from orch_network.protocol import read_peer
+from orch_network.validation import read_peer
 from orch_proto.dispatcher_pb2 import Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.objects_pb2 import Node, NodeDescription, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN

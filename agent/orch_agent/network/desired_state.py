@@ -14,8 +14,8 @@ from orch_agent.network.port_conflicts import PROTOCOLS
 from orch_model.network.features import DIRECT_DRIVERS, MACVLAN, allows_cloud_metadata
 from orch_model.templates.placeholders import docker_id, full_hostname, short_id
 from orch_network import limits, protocol
-from orch_network.direct_settings import DirectSettings
 from orch_network.fields import is_name
+from orch_network.protocol import DirectSettings
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
@@ -65,8 +65,8 @@ def desired_network(network: objects.Network, local_node: LocalNode) -> protocol
     pools = {_ip_version(pool.gateway.split("/")[0]): pool for pool in network.ipam.pools}
     ipv4, ipv6 = pools.get(4, types.IpamPool()), pools.get(6, types.IpamPool())
     spans = spans_nodes(network, local_node)
-    wire = _direct_attachment(network)
-    if wire is not None:
+    direct = _direct_attachment(network)
+    if direct is not None:
         mtu = network.spec.mtu or limits.MAX_MTU  # The network process caps this at the interface's MTU.
     else:
         carried = local_node.mtu - (encryption_bytes(local_node.data_path_address) if network.spec.encrypted else 0)
@@ -86,7 +86,7 @@ def desired_network(network: objects.Network, local_node: LocalNode) -> protocol
         vni=network.vni if spans else 0,
         underlay=local_node.data_path_address if spans else "",
         vxlan_port=network.data_path_port or defaults.DATA_PATH_PORT,
-        wire=wire,
+        direct=direct,
         cloud_metadata=allows_cloud_metadata(network.spec),
         encrypted=network.spec.encrypted,
         extra_subnets=tuple(pool.subnet for pool in network.ipam.pools if not pool.gateway),

@@ -259,7 +259,7 @@ def _add_differences(
         return
     for slot, (was, now) in enumerate(zip(old, new, strict=True)):
         if was != now:
-            key = prefix + slot_word(slot)
+            key = prefix + _SLOT_WORDS[slot]
             if was is not None:
                 before[key] = was
             if now is not None:

@@ -7,7 +7,6 @@ through it: each task's link is a child of the host interface and has an address
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -16,12 +15,11 @@ from orch_network.addresses import family_of, mac_of
 from orch_network.datapath.address_family import FamilyState, Uplink
 from orch_network.datapath.router import Router
 from orch_network.datapath.task_link import TaskLink, TaskLinkEnd
-from orch_network.direct_settings import DirectSettings
 from orch_network.errors import Conflict
 from orch_network.kernel import netns, sublinks
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
-from orch_network.protocol import Network
+from orch_network.protocol import DirectSettings, Network
 
 #: Marks the VLAN interfaces that orch created and may therefore remove.
 _ALIAS = "orch"
@@ -101,8 +99,8 @@ class DirectNetwork(Router):
         self, network: Network, uplink: Uplink, path: str, link_name: str, context: DirectNetworkContext
     ) -> None:
         super().__init__(network, uplink, path, link_name)
-        assert network.wire is not None
-        self._settings = network.wire
+        assert network.direct is not None
+        self._settings = network.direct
         self._context = context
         context.parents.acquire(network.id, self._settings.parent)
 
@@ -148,20 +146,12 @@ class DirectNetwork(Router):
         path = self._context.task_path(task_id)
         if not self._context.namespaces.is_namespace(path):
             return
-        fd = netns.open_namespace(path)
-        try:
-            with self._context.namespaces.inside(fd):
-                link = NetlinkSocket(NETLINK_ROUTE)
-        finally:
-            os.close(fd)
-        try:
+        with self._context.namespaces.open_rtnetlink(path) as link:
             first = task_link.addresses[0]
             current = map(rt.read_address, link.dump(rt.list_addresses(family_of(first))))
             holders = {index for index, address, _ in current if address == first}
             links = rt.links_by_name(link).values()
             link.execute([rt.delete_link(interface.name) for interface in links if interface.index in holders])
-        finally:
-            link.close()
 
     def release_host_resources(self) -> None:
         """Removes the network from the host and releases its parent interface."""

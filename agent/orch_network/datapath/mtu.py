@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 
 from orch_network.kernel import netns
 from orch_network.kernel import rtnetlink as rt
-from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
+from orch_network.kernel.netlink import NetlinkSocket
 
 
 def repair_mtus(link: NetlinkSocket, desired: Mapping[str, int]) -> list[str]:
@@ -25,13 +24,5 @@ def repair_mtus_at(namespaces: netns.Namespaces, path: str, desired: Mapping[str
     """Runs ``repair_mtus`` in the namespace mounted at ``path``, if there is one."""
     if not namespaces.is_namespace(path):
         return []
-    fd = netns.open_namespace(path)
-    try:
-        with namespaces.inside(fd):
-            link = NetlinkSocket(NETLINK_ROUTE)
-    finally:
-        os.close(fd)
-    try:
+    with namespaces.open_rtnetlink(path) as link:
         return repair_mtus(link, desired)
-    finally:
-        link.close()

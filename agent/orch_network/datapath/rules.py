@@ -17,10 +17,10 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from orch_kernel.user_namespace import in_user_namespace
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of, parse_address, short_digest
 from orch_network.kernel import nftexpr as x
-from orch_network.kernel.netns import in_user_namespace
 from orch_network.kernel.nftables import (
     HOOK_FORWARD,
     HOOK_INPUT,
@@ -401,12 +401,9 @@ def port_word(port: int) -> bytes:
     return port.to_bytes(2, "big") + b"\0\0"
 
 
-_SLOT_WORDS = [slot.to_bytes(4, sys.byteorder) for slot in range(limits.SLOTS)]
-
-
 def slot_word(slot: int) -> bytes:
     """Encodes a slot number as a 32-bit word in host byte order, as ``numgen`` does."""
-    return _SLOT_WORDS[slot]
+    return slot.to_bytes(4, sys.byteorder)
 
 
 def read_slot_word(word: bytes) -> int:

@@ -346,7 +346,7 @@ def desired_routes(plan: Sequence[InterfacePlan]) -> list[rt.Route]:
 
 def update_routes(namespaces: netns.Namespaces, path: str, plan: Sequence[InterfacePlan]) -> None:
     """Installs the routes of a running task. A damaged namespace is left to the next reconciliation."""
-    with contextlib.suppress(KernelError, OSError), _link_in(namespaces, path) as link:
+    with contextlib.suppress(KernelError, OSError), namespaces.open_rtnetlink(path) as link:
         link.execute([rt.replace_route(route) for route in desired_routes(plan)])
 
 
@@ -362,19 +362,10 @@ def uses_tunnel(namespaces: netns.Namespaces, path: str, link_count: int, server
     own = (0, _LOOPBACK_INDEX, *range(_FIRST_INDEX, _FIRST_INDEX + link_count))
     addresses = (parse_address(text.partition("%")[0], "address") for text in (*_INTERNET, *servers))
     try:
-        with _link_in(namespaces, path) as link:
+        with namespaces.open_rtnetlink(path) as link:
             return any(rt.outgoing_link(link, address) not in own for address in addresses)
     except KernelError:
         return True  # In doubt, nothing goes around it.
-
-
-def _link_in(namespaces: netns.Namespaces, path: str) -> contextlib.closing[NetlinkSocket]:
-    fd = netns.open_namespace(path)
-    try:
-        with namespaces.inside(fd):
-            return contextlib.closing(NetlinkSocket(NETLINK_ROUTE))
-    finally:
-        os.close(fd)
 
 
 def missing_configuration(link: NetlinkSocket, plan: Sequence[InterfacePlan]) -> list[str]:

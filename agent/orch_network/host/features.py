@@ -11,8 +11,11 @@ from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 from orch_network.kernel.sublinks import has_master, supports_link_type
 
 _KINDS = ("ipvlan", "macvlan", "vlan")
-_IGNORED_PREFIXES = ("lo", limits.UPLINK_PREFIX)
 _LINK_LOCAL = (b"\xa9\xfe", b"\xfe\x80")
+
+
+def _is_reported(name: str) -> bool:
+    return name != "lo" and not name.startswith(limits.UPLINK_PREFIX)
 
 
 def node_features() -> list[str]:
@@ -28,10 +31,7 @@ def node_features() -> list[str]:
     finally:
         link.close()
     names = sorted(rt.read_link(body).name for body in bodies)
-    return (
-        kinds
-        + [f"link:{name}" for name in names if not name.startswith(_IGNORED_PREFIXES)][: limits.MAX_REPORTED_LINKS]
-    )
+    return kinds + [f"link:{name}" for name in names if _is_reported(name)][: limits.MAX_REPORTED_LINKS]
 
 
 def can_encrypt() -> bool:
@@ -57,6 +57,6 @@ def addresses_by_link() -> dict[str, list[str]]:
     result: dict[str, list[str]] = {}
     for index, address, _ in found:
         name = names.get(index, "")
-        if name and not name.startswith(_IGNORED_PREFIXES) and not address.startswith(_LINK_LOCAL):
+        if name and _is_reported(name) and not address.startswith(_LINK_LOCAL):
             result.setdefault(name, []).append(format_address(address))
     return result

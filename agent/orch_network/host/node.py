@@ -70,6 +70,9 @@ class NodeTable:
         self._redirected_ports: set[int] = set()
         #: Whether UDP flows may have missed a change of any port, because of a restart or a repair.
         self._doubts_all_ports = True
+        self._had_user_rules = False
+        #: Whether the operator's chain was deleted with its rules, and has been empty since.
+        self.has_lost_user_rules = False
 
     def _map_key(self, port: PublishedPort) -> tuple[str, bytes] | None:
         """Returns the map and key for a port, or None if it is published only in the other family."""
@@ -132,7 +135,8 @@ class NodeTable:
 
     def repair(self) -> list[tuple[str, str]]:
         """Repairs the table. Returns the repairs as (kind, detail)."""
-        repairs = [("node-table", text) for text in repair_ruleset(self._nftables, self._ruleset)]
+        repairs = self._check_user_rules()
+        repairs += [("node-table", text) for text in repair_ruleset(self._nftables, self._ruleset)]
         desired = {**self._elements, NODE_ROUTE_USERS: self._route_users}
         repairs += [("node-elements", text) for text in repair_elements(self._nftables, desired)]
         if repairs:
@@ -140,6 +144,17 @@ class NodeTable:
             conntrack.flush_untranslated(self._nftables.netlink, self._family, self._needs_translation)
             self._doubts_all_ports = True
         return repairs
+
+    def _check_user_rules(self) -> list[tuple[str, str]]:
+        """Notices that a firewall reload has deleted the operator's rules. It may mean to, so they stay deleted."""
+        had_rules = self._had_user_rules
+        self._had_user_rules = limits.USER_CHAIN in self._nftables.rule_tags(limits.TABLE)
+        if self._had_user_rules:
+            self.has_lost_user_rules = False
+        elif had_rules and limits.USER_CHAIN not in self._nftables.chains(limits.TABLE):
+            self.has_lost_user_rules = True
+            return [("user-rules", ": ".join(_lost_rules_warning(self._family)))]
+        return []
 
     def flush_redirected_flows(self, local_addresses: Callable[[Family], Collection[bytes]]) -> int:
         """Deletes the UDP flows that no longer lead where their published port does, and returns their number."""
@@ -174,6 +189,13 @@ class NodeTable:
             or flow.destination + port in self._elements[NODE_PUBLISHED_AT]
             or any(flow.source in pool for pool in _UPLINK_POOLS)
         )
+
+
+def _lost_rules_warning(family: Family) -> tuple[str, str]:
+    return (
+        f"your rules in chain {limits.USER_CHAIN} of table {_FAMILY_NAMES[family.number]} {limits.TABLE} were deleted",
+        "they no longer filter traffic; put them into the file that the firewall loads, such as /etc/nftables.conf",
+    )
 
 
 def _empty_maps() -> dict[str, dict[bytes, bytes]]:
@@ -301,14 +323,14 @@ class HostNetwork:
 
     def _read_entries(self) -> set[object]:
         """Returns the host's addresses, IPv6 neighbours and IPv6 routes."""
-        link, dump = self._link, self._link.dump
-        repairs: set[object] = {
+        dump = self._link.dump
+        entries: set[object] = {
             rt.read_address(body) for family in self._tables for body in dump(rt.list_addresses(family))
         }
         if IPV6 in self._tables:
-            repairs |= {rt.read_neighbour(body) for body in link.dump(rt.list_neighbours(IPV6))}
-            repairs |= {rt.read_route(body) for body in link.dump(rt.list_routes(IPV6))}
-        return repairs
+            entries |= {rt.read_neighbour(body) for body in dump(rt.list_neighbours(IPV6))}
+            entries |= {rt.read_route(body) for body in dump(rt.list_routes(IPV6))}
+        return entries
 
     # ---- published ports -------------------------------------------------------------------------------------------
     def publish(self, ports: Collection[PublishedPort], routers: Mapping[str, Router]) -> None:
@@ -389,11 +411,11 @@ class HostNetwork:
 
     # ---- other firewalls -------------------------------------------------------------------------------------------
     def _chains(self) -> Iterable[tuple[int, str, Chain, int]]:
-        repairs = (self._nftables.for_family(family).all_chains() for family in self._tables)
-        return dict.fromkeys(chain for chains in repairs for chain in chains)
+        by_family = (self._nftables.for_family(family).all_chains() for family in self._tables)
+        return dict.fromkeys(chain for chains in by_family for chain in chains)
 
-    def forward_warnings(self) -> list[tuple[str, str]]:
-        """Returns (summary, detail) pairs for firewalls that may drop forwarded packets, which orch cannot override."""
+    def firewall_warnings(self) -> list[tuple[str, str]]:
+        """Returns (summary, detail) pairs for lost `user` rules, and for firewalls that may drop forwarded packets."""
         warnings = [
             (
                 (
@@ -405,6 +427,7 @@ class HostNetwork:
             for family, table, chain, policy in self._chains()
             if chain.hook == HOOK_FORWARD and policy == _POLICY_DROP and table != limits.TABLE
         ]
+        warnings += [_lost_rules_warning(family) for family, table in self._tables.items() if table.has_lost_user_rules]
         try:
             with open("/proc/net/ip_tables_names", encoding="ascii") as file:
                 has_legacy = "filter" in file.read().split()

@@ -11,9 +11,10 @@ from orch_network.addresses import parse_address
 from orch_network.datapath.router import Router
 from orch_network.errors import Conflict, InvalidRequest, NetworkLimitExceeded
 from orch_network.host.node import HostNetwork
-from orch_network.protocol import PublishedPort, read_port
+from orch_network.protocol import PublishedPort
 from orch_network.proxy.config import ProxyConfigWriter, is_fully_proxied
 from orch_network.store import DesiredStateStore
+from orch_network.validation import read_port
 
 _KIND: Final = "port"
 

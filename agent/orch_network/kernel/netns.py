@@ -15,10 +15,10 @@ import fcntl
 import os
 import socket
 from collections.abc import Iterator
-from functools import cache
 
 from orch_kernel import KernelError, mounts
 from orch_kernel.process import CLONE_NEWNET, setns, unshare
+from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 
 _SIOCGSKNS = 0x894C
 _SELF = "/proc/thread-self/ns/net"
@@ -61,6 +61,15 @@ class Namespaces:
             raise
         finally:
             self._go_home()
+
+    def open_rtnetlink(self, path: str) -> contextlib.closing[NetlinkSocket]:
+        """Opens an rtnetlink socket in the namespace mounted at ``path``, or raises KernelError."""
+        namespace_fd = open_namespace(path)
+        try:
+            with self.inside(namespace_fd):
+                return contextlib.closing(NetlinkSocket(NETLINK_ROUTE))
+        finally:
+            os.close(namespace_fd)
 
     def open_socket(self, path: str, family: int, kind: int) -> socket.socket:
         """Opens a socket in the namespace mounted at ``path``, or raises OSError."""
@@ -121,16 +130,6 @@ def release(path: str) -> None:
             break
     with contextlib.suppress(FileNotFoundError):
         os.unlink(path)
-
-
-@cache
-def in_user_namespace() -> bool:
-    """Returns whether the process is in a user namespace, where the kernel denies root some operations."""
-    try:
-        with open("/proc/self/uid_map", encoding="ascii") as file:
-            return file.read().split() != ["0", "0", str(0xFFFFFFFF)]
-    except FileNotFoundError:
-        return False  # a kernel without user namespaces
 
 
 def write_sysctl(name: str, value: str) -> None:

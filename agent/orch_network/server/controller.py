@@ -199,12 +199,12 @@ class NetworkController:
         routers = zip(
             self.plan(task), (self.routers[attachment.network_id] for attachment in task.networks), strict=True
         )
-        return {plan.name: router.network.mtu for plan, router in routers if router.network.wire is None}
+        return {plan.name: router.network.mtu for plan, router in routers if router.network.direct is None}
 
     def create_router(self, network: Network, uplink: Uplink) -> Router:
         """Returns an unopened router for a network."""
         path, link_name = self.paths.router(network.id), uplink_name(self.paths.root, network.id)
-        if network.wire is not None:
+        if network.direct is not None:
             context = DirectNetworkContext(self.parents, self.namespaces, self.paths.task)
             return DirectNetwork(network, uplink, path, link_name, context)
         router = Router(network, uplink, path, link_name)

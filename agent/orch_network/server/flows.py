@@ -49,12 +49,12 @@ class FlowFlusher:
         spared = 0
         for router in self._routers.values():
             for state, flushed in router.flush_stale_flows(spare_unanswered=time.monotonic() < self._grace_deadline):
-                self._counters.flows_forgotten += flushed.count
+                self._counters.flows_flushed += flushed.count
                 self._node.flush_flows(state.family, flushed.directions, state.uplink_address)
                 spared += flushed.spared
         if spared:
             self._timer = self._loop.after(_RETRY_S, self._flush)
             return
         states = (state for router in self._routers.values() for state in router.family_states)
-        self._counters.flows_forgotten += sum(state.flush_redirected_flows() for state in states)
-        self._counters.flows_forgotten += self._node.flush_redirected_flows()
+        self._counters.flows_flushed += sum(state.flush_redirected_flows() for state in states)
+        self._counters.flows_flushed += self._node.flush_redirected_flows()

@@ -8,7 +8,12 @@ from typing import Any
 
 from orch_network import limits, protocol
 from orch_network.fields import Fields, read_identifier
-from orch_network.protocol import (
+from orch_network.server.control import Operation, OperationResult
+from orch_network.server.controller import NetworkController
+from orch_network.server.reattach import reattach
+from orch_network.server.reconcile import reconcile
+from orch_network.server.status import stats, status
+from orch_network.validation import (
     read_address,
     read_network,
     read_peer,
@@ -18,11 +23,6 @@ from orch_network.protocol import (
     read_service,
     read_task,
 )
-from orch_network.server.control import Operation, OperationResult
-from orch_network.server.controller import NetworkController
-from orch_network.server.reattach import reattach
-from orch_network.server.reconcile import reconcile
-from orch_network.server.status import stats, status
 from orch_network.version import installed_version
 
 _DONE = OperationResult({})

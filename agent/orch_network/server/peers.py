@@ -10,8 +10,9 @@ from orch_network.addresses import parse_address
 from orch_network.datapath.encryption import Encryption
 from orch_network.datapath.router import Router
 from orch_network.kernel.wireguard import WireGuardPeer
-from orch_network.protocol import Peer, read_peer
+from orch_network.protocol import Peer
 from orch_network.store import DesiredStateStore
+from orch_network.validation import read_peer
 
 _KIND: Final = "peer"
 

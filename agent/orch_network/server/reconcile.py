@@ -35,8 +35,9 @@ from orch_network.fields import Fields
 from orch_network.kernel import netns
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.nftables import Nftables
-from orch_network.protocol import Network, Task, read_network, read_task
+from orch_network.protocol import Network, Task
 from orch_network.server.controller import KIND_NETWORK, KIND_TASK, NetworkController, adopt_sockets
+from orch_network.validation import read_network, read_task
 
 #: Repairs as (kind, detail).
 Repairs = list[tuple[str, str]]
@@ -171,7 +172,7 @@ def _router_steps(controller: NetworkController, router: Router) -> Iterator[Ste
         try:
             next(check)
         except StopIteration as end:
-            is_intact = bool(end.value)  # None if the previous step has failed
+            is_intact = bool(end.value)  # the value is None if the previous step has failed
         return []
 
     # Each step runs right after it is yielded.

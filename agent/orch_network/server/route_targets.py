@@ -14,8 +14,9 @@ from orch_network.datapath.rules import port_word, port_words
 from orch_network.errors import InvalidRequest, NetworkLimitExceeded
 from orch_network.fields import Fields
 from orch_network.host.node import HostNetwork
-from orch_network.protocol import RouteTarget, fields_of, read_route_target
+from orch_network.protocol import RouteTarget, fields_of
 from orch_network.store import DesiredStateStore
+from orch_network.validation import read_route_target
 
 _KIND: Final = "target"
 _SETTINGS: Final = "target-settings"

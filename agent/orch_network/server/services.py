@@ -12,8 +12,9 @@ from orch_network.datapath.router import Router
 from orch_network.dns.zone import Zone
 from orch_network.errors import Conflict, InvalidRequest, NetworkLimitExceeded
 from orch_network.fields import Fields, read_identifier
-from orch_network.protocol import Service, read_service
+from orch_network.protocol import Service
 from orch_network.store import DesiredStateStore
+from orch_network.validation import read_service
 
 _KIND: Final = "service"
 

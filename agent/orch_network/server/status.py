@@ -18,7 +18,7 @@ def status(controller: NetworkController) -> dict[str, object]:
     ``notes`` maps a subject to (summary, detail) pairs for users. ``silent_nodes`` lists unresponsive WireGuard
     peers.
     """
-    notes = {"firewall": controller.node.forward_warnings(), "network": _warnings(controller)}
+    notes = {"firewall": controller.node.firewall_warnings(), "network": _warnings(controller)}
     networks = {
         network_id: {
             "name": router.network.name,
@@ -33,7 +33,7 @@ def status(controller: NetworkController) -> dict[str, object]:
     }
     mounted = sum(controller.namespaces.is_namespace(controller.paths.task(task_id)) for task_id in controller.tasks)
     return {
-        "wanted": {
+        "desired": {
             "networks": len(controller.routers),
             "tasks": len(controller.tasks),
             "services": sum(len(router.services) for router in controller.routers.values()),

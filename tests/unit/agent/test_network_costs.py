@@ -16,7 +16,7 @@ from orch_agent.assignments import AssignedObjects, AssignmentDelta, EndpointRow
 from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import PacketLink
-from orch_network import protocol
+from orch_network import protocol, validation
 from orch_network.datapath.remotes import Remotes
 from orch_network.dns.zone import Zone
 from orch_proto import types_pb2 as types
@@ -43,7 +43,7 @@ class NetworkProcess:
         self.received_bytes += len(json.dumps(fields))
         self.reached.append(len(self._peers) if self._services else 0)
         if operation == protocol.OP_SERVICE_PATCH:
-            service = protocol.read_service(fields["service"])
+            service = validation.read_service(fields["service"])
             if fields["base"]:
                 service = self._services[service.id].patched(service, fields.get("removed", ()))
             self._services[service.id] = service
@@ -52,7 +52,7 @@ class NetworkProcess:
         elif operation == protocol.OP_PEERS_SET:
             self._peers |= {peer["node"]: peer["key"] for peer in fields["peers"]}
         elif operation == protocol.OP_PORT_PATCH:
-            port = protocol.read_port(fields["port"])
+            port = validation.read_port(fields["port"])
             self._ports[port.key] = port
         elif operation == protocol.OP_DIGEST:
             return {

@@ -21,20 +21,9 @@ from orch_network.errors import Conflict, InvalidRequest, NetworkError
 from orch_network.host.node import free_uplink, uplink_name
 from orch_network.kernel.nftables import NftBatch
 from orch_network.netd import parse_options
-from orch_network.protocol import (
-    Endpoint,
-    Network,
-    PublishedPort,
-    Service,
-    Task,
-    TaskAddress,
-    read_network,
-    read_port,
-    read_service,
-    read_task,
-    to_json,
-)
+from orch_network.protocol import Endpoint, Network, PublishedPort, Service, Task, TaskAddress, to_json
 from orch_network.store import DesiredStateStore
+from orch_network.validation import read_network, read_port, read_service, read_task
 
 VALUES = [
     (read_network, Network("n1", "stack_front", "10.0.1.0/24", "10.0.1.1", internal=True, mtu=1450)),
