@@ -246,11 +246,11 @@ def test_signal_names(text: str, number: int) -> None:
 def test_a_reused_descriptor_gets_no_stale_event() -> None:
     """An event that was collected for a descriptor is not passed to the next owner of its number."""
     loop, stale = Loop(lambda error: pytest.fail(repr(error))), list[int]()
-    first, second, quiet = os.eventfd(1), os.eventfd(1), os.eventfd(0)
+    first, second = os.eventfd(1), os.eventfd(1)
 
     def replace_second(_events: int) -> None:
         loop.forget(second)
-        os.dup2(quiet, second)
+        os.eventfd_read(second)  # now it is like a new descriptor with the same number
         loop.watch(second, stale.append)
         loop.stop()
 
@@ -258,6 +258,6 @@ def test_a_reused_descriptor_gets_no_stale_event() -> None:
     loop.watch(second, lambda _events: None)
     loop.run()
     loop.close()
-    for fd in (first, second, quiet):
+    for fd in (first, second):
         os.close(fd)
     assert stale == []
