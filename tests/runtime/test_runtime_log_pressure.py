@@ -8,7 +8,6 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -100,19 +99,6 @@ def test_stopped_supervisor_loses_no_output(node: RuntimeNode, client: RuntimeCl
     assert node.wait_exit(client, plan["id"]).exit_code == 0
     lines = [json.loads(line)["log"] for line in node.log_path(plan["id"]).read_text().splitlines()]
     assert lines == [f"{number}\n" for number in range(30001)]
-    client.delete(plan["id"])
-
-
-def test_a_leftover_writer_does_not_stall_the_supervisor(node: RuntimeNode, client: RuntimeClient) -> None:
-    """With `pid: host`, a background process outlives the container. Its flood must not delay the exit for ever."""
-
-    def share_pids(config: dict[str, Any]) -> None:
-        config["linux"]["namespaces"].remove({"type": "pid"})
-
-    log = LogOptions(str(node.directory / "flood.log"), max_bytes=1 << 20, max_files=1)
-    plan = node.plan(["sh", "-c", "yes $(seq 100) & yes $(seq 100) & sleep 0.1"], change=share_pids, log=log)
-    client.run(plan)
-    assert node.wait_exit(client, plan["id"]).exit_code == 0
     client.delete(plan["id"])
 
 

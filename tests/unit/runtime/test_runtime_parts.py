@@ -19,7 +19,7 @@ from orch_runtime.cgroups.v2 import CgroupV2, shares_to_weight
 from orch_runtime.keeper import parse_arguments
 from orch_runtime.supervisor import journal
 from orch_runtime.supervisor.exits import ExitJournal
-from orch_runtime.supervisor.log_writer import LINE_BYTES, LogFile, LogPump, split_lines
+from orch_runtime.supervisor.log_writer import LINE_BYTES, AttachedClient, LogFile, LogPump, split_lines
 from orch_runtime.supervisor.usage import network_usage
 
 
@@ -261,3 +261,17 @@ def test_a_reused_descriptor_gets_no_stale_event() -> None:
     for fd in (first, second):
         os.close(fd)
     assert stale == []
+
+
+def test_the_last_flush_ends_although_a_writer_remains(tmp_path: Path) -> None:
+    """With `pid: host`, a process can outlive its container. Its output must not hold up the supervisor."""
+    loop, scratch, (reader, writer) = Loop(lambda error: pytest.fail(repr(error))), os.pipe(), os.pipe()
+    options = {"path": str(tmp_path / "log"), "max_bytes": 4096, "max_files": 1}
+    pump = LogPump(loop, scratch, [reader], options, has_terminal=False)
+    pump.clients.append(AttachedClient(loop, [writer], pump.clients.remove))  # it writes every line back
+    os.write(writer, b"line\n")
+    pump.finish()
+    loop.close()
+    for fd in scratch:
+        os.close(fd)
+    assert len((tmp_path / "log").read_text().splitlines()) == 1
