@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import socket
 from dataclasses import dataclass, replace
 from typing import Protocol
 
 from orch_agent.host.membership import NodeMembership
+from orch_proto.daemon_pb2 import JoinClusterRequest
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import InvalidArgument
 
@@ -41,7 +43,7 @@ class NodeAddresses:
 
 
 def node_addresses(request: AddressRequest, *, advertise_default: str, listen_default: str) -> NodeAddresses:
-    """Resolves addresses from the request, then the daemon's options, then the host's default route.
+    """Resolves addresses from the request, then the daemon's options, then the host's routes.
 
     Raises:
         InvalidArgument: an address is not usable.
@@ -55,7 +57,7 @@ def node_addresses(request: AddressRequest, *, advertise_default: str, listen_de
     elif not listen.is_unspecified:
         advertise = listen
     else:
-        advertise = Address(default_route_address(), listen.port)
+        advertise = Address(_route_to_manager(request) or default_route_address(), listen.port)
     if advertise.is_unspecified:
         raise InvalidArgument(
             f"cannot use the advertise address {advertise}",
@@ -67,9 +69,22 @@ def node_addresses(request: AddressRequest, *, advertise_default: str, listen_de
 
 def default_route_address() -> str:
     """Returns the source address of the host's default route, or the loopback address if there is none."""
-    # Documentation addresses (RFC 5737, RFC 3849). Connecting a datagram socket sends nothing.
-    for family, destination in ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1")):
-        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+    # Documentation addresses (RFC 5737, RFC 3849).
+    return _source_address("192.0.2.1") or _source_address("2001:db8::1") or "127.0.0.1"
+
+
+def _route_to_manager(request: AddressRequest) -> str:
+    """Returns the address from which a joining host reaches its manager, which may be on a private network."""
+    if isinstance(request, JoinClusterRequest) and not (manager := parse_address(request.remote_address)).is_loopback:
+        return _source_address(manager.host)
+    return ""
+
+
+def _source_address(destination: str) -> str:
+    """Returns an empty string if there is no route, or the destination is a name. Connecting sends nothing."""
+    with contextlib.suppress(OSError, ValueError):
+        family = socket.AF_INET if ipaddress.ip_address(destination).version == 4 else socket.AF_INET6
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((destination, 9))
             return str(probe.getsockname()[0])
-    return "127.0.0.1"
+    return ""
