@@ -103,17 +103,19 @@ if [ -n "$start" ]; then
   # Returns when the daemon responds.
   systemctl restart orchd.service || fail "orchd did not start: see journalctl -u orchd"
   if "$venv/bin/orch" --host unix:///run/orch/manager.sock node info | grep '^Cluster:' >/dev/null; then
-    echo 'orch is upgraded and its containers kept running. Check the cluster on a manager with: orch node ls'
+    echo 'orch is upgraded and its containers kept running. Upgrade the other nodes from a manager with: orch node upgrade'
   else
     echo 'orchd is running. Create a cluster with: orch cluster init'
-    echo 'To join one instead, run the command that a manager prints for: orch cluster token worker'
+    echo 'Then install orch on more hosts and add them with: orch node add USER@HOST ...'
+    echo 'To add this host to an existing cluster instead, run that command on one of its managers.'
   fi
 elif [ -n "$stage" ]; then
   echo "orch is installed in $stage/opt/orch"
 elif [ ! -d /run/systemd/system ]; then
   echo 'orch is installed. Let your init system start or restart /opt/orch/venv/bin/orchd'
 elif systemctl is-active --quiet orchd.service; then
-  echo 'orch is upgraded, but the old daemon is still running. Restart it with: systemctl restart orchd'
+  echo 'orch is upgraded, but the old daemon is still running.'
+  echo 'On a manager, upgrade the whole cluster with: orch node upgrade. Otherwise run: systemctl restart orchd'
 else
   echo 'orch is installed. Start its daemon with: systemctl enable --now orchd'
 fi

@@ -133,6 +133,8 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "ls": Subcommand("node:LS", "List nodes", aliases=("list",)),
             "ps": Subcommand("node:PS", "List the tasks on nodes"),
             "inspect": Subcommand("inspect:NODE", "Show details of nodes"),
+            "add": Subcommand("node_hosts:ADD", "Install orch on hosts through ssh, and join them to the cluster"),
+            "upgrade": Subcommand("node_hosts:UPGRADE", "Upgrade all nodes to this version, one at a time"),
             "update": Subcommand("node:UPDATE", "Change a node's labels, availability, name or policy"),
             "drain": Subcommand("node:DRAIN", "Move all tasks off nodes"),
             "activate": Subcommand("node:ACTIVATE", "Let nodes accept tasks again"),

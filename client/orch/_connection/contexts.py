@@ -20,8 +20,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Self
 
-from orch._connection.ssh import SSH_SCHEME, ssh_arguments
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OrchError, Unauthenticated
+from orch_rpc.ssh_addresses import SSH_SCHEME, parse_ssh_url
 from orch_support.clock import now_unix_ms
 from orch_support.state_files import write_file
 
@@ -59,7 +59,7 @@ class Context:
     def __post_init__(self) -> None:
         _check_name(self.name)
         if self.ssh_url:
-            ssh_arguments(self.ssh_url)
+            parse_ssh_url(self.ssh_url)
             if len(self.endpoints) > 1 or self.certificate or self.key or self.roots:
                 why = "an ssh address cannot be combined with other addresses or a certificate"
                 raise InvalidArgument(f"invalid context {self.name!r}", why, "create a context for each")

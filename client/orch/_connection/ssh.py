@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 import shlex
 import shutil
 import socket
@@ -23,21 +22,13 @@ import grpc.aio
 from orch._connection.notices import Notice, NoticeHandler
 from orch_proto import defaults
 from orch_rpc.channels import unix_channel
-from orch_rpc.errors import InvalidArgument, OrchError, PermissionDenied, Unavailable
+from orch_rpc.errors import OrchError, PermissionDenied, Unavailable
+from orch_rpc.ssh_addresses import parse_ssh_url
 
-SSH_SCHEME: Final = "ssh://"
 #: Precedes the JSON, to tell it from the messages of ssh and of the user's shell.
 REPORT_MARK: Final = "orch-dial-stdio: "
-#: No part can be taken for an option, or has a meaning for the shell that runs a ProxyCommand.
-_URL: Final = re.compile(
-    r"ssh://(?:(?P<user>\w[\w.@+-]*)@)?(?:(?P<host>\w[\w.-]*)|\[(?P<ipv6>[\w:.%]+)\])(?::(?P<port>\d{1,5}))?"
-    r"(?:/|(?P<path>/[\w./+-]+))?",
-    re.ASCII,
-)
 #: Ctrl-C reaches the whole process group, and ``orch run`` needs the connection to pass it on.
 _IGNORING_INTERRUPTS: Final = ("/bin/sh", "-c", 'trap "" INT QUIT; exec "$@"', "sh")
-#: These undo settings that are meant for interactive logins.
-_SSH_OPTIONS: Final = ("-T", "-x", "-oClearAllForwardings=yes", "-oRemoteCommand=none", "-oPermitLocalCommand=no")
 #: A login may wait for a password, and servers ban clients that retry quickly.
 _CHANNEL_OPTIONS: Final = (
     ("grpc.min_reconnect_backoff_ms", 600_000),
@@ -50,11 +41,9 @@ _COMMAND_NOT_FOUND: Final = 127
 
 def ssh_arguments(url: str, *, daemon: bool = False) -> list[str]:
     """Returns the arguments of ssh for an address, or raises `InvalidArgument`."""
-    if (match := _URL.fullmatch(url)) is None:
-        raise InvalidArgument(f"{url!r} is not a valid ssh address", "", "use ssh://[USER@]HOST[:PORT]")
-    options = [f"{flag}{match[part]}" for flag, part in (("-l", "user"), ("-p", "port")) if match[part]]
-    remote = ["orch", *(["--host", match["path"]] if match["path"] else []), "system", "dial-stdio"]
-    return [*_SSH_OPTIONS, *options, "--", match["host"] or match["ipv6"], shlex.join(remote + ["--daemon"] * daemon)]
+    login, path = parse_ssh_url(url)
+    remote = ["orch", *(["--host", path] if path else []), "system", "dial-stdio"]
+    return [*login, shlex.join(remote + ["--daemon"] * daemon)]
 
 
 @asynccontextmanager

@@ -8,9 +8,9 @@ from dataclasses import replace
 from typing import Final
 
 from orch._connection.contexts import DEFAULT_CONTEXT, Context, ContextStore
-from orch._connection.ssh import SSH_SCHEME
 from orch_rpc.addresses import parse_address
 from orch_rpc.errors import InvalidArgument, NotFound
+from orch_rpc.ssh_addresses import SSH_SCHEME
 
 HOST_VARIABLE: Final = "ORCH_HOST"
 CONTEXT_VARIABLE: Final = "ORCH_CONTEXT"

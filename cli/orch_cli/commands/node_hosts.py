@@ -1,0 +1,203 @@
+"""``orch node add|upgrade``: installs orch on hosts through ssh (decision 93)."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import shlex
+from collections.abc import Awaitable
+from contextlib import AsyncExitStack
+from typing import Final
+
+import orch
+from orch_cli.connection import connect
+from orch_cli.errors import EXIT_OK, CliError, print_error, warn
+from orch_cli.handler import CommandHandler
+from orch_cli.hosts import decisions
+from orch_cli.hosts.decisions import SSH_LABEL, is_manager
+from orch_cli.hosts.facts import ORCH, SYSTEM_HOST, read_facts
+from orch_cli.hosts.shell import RootShell, piped, root_shell, ssh_command
+from orch_cli.hosts.steps import install, refuse, report, wait_until_ready
+from orch_cli.options.nodes import add_availability
+from orch_cli.options.values import parse_pairs
+from orch_model.nodes import node_role
+from orch_proto.ca_pb2 import JoinTokensResponse
+from orch_proto.objects_pb2 import Node
+from orch_proto.version import VERSION
+from orch_support.errors import ExplainedError
+from orch_support.text import counted
+
+_PARALLEL_HOSTS: Final = 16
+#: How long an upgraded node must stay healthy. The leader needs some of it to notice a manager that has not returned.
+_STEADY_S: Final = 5.0
+
+
+async def _succeeds(step: Awaitable[None]) -> bool:
+    """Prints the error of a step, so that the other hosts can go on."""
+    try:
+        await step
+    except ExplainedError as error:
+        print_error(error)
+        return False
+    return True
+
+
+# ---- add ---------------------------------------------------------------------------------------------
+
+
+def _configure_add(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("destinations", metavar="[USER@]HOST[:PORT]", nargs="+", help="root, or a user with sudo")
+    parser.add_argument("--role", choices=("worker", "manager"), default="worker", help="default: worker")
+    add_availability(parser)
+
+
+async def _run_add(arguments: argparse.Namespace) -> int:
+    destinations = list(dict.fromkeys(arguments.destinations))
+    for destination in destinations:
+        ssh_command(destination)
+    async with connect(arguments) as cluster, AsyncExitStack() as logins:
+        addition = _Addition(cluster, await cluster.cluster.join_tokens(), arguments.role, arguments.availability)
+        for node in filter(is_manager, await cluster.nodes.list()):
+            if (running := node.description.engine.version) not in ("", VERSION):
+                why = f"this is orch {VERSION}, but manager {node.description.hostname} runs {running}"
+                raise CliError("cannot add nodes", why, "use that version, or run `orch node upgrade` with the newer")
+        shells: list[RootShell] = []
+
+        async def log_in(destination: str) -> None:
+            shells.append(await logins.enter_async_context(root_shell(destination)))
+
+        for destination in destinations:
+            await _succeeds(log_in(destination))
+        async with asyncio.TaskGroup() as group:
+            results = [group.create_task(_succeeds(addition.add(shell))) for shell in shells]
+        ready = [shell.name for shell, result in zip(shells, results, strict=True) if result.result()]
+        if arguments.role == "manager":
+            warn(*(await cluster.cluster.info()).warnings)
+    if failed := [each for each in destinations if each not in ready]:
+        raise CliError(f"{len(failed)} of {counted(len(destinations), 'host')} failed", ", ".join(failed))
+    return EXIT_OK
+
+
+class _Addition:
+    """Adds hosts to a cluster in one role."""
+
+    def __init__(self, cluster: orch.Client, tokens: JoinTokensResponse, role: str, availability: str) -> None:
+        self._cluster = cluster
+        self._tokens = tokens
+        self._role = role
+        self._availability = availability
+        self._slots = asyncio.Semaphore(_PARALLEL_HOSTS)
+        #: The destination that has claimed each new host name.
+        self._names: dict[str, str] = {}
+
+    async def add(self, shell: RootShell) -> None:
+        """Takes a host from whichever state it is in to a node that is ready."""
+        try:
+            async with self._slots:
+                node = await self._cluster.nodes.get(await self._join(shell))
+            if decisions.may_record_destination(node, adds_managers=self._role == "manager"):
+                label = {SSH_LABEL: shell.name}
+                await self._cluster.nodes.edit(node.id, lambda spec: spec.annotations.labels.update(label))
+            await wait_until_ready(self._cluster, shell, node.id)
+        except orch.OrchError as error:
+            raise CliError(f"{shell.name}: {error.what}", error.why, error.advice) from error
+        report(shell, f"{node.description.hostname} is ready as a {node_role(node)}")
+        if self._role == "manager" and node_role(node) != "manager":
+            warn(f"to make it a manager, run: orch node promote {node.description.hostname}")
+
+    async def _join(self, shell: RootShell) -> str:
+        """Returns the ID of the host's node."""
+        cluster, what = self._cluster, f"cannot add {shell.name}"
+        report(shell, "checking")
+        facts = await read_facts(shell, self._tokens.manager_addresses)
+        cluster_id, nodes = (await cluster.cluster.get()).id, await cluster.nodes.list()
+        refuse(what, decisions.joining_refusals(facts, VERSION, cluster_id, nodes))
+        if facts.daemon.cluster_id:
+            report(shell, "already in this cluster")
+            return facts.daemon.node_id
+        if (other := self._names.setdefault(facts.hostname.casefold(), shell.name)) != shell.name:
+            raise CliError(what, f"{other} has the host name {facts.hostname} too", "rename one with hostnamectl")
+        if facts.daemon.version != VERSION:
+            await install(shell)
+        report(shell, f"joining through {facts.manager}")
+        join = f"{ORCH} cluster join --token - --availability {self._availability} {shlex.quote(facts.manager)}"
+        script = piped(self._tokens.manager if self._role == "manager" else self._tokens.worker, join)
+        try:
+            await shell.run(script, "join the cluster")
+        except CliError:
+            # The daemon carries on if it has joined and only its first connection is slow.
+            if node_id := (await read_facts(shell)).daemon.node_id:
+                return node_id
+            raise
+        return (await cluster.nodes.get(facts.hostname)).id
+
+
+# ---- upgrade -----------------------------------------------------------------------------------------
+
+
+def _configure_upgrade(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--ssh",
+        action="append",
+        default=[],
+        metavar="NODE=[USER@]HOST[:PORT]",
+        help=f"where to log in for a node (default: its label {SSH_LABEL}, which `orch node add` sets)",
+    )
+    parser.add_argument("--dry-run", action="store_true", help="log in and check the nodes, but only print the order")
+    parser.add_argument("--skip-down", action="store_true", help="leave out nodes that are down or unhealthy")
+    parser.add_argument("--force", action="store_true", help="restart a manager even if that interrupts the quorum")
+
+
+async def _run_upgrade(arguments: argparse.Namespace) -> int:
+    own_id = await _own_node_id()
+    async with connect(arguments) as cluster, AsyncExitStack() as logins:
+        shells: dict[str, RootShell] = {}
+
+        async def pending() -> list[Node]:
+            nodes, info = await cluster.nodes.list(), await cluster.cluster.info()
+            allowed = {"skip_down": arguments.skip_down, "force": arguments.force}
+            refuse("cannot upgrade the cluster", decisions.upgrade_refusals(nodes, info, VERSION, **allowed))
+            return decisions.upgrade_order(nodes, info, VERSION, own_id)
+
+        async def check(node: Node, destination: str) -> None:
+            shell = shells[node.id] = await logins.enter_async_context(root_shell(destination))
+            facts, name = await read_facts(shell), node.description.hostname
+            if facts.daemon.node_id != node.id:
+                why = f"its daemon does not answer on {shell.name}"
+                raise CliError(f"cannot upgrade {name}", why, "correct its destination with --ssh")
+            refuse(f"cannot upgrade {name}", decisions.installation_refusals(facts, VERSION))
+            report(shell, f"{name} ({node_role(node)}) is to go from {node.description.engine.version} to {VERSION}")
+
+        plan = await pending()
+        destinations = {own_id: ""}
+        for name, destination in parse_pairs(arguments.ssh, "destination").items():
+            ssh_command(destination)
+            destinations[(await cluster.nodes.get(name)).id] = destination
+        destinations = decisions.ssh_destinations(plan, destinations)
+        if not all([await _succeeds(check(node, destinations[node.id])) for node in plan]):
+            raise CliError("no node was upgraded")
+        # The cluster is judged again before each node: another may have failed, or become the leader.
+        while not arguments.dry_run and (plan := [node for node in await pending() if node.id in shells]):
+            node, shell = plan[0], shells.pop(plan[0].id)
+            await install(shell, await cluster.cluster.unlock_key() if is_manager(node) else "")
+            await wait_until_ready(cluster, shell, node.id, version=VERSION, steady_s=_STEADY_S)
+            report(shell, f"{node.description.hostname} is ready")
+        others = [node for node in await cluster.nodes.list() if node.description.engine.version != VERSION]
+    if not others:
+        print(f"All nodes run orch {VERSION}.")
+    elif not arguments.dry_run:
+        warn(f"these nodes do not run {VERSION}: {', '.join(node.description.hostname for node in others)}")
+    return EXIT_OK
+
+
+async def _own_node_id() -> str:
+    """Returns the ID of this machine's node, or an empty string on a machine such as a laptop."""
+    try:
+        async with orch.connect_daemon(SYSTEM_HOST) as daemon:
+            return (await daemon.info()).node_id
+    except orch.OrchError:
+        return ""
+
+
+ADD: Final = CommandHandler(_configure_add, _run_add)
+UPGRADE: Final = CommandHandler(_configure_upgrade, _run_upgrade)

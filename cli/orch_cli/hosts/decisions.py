@@ -1,0 +1,151 @@
+"""Decides whether a host may be added, and in which order nodes are upgraded. Nothing here does I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from orch_cli.errors import CliError
+from orch_cli.hosts.facts import HostFacts
+from orch_cli.output.listing import natural_key
+from orch_cli.output.units import format_size
+from orch_model.nodes import node_problems, node_status
+from orch_proto.control_pb2 import ClusterInfoResponse
+from orch_proto.objects_pb2 import Node
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
+
+#: Where a node's ssh server is. Only administrators can set a node's labels.
+SSH_LABEL: Final = "orch.ssh"
+_OLDEST_RELEASES: Final = {"debian": "12", "ubuntu": "22.04"}
+_INSTALLATION_BYTES: Final = 10**9
+_CLOCK_OFFSET_S: Final = 60
+
+
+class Refusal(NamedTuple):
+    """Why something must not be done, and what the user can do about it."""
+
+    why: str
+    advice: str
+
+
+def is_newer(version: str, than: str) -> bool:
+    """Compares the leading numbers of two versions, so a release candidate is not newer or older than its release."""
+
+    def numbers(text: str) -> list[int]:
+        return [int(part[:9]) for part in re.split(r"[^0-9.]", text)[0].split(".") if part]
+
+    return numbers(version) > numbers(than)
+
+
+def is_manager(node: Node) -> bool:
+    """Returns whether a node is a manager now, whichever role it is to have."""
+    return node.role == NODE_ROLE_MANAGER
+
+
+def trouble(node: Node, info: ClusterInfoResponse) -> str:
+    """Returns why the cluster cannot rely on a node, or an empty string."""
+    if (status := node_status(node)) != "ready":
+        return ": ".join(filter(None, (f"it is {status}", node_problems(node) or node.status.message)))
+    member = next((each for each in info.members if each.node_id == node.id), None)
+    if is_manager(node) and (member is None or member.learner or not member.reachable):
+        return "its manager is unreachable or still catching up"
+    return ""
+
+
+def installation_refusals(facts: HostFacts, version: str) -> Iterator[Refusal]:
+    """Yields the reasons not to run the installer of a version on a host."""
+    if is_newer(facts.installed, version):
+        yield Refusal(f"it has orch {facts.installed}, which is newer than {version}", "use that version of orch")
+    oldest = _OLDEST_RELEASES.get(facts.distribution)
+    is_supported = not (facts.release and is_newer(oldest, facts.release)) if oldest else "debian" in facts.like
+    if not is_supported and not facts.installed:
+        name = f"{facts.distribution} {facts.release}".strip() or "an unknown system"
+        yield Refusal(f"it runs {name}", "use Debian 12, Ubuntu 22.04 or later, or install orch there by hand")
+    if not facts.has_systemd:
+        yield Refusal("it does not run systemd", "run deploy/install.sh --no-start there, and start orchd yourself")
+    if facts.free_bytes is not None and facts.free_bytes < _INSTALLATION_BYTES:
+        yield Refusal(f"/opt has only {format_size(facts.free_bytes)} free", f"free {format_size(_INSTALLATION_BYTES)}")
+
+
+def joining_refusals(facts: HostFacts, version: str, cluster_id: str, nodes: Sequence[Node]) -> Iterator[Refusal]:
+    """Yields the reasons not to add a host. There are none for a node of this cluster."""
+    daemon = facts.daemon
+    if daemon.cluster_id:
+        if daemon.cluster_id != cluster_id:
+            yield Refusal(f"it is in another cluster ({daemon.cluster_id})", "run `orch cluster leave` there")
+        elif all(node.id != daemon.node_id for node in nodes):
+            yield Refusal("it was removed from this cluster", "run `orch cluster leave --force` there")
+        return
+    if facts.has_membership:
+        why = daemon.error or "/var/lib/orch belongs to a node of a cluster, but orchd is not running"
+        yield Refusal(why, "install and start orchd there; `orch cluster leave --force` then frees the host")
+        return
+    if daemon.version != version:
+        yield from installation_refusals(facts, version)
+    if facts.kernel_lacks:
+        yield Refusal(f"its kernel lacks {', '.join(facts.kernel_lacks)}", "boot the distribution's standard kernel")
+    if facts.clock_offset_s > _CLOCK_OFFSET_S:
+        why = f"its clock differs from this machine's by {facts.clock_offset_s:.0f} s"
+        yield Refusal(why, "synchronise both clocks: timedatectl set-ntp true")
+    for node in nodes:
+        if node.description.hostname.casefold() == facts.hostname.casefold():
+            advice = f"rename it with hostnamectl; if it replaces that node, run: orch node rm --force {node.id}"
+            yield Refusal(f"its host name {facts.hostname} belongs to node {node.id}", advice)
+    if not facts.manager:
+        addresses = ", ".join(node.manager.address for node in nodes if node.manager.address)
+        yield Refusal(f"it cannot connect to a manager ({addresses})", "allow TCP to that port and to the next one")
+
+
+def may_record_destination(node: Node, *, adds_managers: bool) -> bool:
+    """Returns whether a host's claim to be this node is enough to record its ssh destination.
+
+    An upgrade sends the unlock key to managers, so a worker must not be able to pose as one.
+    """
+    return SSH_LABEL not in node.spec.annotations.labels and (adds_managers or not is_manager(node))
+
+
+def ssh_destinations(nodes: Sequence[Node], given: Mapping[str, str]) -> dict[str, str]:
+    """Returns where to log in, by node ID. A node's name and addresses are never used, because it chooses them.
+
+    Raises:
+        CliError: a node has neither a given destination nor the label.
+    """
+    found = {node.id: label for node in nodes if (label := node.spec.annotations.labels.get(SSH_LABEL))} | dict(given)
+    if unknown := [node.description.hostname for node in nodes if node.id not in found]:
+        advice = f"add --ssh NODE=USER@HOST, or record it: orch node update --label-add {SSH_LABEL}=USER@HOST NODE"
+        raise CliError("cannot upgrade the cluster", f"no ssh destination is known for {', '.join(unknown)}", advice)
+    return found
+
+
+def upgrade_order(nodes: Sequence[Node], info: ClusterInfoResponse, version: str, own_id: str = "") -> list[Node]:
+    """Returns the healthy nodes that need a version: the other managers, the leader, and then the workers.
+
+    This machine's node goes first in its role, because its daemon may be older than the files that it starts from.
+    """
+
+    def rank(node: Node) -> tuple[object, ...]:
+        is_leader = node.id == info.leader_node_id
+        return not is_manager(node), node.id != own_id, is_leader, natural_key(node.description.hostname)
+
+    def is_outdated(node: Node) -> bool:
+        return node.description.engine.version != version and not is_newer(node.description.engine.version, version)
+
+    return sorted((node for node in nodes if is_outdated(node) and not trouble(node, info)), key=rank)
+
+
+def upgrade_refusals(
+    nodes: Sequence[Node], info: ClusterInfoResponse, version: str, *, skip_down: bool, force: bool
+) -> Iterator[Refusal]:
+    """Yields the reasons not to upgrade the next node now."""
+    for node in nodes:
+        name, running = node.description.hostname, node.description.engine.version
+        if is_manager(node) and is_newer(running, version):
+            yield Refusal(f"manager {name} runs {running}, which is newer than {version}", "use that version of orch")
+        if (reason := trouble(node, info)) and not skip_down:
+            yield Refusal(f"{name} is not ready: {reason}", "repair or remove it, or leave it out with --skip-down")
+    restarts_manager = any(map(is_manager, upgrade_order(nodes, info, version)))
+    # The only manager cannot be upgraded in any other way.
+    if restarts_manager and not info.tolerates and sum(map(is_manager, nodes)) > 1 and not force:
+        why = "the cluster would have no quorum while a manager restarts"
+        yield Refusal(why, "repair or add a manager, or accept the interruption with --force")

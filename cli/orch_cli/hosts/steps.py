@@ -1,0 +1,91 @@
+"""The steps that adding and upgrading a node share."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import time
+from collections.abc import Iterable
+from functools import cache
+from typing import Final
+
+import orch
+from orch_cli.errors import CliError
+from orch_cli.hosts.decisions import Refusal, trouble
+from orch_cli.hosts.facts import ORCH, read_facts
+from orch_cli.hosts.installer import installer_archive
+from orch_cli.hosts.shell import RootShell, piped
+from orch_proto.version import VERSION
+
+#: Not in /tmp, which may forbid programs. The name is fixed, so the next run removes what a power cut has left.
+_UNPACKED: Final = "/opt/orch-installer"
+_READY_TIMEOUT_S: Final = 300
+_POLL_S: Final = 0.5
+
+
+def report(shell: RootShell, text: str) -> None:
+    """Prints a line of progress."""
+    print(f"{shell.name}: {text}", flush=True)
+
+
+def refuse(what: str, refusals: Iterable[Refusal]) -> None:
+    """Raises one `CliError` for all the refusals, if there are any."""
+    if found := list(refusals):
+        advice = dict.fromkeys(each.advice for each in found)
+        raise CliError(what, "; ".join(each.why for each in found), "; ".join(advice))
+
+
+@cache
+def _archive() -> str:
+    """Returns the installer as text. It is read once, before an upgrade of this host can replace its files."""
+    return base64.b64encode(installer_archive()).decode()
+
+
+async def install(shell: RootShell, unlock_key: str = "") -> None:
+    """Installs the running version and restarts the daemon. With a key, it then unlocks the manager.
+
+    Both are one script, so an interruption does not leave the manager locked.
+    """
+    report(shell, f"installing orch {VERSION}")
+    script = [
+        f"set -e; rm -rf {_UNPACKED}; trap 'rm -rf {_UNPACKED}' EXIT; mkdir -p {_UNPACKED}",
+        piped(_archive(), f"base64 -d | tar -xzC {_UNPACKED}"),
+        f"{_UNPACKED}/deploy/install.sh",
+        piped(unlock_key, f"{ORCH} cluster unlock") if unlock_key else "",
+    ]
+    await shell.run("\n".join(script), "install orch")
+
+
+async def wait_until_ready(
+    cluster: orch.Client, shell: RootShell, node_id: str, *, version: str = "", steady_s: float = 0.0
+) -> None:
+    """Waits until the cluster has a leader and can rely on a node.
+
+    Args:
+        cluster: may be connected to the manager that has just restarted.
+        shell: on the node, to ask it why it is not ready.
+        node_id: the node.
+        version: what the node must report, if anything.
+        steady_s: for how many seconds all that must hold.
+
+    Raises:
+        CliError: the time limit has passed.
+    """
+    since_s = time.monotonic()
+    deadline_s = since_s + _READY_TIMEOUT_S
+    while (reason := await _unreadiness(cluster, node_id, version)) or time.monotonic() < since_s + steady_s:
+        if reason and (since_s := time.monotonic()) > deadline_s:
+            why = "; ".join(filter(None, (reason, (await read_facts(shell)).daemon.error)))
+            advice = "see `orch node info` and `journalctl -u orchd` there, then repeat the command"
+            raise CliError(f"{shell.name} is not ready after {_READY_TIMEOUT_S // 60} minutes", why, advice)
+        await asyncio.sleep(_POLL_S)
+
+
+async def _unreadiness(cluster: orch.Client, node_id: str, version: str) -> str:
+    try:
+        node, info = await cluster.nodes.get(node_id), await cluster.cluster.info()
+    except (orch.Unavailable, orch.OutcomeUnknown) as error:
+        return error.why or error.what
+    if version and node.description.engine.version != version:
+        return f"it has not connected with version {version}"
+    return trouble(node, info) if info.leader_node_id else "the cluster has no leader"

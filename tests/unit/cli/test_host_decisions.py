@@ -1,0 +1,167 @@
+"""Which hosts `orch node add` refuses, and the order and refusals of `orch node upgrade`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from orch_cli.errors import CliError
+from orch_cli.hosts import decisions
+from orch_cli.hosts.facts import HostFacts
+from orch_cli.hosts.shell import ssh_command
+from orch_proto.control_pb2 import ClusterInfoResponse
+from orch_proto.daemon_pb2 import NodeInfoResponse
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Node
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER
+from orch_support.errors import ExplainedError
+
+OLD, NEW = "0.9.0", "0.10.0"
+BARE = HostFacts("fresh", "debian", "12", free_bytes=10**10, manager="10.0.0.1:2377")
+
+
+def node(name: str, version: str = OLD, *, is_down: bool = False) -> Node:
+    """Names that start with m are managers."""
+    result = Node(id=f"id-{name}", role=NODE_ROLE_MANAGER if name[0] == "m" else NODE_ROLE_WORKER)
+    result.description.hostname, result.description.engine.version = name, version
+    result.status.state = NODE_STATE_DOWN if is_down else NODE_STATE_READY
+    return result
+
+
+def cluster(*nodes: Node) -> ClusterInfoResponse:
+    """The leader is m1."""
+    info = ClusterInfoResponse(leader_node_id="id-m1")
+    for each in filter(decisions.is_manager, nodes):
+        info.members.add(node_id=each.id, reachable=each.status.state == NODE_STATE_READY)
+    info.tolerates = max(0, sum(member.reachable for member in info.members) - len(info.members) // 2 - 1)
+    return info
+
+
+def joining(**changes: Any) -> str:
+    refusals = decisions.joining_refusals(replace(BARE, **changes), NEW, "ours", [node("m1"), node("w1")])
+    return "; ".join(each.why for each in refusals)
+
+
+def order(*nodes: Node, own_id: str = "") -> list[str]:
+    return [each.description.hostname for each in decisions.upgrade_order(nodes, cluster(*nodes), NEW, own_id)]
+
+
+def upgrading(*nodes: Node, skip_down: bool = False, force: bool = False) -> str:
+    refusals = decisions.upgrade_refusals(nodes, cluster(*nodes), NEW, skip_down=skip_down, force=force)
+    return "; ".join(each.why for each in refusals)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"distribution": "ubuntu", "release": "24.04"},
+        {"release": ""},
+        {"distribution": "raspbian", "like": ("debian",)},
+        {"distribution": "fedora", "installed": OLD},
+        {"has_systemd": False, "free_bytes": 0, "daemon": NodeInfoResponse(version=NEW)},
+        {"hostname": "w1", "has_membership": True, "daemon": NodeInfoResponse(cluster_id="ours", node_id="id-w1")},
+    ],
+)
+def test_suitable_hosts_are_accepted(changes: dict[str, Any]) -> None:
+    """That includes hosts that an earlier run has installed or joined."""
+    assert joining(**changes) == ""
+
+
+@pytest.mark.parametrize(
+    ("changes", "cause"),
+    [
+        ({"release": "11"}, "it runs debian 11"),
+        ({"distribution": "ubuntu", "release": "20.04", "like": ("debian",)}, "it runs ubuntu 20.04"),
+        ({"distribution": "alpine"}, "it runs alpine"),
+        ({"has_systemd": False}, "systemd"),
+        ({"kernel_lacks": ("vxlan",)}, "lacks vxlan"),
+        ({"free_bytes": 10**8}, "/opt has only"),
+        ({"clock_offset_s": 600}, "by 600 s"),
+        ({"hostname": "W1"}, "belongs to node id-w1"),
+        ({"manager": ""}, "cannot connect to a manager"),
+        ({"installed": "0.11.0"}, "newer than 0.10.0"),
+        ({"has_membership": True}, "orchd is not running"),
+        ({"daemon": NodeInfoResponse(cluster_id="theirs", node_id="id-w1")}, "another cluster"),
+        ({"daemon": NodeInfoResponse(cluster_id="ours", node_id="id-gone")}, "was removed"),
+    ],
+)
+def test_an_unsuitable_host_is_refused_with_its_cause(changes: dict[str, Any], cause: str) -> None:
+    """Each check has its own message."""
+    assert cause in joining(**changes)
+
+
+def test_managers_go_before_workers_and_the_leader_last_of_them() -> None:
+    """Nodes that have this or a newer version are left alone, so a repetition resumes."""
+    nodes = node("w10"), node("w2"), node("m1"), node("m2"), node("m3"), node("w3", NEW), node("w4", "1.0.0")
+    assert order(*nodes) == ["m2", "m3", "m1", "w2", "w10"]
+    assert order(*nodes, own_id="id-m1") == ["m1", "m2", "m3", "w2", "w10"]
+    assert order(*nodes, own_id="id-w10") == ["m2", "m3", "m1", "w10", "w2"]
+
+
+def test_a_node_that_is_down_stops_the_upgrade_unless_it_is_skipped() -> None:
+    """That holds for a node that has been upgraded already, which may be down because of it."""
+    for version in (OLD, NEW):
+        nodes = node("m1"), node("w1", version, is_down=True), node("w2")
+        assert "w1 is not ready: it is down" in upgrading(*nodes, force=True)
+        assert upgrading(*nodes, skip_down=True) == ""
+        assert order(*nodes) == ["m1", "w2"]
+
+
+def test_a_manager_counts_only_while_it_votes() -> None:
+    """Its agent can be ready while its manager is locked or catching up."""
+    info = cluster(manager := node("m1"))
+    assert not decisions.trouble(manager, info)
+    info.members[0].learner = True
+    assert decisions.trouble(manager, info)
+    info.members[0].learner = info.members[0].reachable = False
+    assert decisions.trouble(manager, info)
+
+
+def test_the_quorum_is_interrupted_only_on_request() -> None:
+    """A single manager has no choice, and workers do not affect the quorum."""
+    degraded = node("m1"), node("m2"), node("m3", is_down=True)
+    assert "no quorum" in upgrading(*degraded, skip_down=True)
+    assert "no quorum" in upgrading(node("m1"), node("m2"))
+    assert upgrading(*degraded, skip_down=True, force=True) == ""
+    assert upgrading(node("m1"), node("m2"), node("m3")) == ""
+    assert upgrading(node("m1"), node("w1")) == ""
+    assert upgrading(node("m1", NEW), node("m2", NEW), node("w1")) == ""
+
+
+def test_an_older_command_refuses_a_newer_cluster() -> None:
+    """A worker cannot block upgrades by claiming a newer version."""
+    assert "newer" in upgrading(node("m1", "1.0.0"), node("w1"))
+    assert upgrading(node("m1"), node("w1", "9" * 5000)) == ""
+
+
+def test_only_an_administrator_chooses_where_ssh_goes() -> None:
+    """Nothing that a node reports is a destination, and a host cannot take over another node's destination."""
+    worker, manager = node("w1"), node("m1")
+    worker.status.address = worker.description.data_path_address = "10.0.0.9"
+    worker.description.engine.labels[decisions.SSH_LABEL] = "root@elsewhere"
+    with pytest.raises(CliError, match="no ssh destination is known for w1"):
+        decisions.ssh_destinations([worker], {})
+    assert decisions.may_record_destination(worker, adds_managers=False)
+    assert not decisions.may_record_destination(manager, adds_managers=False)
+    assert decisions.may_record_destination(manager, adds_managers=True)
+    worker.spec.annotations.labels[decisions.SSH_LABEL] = "admin@w1"
+    assert not decisions.may_record_destination(worker, adds_managers=True)
+    assert decisions.ssh_destinations([worker], {}) == {"id-w1": "admin@w1"}
+    assert decisions.ssh_destinations([worker], {"id-w1": "me@w1"}) == {"id-w1": "me@w1"}
+
+
+@pytest.mark.parametrize("text", ["", "-oProxyCommand=id", "a@-b", "-l@b", "a b", "$(id)", "a;b", "a\n", "a/path"])
+def test_a_destination_cannot_carry_options(text: str) -> None:
+    """Nor anything that the shell of a ProxyCommand would interpret."""
+    with pytest.raises(ExplainedError):
+        ssh_command(text)
+
+
+def test_ssh_keeps_the_users_settings_but_not_the_agent() -> None:
+    """Host keys are checked as the user has configured it."""
+    command = ssh_command("admin@[2001:db8::1]:2222")
+    assert command[-5:] == ["-ladmin", "-p2222", "--", "2001:db8::1", "sh"]
+    assert "-a" in command
+    assert not [word for word in command if "Host" in word or word.startswith("-F")]
