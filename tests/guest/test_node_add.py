@@ -91,14 +91,14 @@ def refuse_unsuitable_hosts(first: Host, second: Host, third: Host) -> None:
     both = f"root@{second.address} admin@{third.address}"
     assert sudo_orch(first, f"node add {both}", ok=False, has_terminal=False).count("Host key verification failed") == 2
     second.run("hostname node1 && mount -t tmpfs -o size=10M small /opt")
-    third.run(f"ip rule add to {first.address} ipproto tcp dport 2378 prohibit")
+    third.run(f"ip rule add to {first.address} dport 2378 prohibit")
     output = sudo_orch(first, f"node add {NOBODY} {both}", ok=False)
     assert re.search(f"cannot log in to {NOBODY}: .*No route to host", output)
     assert re.search(f"cannot add root@{second.address}: /opt has only .*host name node1 belongs to", output)
     assert f"cannot add admin@{third.address}: it cannot connect to a manager" in output
     assert "sudo needs a password" in sudo_orch(first, f"node add admin@{third.address}", ok=False, has_terminal=False)
     second.run("hostname node2 && umount /opt")
-    third.run(f"ip rule del to {first.address} ipproto tcp dport 2378 prohibit")
+    third.run(f"ip rule del to {first.address} dport 2378 prohibit")
     assert second.run("ls -A /opt") == third.run("ls -A /opt") == ""
 
 

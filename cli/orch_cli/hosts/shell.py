@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from orch_cli.errors import CliError, UsageError, note
 from orch_cli.output.escaping import escape_line, strip_sequences
@@ -87,26 +87,22 @@ async def root_shell(destination: str) -> AsyncIterator[RootShell]:
 def _start(destination: str, stream: int) -> subprocess.Popen[bytes]:
     if destination and shutil.which("ssh") is None:
         raise CliError(f"cannot log in to {destination}", "there is no ssh on PATH", "install an OpenSSH client")
+    command = [*_as_sudo_caller(), *ssh_command(destination)] if destination else ["sh"]
     # On this host, a session of its own keeps Ctrl-C from interrupting the installer while it replaces this program.
-    command, options = (ssh_command(destination), _sudo_caller()) if destination else (["sh"], {})
-    return subprocess.Popen(
-        command, stdin=stream, stdout=stream, stderr=stream, start_new_session=not destination, **options
-    )
+    return subprocess.Popen(command, stdin=stream, stdout=stream, stderr=stream, start_new_session=not destination)  # noqa: S603
 
 
-def _sudo_caller() -> dict[str, Any]:
-    """Returns the options of `Popen` for the user who typed ``sudo orch``, whose keys and agent ssh needs."""
-    if os.path.basename(os.environ.get("SUDO_COMMAND", "").partition(" ")[0]) != "orch":
-        return {}
-    try:
-        # sudo removes SSH_AUTH_SOCK from the command's environment, but not from its own.
+def _as_sudo_caller() -> list[str]:
+    """Returns a prefix that runs a command as the user who typed ``sudo orch``, whose keys and agent ssh needs."""
+    if os.path.basename(os.environ.get("SUDO_COMMAND", "").partition(" ")[0]) != "orch" or not shutil.which("setpriv"):
+        return []
+    entries = []
+    with suppress(OSError):  # sudo removes these variables from the command's environment, but not from its own
         entries = os.fsdecode(Path(f"/proc/{os.getppid()}/environ").read_bytes()).split("\0")
-    except OSError:
-        return {}
-    user, group = int(os.environ["SUDO_UID"]), int(os.environ["SUDO_GID"])
-    environment = dict(entry.split("=", 1) for entry in entries if "=" in entry)
-    groups = os.getgrouplist(os.environ["SUDO_USER"], group)
-    return {"user": user, "group": group, "extra_groups": groups, "env": environment}
+    kept = [entry for entry in entries if entry.startswith(("SSH_AUTH_SOCK=", "KRB5CCNAME=", "PATH="))]
+    # With its own option for the user, Popen would fork, and gRPC's handlers for that sometimes abort the child.
+    user = [f"--reuid={os.environ['SUDO_UID']}", f"--regid={os.environ['SUDO_GID']}", "--init-groups"]
+    return ["setpriv", *user, "--reset-env", "env", *kept]
 
 
 class RootShell:
@@ -135,7 +131,7 @@ class RootShell:
         if self._process.poll() != _SSH_FAILED:
             advice = "log in as root, or as a user who may run any command with sudo"
             raise CliError(f"cannot become root on {self.name}", self._last_output(), advice)
-        advice = "check that you can log in there with ssh; without a terminal, its host key must be known already"
+        advice = "check that you can log in there with ssh; it needs a terminal to ask about a host key or a password"
         raise CliError(what, self._last_output(), advice)
 
     async def run(self, script: str, action: str) -> list[str]:
@@ -198,4 +194,4 @@ class RootShell:
             signal.signal(signal.SIGINT, handler)
 
     def _last_output(self) -> str:
-        return "\n      ".join(list(self._lines)[-_SHOWN_LINES:])
+        return "\n      ".join(list(self._lines)[-_SHOWN_LINES:]) or f"exit status {self._process.poll()}"
