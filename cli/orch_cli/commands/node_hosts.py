@@ -11,7 +11,7 @@ from typing import Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, CliError, print_error, warn
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, print_error, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.hosts import decisions
 from orch_cli.hosts.decisions import SSH_LABEL, is_manager
@@ -25,7 +25,6 @@ from orch_proto.ca_pb2 import JoinTokensResponse
 from orch_proto.objects_pb2 import Node
 from orch_proto.version import VERSION
 from orch_support.errors import ExplainedError
-from orch_support.text import counted
 
 _PARALLEL_HOSTS: Final = 16
 #: How long an upgraded node must stay healthy. The leader needs some of it to notice a manager that has not returned.
@@ -73,9 +72,9 @@ async def _run_add(arguments: argparse.Namespace) -> int:
         ready = [shell.name for shell, result in zip(shells, results, strict=True) if result.result()]
         if arguments.role == "manager":
             warn(*(await cluster.cluster.info()).warnings)
-    if failed := [each for each in destinations if each not in ready]:
-        raise CliError(f"{len(failed)} of {counted(len(destinations), 'host')} failed", ", ".join(failed))
-    return EXIT_OK
+    if (failed := [each for each in destinations if each not in ready]) and len(destinations) > 1:
+        raise CliError(f"{len(failed)} of {len(destinations)} hosts failed", ", ".join(failed))
+    return EXIT_ERROR if failed else EXIT_OK
 
 
 class _Addition:
@@ -124,12 +123,11 @@ class _Addition:
         script = piped(self._tokens.manager if self._role == "manager" else self._tokens.worker, join)
         try:
             await shell.run(script, "join the cluster")
-        except CliError:
-            # The daemon carries on if it has joined and only its first connection is slow.
-            if node_id := (await read_facts(shell)).daemon.node_id:
-                return node_id
-            raise
-        return (await cluster.nodes.get(facts.hostname)).id
+        except CliError as error:
+            if not (await read_facts(shell)).daemon.node_id:
+                raise
+            report(shell, f"waiting: {error.why}")  # it has joined, and its daemon carries on
+        return (await read_facts(shell)).daemon.node_id
 
 
 # ---- upgrade -----------------------------------------------------------------------------------------

@@ -65,7 +65,8 @@ def installation_refusals(facts: HostFacts, version: str) -> Iterator[Refusal]:
     if not facts.has_systemd:
         yield Refusal("it does not run systemd", "run deploy/install.sh --no-start there, and start orchd yourself")
     if facts.free_bytes is not None and facts.free_bytes < _INSTALLATION_BYTES:
-        yield Refusal(f"/opt has only {format_size(facts.free_bytes)} free", f"free {format_size(_INSTALLATION_BYTES)}")
+        advice = f"make room for {format_size(_INSTALLATION_BYTES)}"
+        yield Refusal(f"/opt has only {format_size(facts.free_bytes)} free", advice)
 
 
 def joining_refusals(facts: HostFacts, version: str, cluster_id: str, nodes: Sequence[Node]) -> Iterator[Refusal]:

@@ -89,7 +89,7 @@ def _start(destination: str, stream: int) -> subprocess.Popen[bytes]:
         raise CliError(f"cannot log in to {destination}", "there is no ssh on PATH", "install an OpenSSH client")
     command = [*_as_sudo_caller(), *ssh_command(destination)] if destination else ["sh"]
     # On this host, a session of its own keeps Ctrl-C from interrupting the installer while it replaces this program.
-    return subprocess.Popen(command, stdin=stream, stdout=stream, stderr=stream, start_new_session=not destination)  # noqa: S603
+    return subprocess.Popen(command, stdin=stream, stdout=stream, stderr=stream, start_new_session=not destination)
 
 
 def _as_sudo_caller() -> list[str]:
@@ -177,13 +177,18 @@ class RootShell:
             except TimeoutError:
                 if self._process.poll() is not None:
                     return None
-            while is_login and self._lines:  # ssh may have asked for something, such as a touch of a security key
-                note(f"{self.name}: {self._lines.popleft()}")
+            if is_login:  # ssh may have asked for something, such as a touch of a security key
+                self._show_output()
+
+    def _show_output(self) -> None:
+        while self._lines:
+            note(f"{self.name}: {self._lines.popleft()}")
 
     def _ask_password(self) -> str:
         if not sys.stdin.isatty():
             advice = "run this command in a terminal, log in as root, or allow sudo without a password"
             raise CliError(f"cannot become root on {self.name}", "sudo needs a password", advice)
+        self._show_output()
         # asyncio's handler would only take effect after the prompt.
         handler = signal.signal(signal.SIGINT, signal.default_int_handler)
         try:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
+
 import pytest
 
 from orch_agent.daemon.addresses import NodeAddresses, node_addresses
@@ -39,3 +43,21 @@ def test_wildcard_address_is_not_advertised(address: str) -> None:
     """0.0.0.0 is refused with advice."""
     with pytest.raises(InvalidArgument, match="specify the address"):
         chosen(address)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs a network namespace")
+def test_a_joining_host_advertises_its_address_on_the_managers_network() -> None:
+    """Cloud hosts have a default route on a public network, and a cluster on a private one."""
+    script = """
+        ip link add public up type veth peer name private && ip link set private up
+        ip address add 198.18.0.2/24 dev public && ip route add default via 198.18.0.1
+        ip address add 10.0.0.6/24 dev private && exec "$@"
+    """
+    program = """if True:
+        from orch_agent.daemon.addresses import JoinClusterRequest, node_addresses
+        for manager in ("10.0.0.5", "127.0.0.1", "manager.test"):
+            request = JoinClusterRequest(remote_address=manager)
+            print(node_addresses(request, advertise_default="", listen_default="0.0.0.0").data_path)
+    """
+    command = ["unshare", "--net", "sh", "-ec", script, "-", sys.executable, "-c", program]
+    assert subprocess.check_output(command, text=True).split() == ["10.0.0.6", "198.18.0.2", "198.18.0.2"]
