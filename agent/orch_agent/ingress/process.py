@@ -63,6 +63,12 @@ def is_port_free(port: int) -> bool:
     return True
 
 
+def _has_handler(pid: int, number: int) -> bool:
+    """Returns whether a process catches a signal; see proc_pid_status(5)."""
+    mask = Path(f"/proc/{pid}/status").read_bytes().partition(b"\nSigCgt:")[2].split()[0]
+    return bool(int(mask, 16) >> (number - 1) & 1)
+
+
 class HaproxyFiles:
     """HAProxy's directory. It is on a tmpfs, and only root and HAProxy's group can read it."""
 
@@ -205,9 +211,11 @@ class HaproxyProcess:
         log.info("ingress.reloading", why=reason)
         for name, text in self._fixed.items():
             self.files.write(name, text)
-        os.kill(api.pid, signal.SIGUSR2)
-        deadline_s = time.monotonic() + self._options.start_ms / 1000
+        deadline_s, is_signalled = time.monotonic() + self._options.start_ms / 1000, False
         while (await api.info())["Stopping"] == "0":
+            # The master process ignores the signal until it has finished starting, which may be after its worker has.
+            if not is_signalled and (is_signalled := _has_handler(api.pid, signal.SIGUSR2)):
+                os.kill(api.pid, signal.SIGUSR2)
             if time.monotonic() > deadline_s:
                 log.error("ingress.reload_failed", why=await asyncio.to_thread(self._check_files))
                 self._no_reload_until_s = deadline_s + 10 * _PAUSE_S
