@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import select
 import time
 
 ERROR, WARNING, INFO = 3, 4, 6
 
 
 def write_event(priority: int, event: str, **values: object) -> None:
-    """Writes one line of JSON, or drops it if the write fails.
+    """Writes one line of JSON, or drops it if the write fails or would block.
 
     Lines for the journal start with the syslog priority (``sd-daemon(3)``) and have no timestamp.
     """
@@ -22,4 +23,5 @@ def write_event(priority: int, event: str, **values: object) -> None:
             line = f"<{priority}>network: {json.dumps(record)}"
         else:
             line = json.dumps({"time": round(time.time(), 3), **record})
-        os.write(2, f"{line}\n".encode())
+        if select.select([], [2], [], 0)[1]:
+            os.write(2, f"{line}\n".encode())

@@ -13,6 +13,7 @@ import json
 import logging
 import os
 import re
+import socket
 import sys
 import time
 from pathlib import Path
@@ -49,6 +50,27 @@ class _JournalFormatter(logging.Formatter):
         priority = _SYSLOG_PRIORITIES.get(record.levelno, _SYSLOG_PRIORITIES[logging.ERROR])
         text = f"{record.name.removeprefix(f'{ROOT}.')} {super().format(record)}"
         return "\n".join(f"<{priority}>{line}" for line in text.splitlines())
+
+
+class _JournalHandler(logging.Handler):
+    """Writes to the journal's socket. While its buffer is full, events are counted and dropped, so nothing blocks."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.setFormatter(_JournalFormatter())
+        self._socket = socket.socket(fileno=os.dup(2))
+        self._dropped = 0
+
+    def emit(self, record: logging.LogRecord) -> None:
+        # The first newline ends an event of which only a part fitted.
+        notice = f"\n<4>log log.dropped: events={self._dropped}\n" if self._dropped else ""
+        try:
+            data = f"{notice}{self.format(record)}\n".encode(errors="backslashreplace")
+            # O_NONBLOCK would also apply to the other processes that share the stream.
+            is_sent = self._socket.send(data, socket.MSG_DONTWAIT) == len(data)
+        except Exception:  # a log must not fail its caller
+            is_sent = False
+        self._dropped = 0 if is_sent else self._dropped + 1
 
 
 def _stderr_is_journal() -> bool:
@@ -115,8 +137,12 @@ def configure(*, level: str = "info", stream: TextIO | None = None) -> None:
         level: debug, info, warning or error.
         stream: the destination; standard error by default.
     """
-    handler = logging.StreamHandler(stream or sys.stderr)
-    handler.setFormatter(_JournalFormatter() if stream is None and _stderr_is_journal() else _LineFormatter())
+    handler: logging.Handler
+    if stream is None and _stderr_is_journal():
+        handler = _JournalHandler()
+    else:
+        handler = logging.StreamHandler(stream or sys.stderr)
+        handler.setFormatter(_LineFormatter())
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(logging.WARNING)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import socket
 import subprocess
 import sys
@@ -18,6 +19,19 @@ loggers.configure()
 write_event(INFO, "started")
 log(WARNING, "keeper.slow")
 loggers.get("agent").exception("failed", ValueError("why"))
+"""
+_FLOOD = """
+import sys
+from orch_network.log import INFO, write_event
+from orch_support import loggers
+
+loggers.configure()
+for _ in range(5000):
+    loggers.get("agent").info("flood", text="x" * 999)
+    write_event(INFO, "flood")
+print(flush=True)
+sys.stdin.read()
+loggers.get("agent").info("recovered")
 """
 _WATCHDOG = """
 import asyncio, os, sys
@@ -43,6 +57,23 @@ def test_log_lines_have_priorities_only_in_the_journal(*, is_journal: bool) -> N
         lines = ours.recv(4096).decode().splitlines()
     assert len(lines) == 4
     assert [line[:3] for line in lines if line[0] == "<"] == (["<6>", "<4>", "<3>", "<3>"] if is_journal else [])
+
+
+def test_a_stuck_journal_blocks_nobody() -> None:
+    """Events are dropped while nobody reads them, and the log then says how many."""
+    journal, theirs = socket.socketpair()
+    with journal, theirs:
+        status, pipe = os.fstat(theirs.fileno()), subprocess.PIPE
+        environment = os.environ | {"JOURNAL_STREAM": f"{status.st_dev}:{status.st_ino}"}
+        command = [sys.executable, "-c", _FLOOD]
+        with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=theirs.fileno(), env=environment) as child:
+            assert child.stdout is not None
+            has_ended = select.select([child.stdout], [], [], 30)[0]
+            written = journal.recv(1 << 24).count(b"agent flood")
+            if not has_ended:
+                child.kill()
+        assert has_ended
+        assert journal.recv(4096).decode() == f"\n<4>log log.dropped: events={5000 - written}\n<6>agent recovered\n"
 
 
 def test_the_watchdog_is_fed_repeatedly() -> None:
