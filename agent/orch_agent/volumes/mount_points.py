@@ -13,10 +13,10 @@ import hashlib
 import json
 import re
 import signal
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
+from weakref import WeakValueDictionary
 
 from orch_agent.volumes.store import VolumeError
 from orch_kernel.interpreter import python_module
@@ -41,7 +41,7 @@ class MountPoints:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._root = root.resolve()
         self._timeout_s = timeout_s
-        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def mount_volume(self, task_id: str, name: str, file_system: FileSystem) -> Path:
         """Mounts a volume for a task and returns its mount point. Each set of options is mounted separately.
@@ -82,7 +82,7 @@ class MountPoints:
         Raises:
             VolumeError: the copy failed or timed out.
         """
-        async with self._locks[point.parent.name]:
+        async with self._lock(point.parent.name):
             await _run_helper("populate", (str(point), layers, path, cgroups), defaults.VOLUME_COPY_TIMEOUT_MS / 1000)
 
     async def check_subpath(self, point: Path, subpath: str) -> None:
@@ -104,17 +104,20 @@ class MountPoints:
                 if has_ended(user.name):
                     user.unlink()
             # If an unused mount is locked, it is already being removed.
-            if not _users(directory) and not self._locks[directory.name].locked():
+            if not _users(directory) and not self._lock(directory.name).locked():
                 try:
                     await self._remove(directory)
                 except (VolumeError, OSError) as error:
                     log.warning("volume.unmount_failed", path=str(directory), why=str(error))
 
+    def _lock(self, key: str) -> asyncio.Lock:
+        return self._locks.setdefault(key, asyncio.Lock())
+
     async def _acquire(self, task_id: str, key: str, operation: str, arguments: Sequence[object]) -> Path:
         users, point = self._root / key / "users", self._root / key / "data"
         users.mkdir(parents=True, exist_ok=True)
         (users / task_id).touch()
-        async with self._locks[key]:
+        async with self._lock(key):
             if not await asyncio.to_thread(_mount_count, point):
                 point.mkdir(exist_ok=True)
                 await _run_helper(operation, (str(point), *arguments), self._timeout_s)
@@ -122,7 +125,7 @@ class MountPoints:
 
     async def _remove(self, directory: Path) -> None:
         point = directory / "data"
-        async with self._locks[directory.name]:
+        async with self._lock(directory.name):
             # A helper left over from a killed agent may have mounted it a second time.
             for _ in range(await asyncio.to_thread(_mount_count, point)):
                 await _run_helper("unmount", (str(point),), self._timeout_s)

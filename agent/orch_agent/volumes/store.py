@@ -101,9 +101,12 @@ class VolumeStore:
                 (directory / _DATA).mkdir(exist_ok=True)
                 _write_metadata(directory, labels or {}, durable=durable)
         # Copying can be slow, so it locks only this volume.
-        if image_layers and image_path and not nocopy:
+        is_copied = bool(image_layers and image_path) and not nocopy
+        if is_copied or (directory / _POPULATING).exists():
             with files.locked(directory / ".lock"):
-                self._populate(name, directory, image_layers, image_path, durable=durable)
+                _undo_interrupted_copy(directory)  # before anyone can write what a later repair would delete
+                if is_copied:
+                    self._populate(name, directory, image_layers, image_path, durable=durable)
         return self._read(name, directory)
 
     def require(self, name: str, generation: int | None, node: str) -> None:
@@ -274,12 +277,9 @@ class VolumeStore:
             sync_directory(self._root)
 
     def _populate(self, name: str, directory: Path, layers: Sequence[str], path: str, *, durable: bool) -> None:
-        """Copies the image's directory into the volume. A marker file lets the next call redo an interrupted copy."""
+        """Copies the image's directory into the volume. A marker file exists until the copy is complete."""
         data = directory / _DATA
         marker = directory / _POPULATING
-        if marker.exists():
-            for child in data.iterdir():
-                files.remove_tree(child)
         if any(data.iterdir()):
             return
         try:
@@ -315,6 +315,14 @@ class VolumeStore:
                 "digits, _ . or -"
             )
         return self._root / name
+
+
+def _undo_interrupted_copy(directory: Path) -> None:
+    if (marker := directory / _POPULATING).exists():
+        for child in (directory / _DATA).iterdir():
+            files.remove_tree(child)
+        sync_directory(directory / _DATA)
+        remove_file(marker)
 
 
 def _write_metadata(directory: Path, labels: Mapping[str, str], *, durable: bool) -> None:

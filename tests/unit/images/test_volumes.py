@@ -75,6 +75,17 @@ def test_half_copied_volume_is_copied_again(volumes: VolumeStore, image: str, tm
     assert names(data) == ["l", "sub"]
 
 
+def test_a_repair_deletes_nothing_that_a_task_wrote(volumes: VolumeStore, image: str, tmp_path: Path) -> None:
+    """After an interrupted copy, a task with nocopy gets an empty volume, and its data outlasts the next copy."""
+    data = Path(volumes.ensure("db").path)
+    (data / "half").write_text("x")
+    (tmp_path / "volumes/db/populating").touch()
+    volumes.ensure("db", image_layers=[image], image_path="/data", nocopy=True)
+    (data / "mine").write_text("x")
+    volumes.ensure("db", image_layers=[image], image_path="/data")
+    assert names(data) == ["mine"]
+
+
 def test_volume_in_use_is_not_removed(volumes: VolumeStore) -> None:
     """Removing a mounted volume fails with the task's name, and succeeds once the volume is released."""
     path = Path(volumes.ensure("db").path)
