@@ -11,6 +11,10 @@ AgentError
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from orch_proto import types_pb2 as types
 
 
@@ -59,3 +63,18 @@ class HaproxyError(AgentError):
 
 class CommandRefused(HaproxyError):
     """Raised when HAProxy refuses a command. The connection remains usable."""
+
+
+@contextmanager
+def closed_channel_as_error() -> Iterator[None]:
+    """Surrounds calls on the session's channel. gRPC cancels them when it closes, which would end the caller silently.
+
+    Raises:
+        RelayFailed: the block was cancelled, but its asyncio task was not.
+    """
+    try:
+        yield
+    except asyncio.CancelledError:
+        if (task := asyncio.current_task()) is None or task.cancelling():
+            raise
+        raise RelayFailed("UNAVAILABLE", "the connection to the manager was lost") from None

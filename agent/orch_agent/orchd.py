@@ -21,13 +21,12 @@ from orch_agent.daemon.address_change import AddressTracker
 from orch_agent.daemon.addresses import AddressRequest, NodeAddresses, node_addresses
 from orch_agent.daemon.api import DaemonService
 from orch_agent.daemon.bootstrap import create_trust, initial_objects
-from orch_agent.daemon.cluster_node import READY_POLL_S, READY_WAIT_S, ClusterNode, NodeOptions
+from orch_agent.daemon.cluster_node import READY_POLL_S, READY_WAIT_S, ClusterNode
 from orch_agent.daemon.directories import acquire_lock, ensure_tmpfs
 from orch_agent.daemon.leave import step_down
 from orch_agent.daemon.manager_process import ManagerStartup
 from orch_agent.daemon.manager_state import create_state, restore_state, uses_etcd
 from orch_agent.daemon.options import DaemonOptions, read_options
-from orch_agent.daemon.paths import NodePaths
 from orch_agent.daemon.shutdown import is_host_shutting_down
 from orch_agent.gateway.activation import GatewayActivator, gateway_command
 from orch_agent.gateway.node_sockets import open_node_sockets, remove_node_sockets
@@ -70,19 +69,6 @@ class Orchd:
         tls_names = ("localhost", options.hostname, *options.docker_tls_names)
         command = gateway_command(options.run_dir, tls_names, options.log_level)
         self._gateway = GatewayActivator([*command, *options.page.gateway_arguments])
-        self._paths = NodePaths(
-            state_dir=options.state_dir,
-            run_dir=options.run_dir,
-            runtime_root=options.run_dir / "runtime",
-            network_root=options.run_dir / "network",
-            manager_socket=options.run_dir / "manager.sock",
-            slirp_socket=options.slirp_socket,
-            policies=tuple(options.allow),
-            generic_resources=tuple(options.generic_resources),
-            cdi_dirs=tuple(options.cdi_dirs),
-            page_port=options.page.address.port if options.page.address else 0,
-            image_marks=options.image_gc,
-        )
         self._bootstrap = options.state_dir / "bootstrap.pb"
         self._member: ClusterNode | None = None
         #: Why the stored membership or certificate is unusable. If set, the daemon only serves its local API.
@@ -249,7 +235,10 @@ class Orchd:
             if member.is_manager:
                 try:
                     note, is_last = await step_down(
-                        self._paths.manager_socket, member.membership, force=force, uses_etcd=uses_etcd(self.state_dir)
+                        self._options.manager_socket,
+                        member.membership,
+                        force=force,
+                        uses_etcd=uses_etcd(self.state_dir),
                     )
                     notes.append(note)
                 except Unavailable:
@@ -398,26 +387,21 @@ class Orchd:
         watching.cancel()
 
     async def _start_member(self, membership: NodeMembership, startup: ManagerStartup) -> ClusterNode:
-        options = self._options
         previous, membership = membership, self._address_tracker.updated(membership)
         if membership != previous:
             log.info("node.address_changed", advertise=membership.host, data_path=membership.data_path_address)
             with contextlib.suppress(OSError):  # If the disk is full, the address is detected again on the next start.
                 self._state.save(membership)
+        options = replace(
+            self._options,
+            metrics_address=self._address_tracker.translate(self._options.metrics_address),
+            manager_metrics_address=self._address_tracker.translate(self._options.manager_metrics_address),
+        )
         self._member = ClusterNode(
             membership,
             identities=self._identities,
-            paths=self._paths,
-            options=NodeOptions(
-                hostname=options.hostname,
-                cgroup_parent=options.cgroup_parent,
-                metrics_address=self._address_tracker.translate(options.metrics_address),
-                manager_metrics_address=self._address_tracker.translate(options.manager_metrics_address),
-                log_level=options.log_level,
-                gateway=self._gateway,
-                page=options.page,
-                scope=options.scope,
-            ),
+            options=options,
+            gateway=self._gateway,
             state=self._state,
             group=self._group,
         )

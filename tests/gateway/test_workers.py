@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -144,14 +145,42 @@ def test_worker_says_how_to_run_a_container(pair: Playground) -> None:
     assert pair.orch("--host", host, "info", "-f", template).stdout == "active false\n"
 
 
+def test_templates_have_the_name_that_the_cluster_uses(pair: Playground) -> None:
+    """A renamed node expands its new name, although its host keeps the old one, and remembers it without a manager."""
+    docker = DockerCli(pair, node=2)
+    web = "{image: 'test:1', command: [sleep, '999'], stop_grace_period: 0s, environment: {N: '{{.Node.Hostname}}'}"
+    pair.orch("node", "update", "--hostname", "renamed", "node-2")
+    try:
+        pair.deploy(
+            "named", f"services: {{web: {web}, deploy: {{placement: {{constraints: [node.role == worker]}}}}}}}}"
+        )
+        task = container_id(pair.running("named_web")[0])[:12]
+        assert docker("exec", task, "sh", "-c", "echo $N").stdout == "renamed\n"
+        pair.freeze(1, "manager")
+        pair.kill("orchd", 2)
+        pair.playground("start", "node-2", ok=False)
+        wait_for(lambda: task in docker("ps", ok=False).stdout, "the adopted container")
+        docker("kill", task)
+        new = wait_for(lambda: docker("ps", "-q", "--filter=name=named_web").stdout.split(), "the replacement")[0]
+        assert docker("exec", new, "sh", "-c", "echo $N").stdout == "renamed\n"
+    finally:
+        pair.thaw(1, "manager")
+        wait_for(lambda: not pair.orch("node", "update", "--hostname", "node-2", "renamed", ok=False).returncode, "it")
+        pair.orch("stack", "rm", "named")
+        pair.recover()
+
+
 def test_worker_serves_its_containers_without_a_manager(pair: Playground) -> None:
-    """Lists, logs, exec, stats, images and live events need no manager, even after orchd has restarted."""
+    """Lists, logs, exec, stats, images and events need no manager, even after orchd has restarted."""
     docker, task = DockerCli(pair, node=2), container_id(pair.running("shop_web")[0])[:12]
+    past = ("events", "--since=1", "--until=0s", f"--filter=container={task}", "--format={{.Action}}")
     pair.freeze(1, "manager")
     try:
         pair.kill("orchd", 2)
         pair.playground("start", "node-2", ok=False)
         wait_for(lambda: task in docker("ps", ok=False).stdout, "the adopted container")
+        assert docker(*past).stdout.split()[:2] == ["create", "start"]
+        since = str(time.time())
         assert "not a swarm manager" in docker("node", "ls", ok=False).stderr
         assert docker("logs", task).stdout == "hello\n"
         assert docker("exec", "-i", task, "cat", stdin="x" * 10**6).stdout == "x" * 10**6
@@ -159,7 +188,7 @@ def test_worker_serves_its_containers_without_a_manager(pair: Playground) -> Non
         assert "test:1" in docker("images").stdout
         docker("save", "-o", str(pair.folder / "test.tar"), "test:1")
         docker("load", "-i", str(pair.folder / "test.tar"))
-        command = [str(docker.program), "events", "--since", "1", "--until", "-1m", "--format", "{{.Action}}"]
+        command = [str(docker.program), "events", "--since", since, "--until", "-1m", "--format", "{{.Action}}"]
         command += ["--filter", "type=container"]
         with subprocess.Popen(command, env=docker.env, stdout=subprocess.PIPE, text=True) as events:
             assert events.stdout is not None

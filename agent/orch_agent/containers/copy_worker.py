@@ -104,7 +104,7 @@ class Packer:
             if stat.S_ISDIR(status.st_mode):
                 info.type = tarfile.DIRTYPE
                 self._tar.addfile(info)
-                if depth < MAX_DEPTH and not (depth and _is_kernel_filesystem(descriptor)):
+                if not (depth and _is_kernel_filesystem(descriptor)):
                     self.add_entries(descriptor, name, depth)
             elif stat.S_ISLNK(status.st_mode):
                 info.type, info.linkname = tarfile.SYMTYPE, os.readlink("", dir_fd=descriptor)
@@ -131,6 +131,9 @@ class Packer:
 
     def add_entries(self, descriptor: int, name: str, depth: int) -> None:
         """Adds the content of a directory whose own name in the archive may be empty."""
+        if depth > MAX_DEPTH:
+            why = f"{name[:200]}... is more than {MAX_DEPTH} directories deep; move it further up"
+            raise CopyFailedError("FAILED_PRECONDITION", why)
         directory = os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             for entry in sorted(os.listdir(directory)):  # noqa: PTH208 -- a descriptor has no path

@@ -7,17 +7,18 @@ import json
 import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext, suppress
+from typing import IO
 
 from orch_agent.client_stream import ClientStream
 from orch_agent.containers.copying import Copy
 from orch_agent.containers.file_info import INIT_FILES, list_changes, stat_path
 from orch_agent.containers.roots import ContainerRoot, ContainerRoots
 from orch_agent.errors import LinkRefused, RelayFailed
+from orch_agent.image_jobs.pool import append_to_archive
 from orch_agent.task.context import TaskContext
 from orch_agent.task.controller import TaskController
 from orch_agent.task.quota_groups import group_of
 from orch_agent.worker.worker import Worker
-from orch_images.files import require_space
 from orch_model.enums import enum_word
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import NodeFacts, expand
@@ -31,16 +32,9 @@ from orch_runtime import names
 class FileCalls:
     """Reads and writes the files of this node's containers. Its methods raise as `ContainerRoots.open` does."""
 
-    def __init__(
-        self,
-        worker: Worker,
-        context: TaskContext,
-        node: NodeFacts,
-        record_event: Callable[[Task, str], None],
-    ) -> None:
-        self._roots = ContainerRoots(worker, context, node)
+    def __init__(self, worker: Worker, context: TaskContext, record_event: Callable[[Task, str], None]) -> None:
+        self._roots = ContainerRoots(worker, context)
         self._context = context
-        self._node = node
         self._record_event = record_event
 
     async def serve(self, kind: str, call: calls.RelayCall, client: ClientStream) -> None:
@@ -69,13 +63,8 @@ class FileCalls:
                     result.changes.extend(await asyncio.to_thread(list_changes, upper, lower, root.mount_points))
         await client.send(calls.RelayOutput(result=result))
 
-    async def write_changes(self, call: calls.ImageCommitCall, descriptor: int) -> dict[str, object]:
+    async def write_changes(self, call: calls.ImageCommitCall, file: IO[bytes]) -> dict[str, object]:
         """Writes a container's changes to a file as a layer, and returns the fields of the job that commits it."""
-
-        def write(data: bytes) -> None:
-            require_space(descriptor, len(data))
-            os.write(descriptor, data)
-
         try:
             given = json.loads(call.config_json or "{}")
         except (ValueError, RecursionError) as error:
@@ -85,11 +74,12 @@ class FileCalls:
             directory = os.open(upper, os.O_PATH | os.O_DIRECTORY)
             try:
                 async with _pack(root, root=directory) as copy:
-                    await copy.send_archive(lambda data: asyncio.to_thread(write, data))
+                    await copy.send_archive(lambda data: asyncio.to_thread(append_to_archive, file, data))
             finally:
                 os.close(directory)
             self._record_event(root.task, "commit")
-        configs = [{"config": _settings(root.task, self._node)}, {"config": given, "author": call.author}]
+        settings = _settings(root.task, self._context.preparer.node())
+        configs = [{"config": settings}, {"config": given, "author": call.author}]
         return {**_fields(call, "reference message"), "changes": [*call.changes], "parent": parent, "configs": configs}
 
     @asynccontextmanager

@@ -66,10 +66,9 @@ class ContainerRoot:
 class ContainerRoots:
     """The open roots of this node's containers."""
 
-    def __init__(self, worker: Worker, context: TaskContext, node: NodeFacts) -> None:
+    def __init__(self, worker: Worker, context: TaskContext) -> None:
         self._worker = worker
         self._context = context
-        self._node = node
         self._roots: dict[str, ContainerRoot] = {}
 
     @asynccontextmanager
@@ -121,7 +120,7 @@ class ContainerRoots:
             raise RelayFailed("FAILED_PRECONDITION", "the container is not running; check it with orch ps -a")
         await _wait_while(lambda: root.run and root.run.uses_layer)  # It has just exited.
         root.run = None
-        stand_in, dependencies = _stand_in(root.task, self._node)
+        stand_in, dependencies = _stand_in(root.task, self._context.preparer.node())
         preparer, runtime = self._context.preparer, self._context.runtime
         root.cleanup.callback(self._context.records.forget, stand_in.id)
         root.cleanup.push_async_callback(preparer.release, stand_in)

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from orch_agent.client_stream import ClientStream, Stream
+from orch_agent.client_stream import ClientStream
 from orch_agent.containers.attachment import Attachment
 from orch_agent.containers.command import Command
 from orch_agent.containers.file_calls import FileCalls
@@ -57,7 +57,7 @@ class ContainerCalls:
         self._slots = FairSlots(MAX_CALLS)
         self._connection_slots = FairSlots(MAX_FORWARDED_CONNECTIONS)
 
-    async def serve(self, call: calls.RelayCall, stream: Stream) -> None:
+    async def serve(self, call: calls.RelayCall, client: ClientStream) -> None:
         """Serves a call until it completes.
 
         Raises:
@@ -70,7 +70,7 @@ class ContainerCalls:
         slots = self._connection_slots if kind == "port_forward" else self._slots
         try:
             with slots.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason)):
-                await (self._files.serve if kind in FILE_CALLS else self._serve)(kind, call, ClientStream(stream))
+                await (self._files.serve if kind in FILE_CALLS else self._serve)(kind, call, client)
         except LinkRefused as error:
             raise RelayFailed("FAILED_PRECONDITION", str(error)) from error
 

@@ -15,7 +15,7 @@ import grpc
 
 from orch_agent.assignments import AssignedObjects
 from orch_agent.containers.file_calls import FileCalls
-from orch_agent.daemon.paths import NodePaths
+from orch_agent.daemon.options import DaemonOptions
 from orch_agent.daemon.shutdown import NodeShutdown
 from orch_agent.doctor.network_check import NetworkDoctor
 from orch_agent.errors import LinkLost, LinkRefused
@@ -84,7 +84,6 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto.daemon_pb2 import HostSummary
 from orch_proto.types_pb2 import TaskStatus
-from orch_proto.version import VERSION
 from orch_rpc.metrics_server import serve_metrics
 from orch_runtime import names as runtime_names
 from orch_support import loggers
@@ -115,9 +114,7 @@ class Agent:
 
     Args:
         membership: the node's cluster membership.
-        hostname: the node's name.
-        paths: the node's directories and sockets.
-        metrics_address: the ``host:port`` for /metrics. Empty disables the endpoint.
+        options: the daemon's options.
         dial: returns a channel to the manager at an address.
         node: receives updates about the node itself.
         gateway: serves the Docker API.
@@ -126,9 +123,7 @@ class Agent:
     def __init__(
         self,
         membership: NodeMembership,
-        hostname: str,
-        paths: NodePaths,
-        metrics_address: str,
+        options: DaemonOptions,
         *,
         dial: Callable[[str], grpc.aio.Channel],
         node: NodeEvents,
@@ -136,33 +131,25 @@ class Agent:
     ) -> None:
         self._membership = membership
         self._events = node
-        self._paths = paths
-        self._metrics_address = metrics_address
-        description = describe_node(hostname, membership.data_path_address)
-        self._node = NodeFacts(membership.node_id, hostname, "linux", description.platform.architecture)
+        self._options = options
+        description = describe_node(membership.hostname or options.hostname, membership.data_path_address)
+        known_node = objects.Node(id=membership.node_id, description=description)
         # `ImageGarbageCollector` cleans up the store later.
-        self._images = ImageStore(paths.state_dir / "images", sweep=False)
-        files.remove_tree(uploads := paths.state_dir / "uploads")  # Left over from interrupted uploads.
-        self._snapshots = Snapshots(paths.state_dir / "snapshots")
-        self._volumes = VolumeStore(paths.state_dir / "volumes")
-        self._containers = KeptContainers(paths.state_dir / "containers")
-        in_use = InUse(self._node, lambda: self._worker, self._containers, MountPoints(paths.run_dir / "mounts"))
-        self._records = TaskRecords(paths.run_dir / "tasks")
+        self._images = ImageStore(options.state_dir / "images", sweep=False)
+        files.remove_tree(uploads := options.state_dir / "uploads")  # Left over from interrupted uploads.
+        self._snapshots = Snapshots(options.state_dir / "snapshots")
+        self._volumes = VolumeStore(options.state_dir / "volumes")
+        self._containers = KeptContainers(options.state_dir / "containers")
+        in_use = InUse(self._node, lambda: self._worker, self._containers, MountPoints(options.run_dir / "mounts"))
+        self._records = TaskRecords(options.run_dir / "tasks")
         self._reporter = StatusReporter()
-        self._runtime_link = PacketLink(
-            "runtime",
-            paths.runtime_root / "runtime.sock",
-            max_request_bytes=runtime_names.MAX_MESSAGE_BYTES,
-        )
-        self._network_link = PacketLink(
-            "network",
-            paths.network_root / "network.sock",
-            max_request_bytes=network_limits.MAX_MESSAGE_BYTES,
-        )
+        runtime_socket, network_socket = options.runtime_root / "runtime.sock", options.network_root / "network.sock"
+        self._runtime_link = PacketLink("runtime", runtime_socket, max_request_bytes=runtime_names.MAX_MESSAGE_BYTES)
+        self._network_link = PacketLink("network", network_socket, max_request_bytes=network_limits.MAX_MESSAGE_BYTES)
         self._runtime = Runtime(self._runtime_link, self._record_event)
-        self._health = NodeHealth(self._runtime_link, self._network_link, paths.state_dir, paths.run_dir)
+        self._health = NodeHealth(self._runtime_link, self._network_link, options.state_dir, options.run_dir)
         # A rootless node is behind NAT, which cannot carry overlay traffic.
-        is_rootless = paths.slirp_socket is not None
+        is_rootless = options.slirp_socket is not None
         data_path = "" if is_rootless else membership.data_path_address
         local_node = (
             LocalNode(membership.node_id) if is_rootless else LocalNode.on_this_host(membership.node_id, data_path)
@@ -175,7 +162,7 @@ class Agent:
         )
         self._ingress = Ingress(
             HaproxyProcess(
-                paths.ingress_dir,
+                options.ingress_dir,
                 lambda run: self._network_link.call(protocol.OP_HAPROXY, {"run": run}),
                 HaproxyOptions(find=refuse_rootless if is_rootless else find_haproxy),
             ),
@@ -191,10 +178,10 @@ class Agent:
             lambda: self._data_path.local_node,
             self._assigned_objects,
             in_use.attached_tasks,
-            namespaces := paths.network_root / "netns",
+            namespaces := options.network_root / "netns",
         )
         self._stats = StatsReader(self._runtime)
-        workers = self._image_workers = ImageWorkers(paths.state_dir, paths.run_dir)
+        workers = self._image_workers = ImageWorkers(options.state_dir, options.run_dir)
         pulls = ImagePulls(workers, self._images.root)
         peers = ImagePeers(membership.node_id, self._images, workers, uploads, lambda: self._session.channel)
         self._preparer = TaskPreparer(
@@ -209,13 +196,13 @@ class Agent:
             mount_points=in_use.mount_points,
             records=self._records,
             sockets=TaskSockets(gateway, self._records.directory),
-            log_dir=paths.state_dir / "logs",
+            log_dir=options.state_dir / "logs",
             host_gateway=membership.host,
             helper_cgroups=self._runtime.helper_cgroups,
             # A rootless node cannot create devices, or tell root's files from those of other users.
-            cdi=CdiSpecifications(() if is_rootless else paths.cdi_dirs),
-            policies=paths.policies,
-            daemon_dirs=(str(paths.state_dir), str(paths.run_dir)),
+            cdi=CdiSpecifications(() if is_rootless else options.cdi_dirs),
+            policies=options.allow,
+            daemon_dirs=(str(options.state_dir), str(options.run_dir)),
         )
         self._group = asyncio.TaskGroup()
         context = TaskContext(
@@ -223,32 +210,25 @@ class Agent:
             runtime=self._runtime,
             preparer=self._preparer,
             records=self._records,
-            finished_jobs=FinishedJobs(paths.state_dir / "finished-jobs"),
+            finished_jobs=FinishedJobs(options.state_dir / "finished-jobs"),
             report=self._report,
             open_layers=self._containers.open_layers,
         )
-        self._worker: Worker = Worker(
-            context=context,
-            preparer=self._preparer,
-            records=self._records,
-            reporter=self._reporter,
-            network=self._network,
-            group=self._group,
-        )
+        self._worker: Worker = Worker(context, self._reporter, self._network, self._group)
         self._runtime_link.on_event = self._worker.runtime_event
         self._runtime_link.on_connected = self._worker.runtime_connected
         self._network_link.on_connected = self._network.connected
-        callback_socket = paths.runtime_root / CALLBACK_SOCKET
+        callback_socket = options.runtime_root / CALLBACK_SOCKET
         self._build_callbacks = BuildCallbacks(membership.node_id, callback_socket, lambda: self._session.channel)
         self._builds = BuildServer(
             workers,
             images=self._images.root,
-            runtime_socket=paths.runtime_root / "runtime.sock",
-            network_socket=paths.network_root / "network.sock",
+            runtime_socket=runtime_socket,
+            network_socket=network_socket,
             host_gateway=membership.host,
-            path=paths.manager_socket.with_name(SOCKET_NAME),
+            path=options.manager_socket.with_name(SOCKET_NAME),
             callback_socket=callback_socket,
-            policy=lambda: Policy.of(paths.policies, self._records.policy.cluster, self._records.policy.node),
+            policy=lambda: Policy.of(options.allow, self._records.policy.cluster, self._records.policy.node),
             overlay_port=lambda: self._records.policy.data_path_port,
             quota_group=lambda prefix: group_of(self._records.policy.quotas, prefix),
         )
@@ -257,8 +237,8 @@ class Agent:
             self._images,
             in_use.images,
             lambda: self._session.channel,
-            marks=paths.image_marks,
-            secrets_dir=paths.runtime_root,
+            marks=options.image_gc,
+            secrets_dir=options.runtime_root,
         )
         self._relay = RelayServer(
             node=self._node,
@@ -266,16 +246,16 @@ class Agent:
             preparer=self._preparer,
             controllers=self._worker.controllers,
             scratch=uploads,
-            runtime_socket=paths.runtime_root / "runtime.sock",
+            runtime_socket=runtime_socket,
             workers=workers,
             builds=self._builds,
             peers=peers,
             collection=self._collection,
             volumes=VolumeTransfers(self._volumes, in_use.mounting_tasks),
-            files=FileCalls(self._worker, context, self._node, self._record_file_event),
+            files=FileCalls(self._worker, context, self._record_file_event),
             record_event=self._record_event,
         )
-        self._usage = UsageRecorder(self._runtime, self._worker.controllers, paths.state_dir / "usage")
+        self._usage = UsageRecorder(self._runtime, self._worker.controllers, options.state_dir / "usage")
         self._calls = NodeCallHandler(
             serves_routes=self._ingress.serves,
             usage=self._usage,
@@ -293,11 +273,11 @@ class Agent:
             wait_for_removals=self._containers.wait_for_removals,
         )
         self.local_view: LocalView = LocalView(
-            objects.Node(id=membership.node_id, description=description),
+            known_node,
             self._worker.controllers,
             self._calls,
             self._relay,
-            ContainerEventRecorder(),
+            ContainerEventRecorder(options.state_dir),
             self._preparer.policy,
             self._group.create_task,
             self._assigned_objects,
@@ -309,12 +289,12 @@ class Agent:
             managers=self._managers,
             dial=dial,
             describe=lambda: describe_node(
-                hostname,
+                options.hostname,
                 data_path,
-                paths.policies,
+                options.allow,
                 self._data_path.local_node.key,
-                paths.generic_resources,
-                page_port=paths.page_port,
+                options.generic_resources,
+                page_port=options.page.address.port if options.page.address else 0,
                 problems=self._health.problems,
                 route_problem=self._ingress.problem,
                 cdi=self._preparer.cdi.catalogue,
@@ -325,7 +305,6 @@ class Agent:
             relay=self._relay,
             handler=self,
             applied=self._network.applied,
-            version=VERSION,
             traffic=self._traffic,
             cpu=CpuMeter(self._runtime),
         )
@@ -350,13 +329,13 @@ class Agent:
         stop_metrics: Callable[[], None] | None = None
         try:
             async with self._group as group:
-                if self._metrics_address:
-                    stop_metrics = serve_metrics(self._collector(), self._metrics_address)
+                if self._options.metrics_address:
+                    stop_metrics = serve_metrics(self._collector(), self._options.metrics_address)
                 group.create_task(self._runtime_link.run())
                 group.create_task(self._network_link.run())
                 group.create_task(self._health.run(self._session.resend_description))
                 group.create_task(self._network.run())
-                access_log = AccessLog(self._paths.state_dir / "access.log", self._assigned_objects)
+                access_log = AccessLog(self._options.state_dir / "access.log", self._assigned_objects)
                 self._ingress.observers.on_access = access_log.add
                 group.create_task(access_log.run())
                 group.create_task(self._ingress.run(self._session.resend_description))
@@ -366,9 +345,9 @@ class Agent:
                 group.create_task(self._preparer.cdi.watch(self._session.resend_description))
                 group.create_task(self._data_path.watch())
                 group.create_task(PeerMonitor(self._network.peers, self._network.set_unresponsive_peers).watch())
-                if self._paths.slirp_socket is not None:
+                if self._options.slirp_socket is not None:
                     forwarder = PortForwarder(
-                        self._paths.slirp_socket, self._network.published, self._worker.record_port_problem
+                        self._options.slirp_socket, self._network.published, self._worker.record_port_problem
                     )
                     group.create_task(forwarder.run())
                 group.create_task(self._run_session())
@@ -377,11 +356,11 @@ class Agent:
                 group.create_task(self._build_callbacks.run())
                 group.create_task(self._collection.run())
                 group.create_task(self._usage.run())
+                group.create_task(self.local_view.events.history.run())
                 group.create_task(self._worker.sweep())
                 group.create_task(enforce_disk_limits(self._worker.controllers, self._snapshots))
                 group.create_task(self._worker.restart_while_offline())
         finally:
-            self.local_view.events.history.close()
             if stop_metrics is not None:
                 await asyncio.to_thread(stop_metrics)
             await self._image_workers.close()  # Otherwise systemd reports a leftover process.
@@ -392,9 +371,9 @@ class Agent:
             controller for controller in self._worker.controllers.values() if controller.status.HasField("container")
         ]
         paused = [controller.status.paused for controller in started if not controller.is_finished]
-        offered, problems = self._paths.generic_resources, self._health.problems
+        offered, problems = self._options.generic_resources, self._health.problems
         return HostSummary(
-            description=describe_node(self._node.hostname, "", generic_resources=offered, problems=problems),
+            description=describe_node(self._node().hostname, "", generic_resources=offered, problems=problems),
             images=len(await asyncio.to_thread(self._images.list)),
             running_containers=paused.count(False),
             paused_containers=paused.count(True),
@@ -485,6 +464,10 @@ class Agent:
             response = await self._network_link.call(protocol.OP_KEY, timeout_s=5.0)
             return bytes.fromhex(response["key"])
         return self._data_path.local_node.key
+
+    def _node(self) -> NodeFacts:
+        """Returns the node as the cluster knows it, which may be by another name than the host's."""
+        return NodeFacts.of(self.local_view.node)
 
     def _assigned_objects(self) -> AssignedObjects:
         return self._worker.assigned

@@ -25,6 +25,7 @@ from orch_rpc.tls import fetch_root, joining_channel, manager_channel
 from orch_rpc.tokens import parse_token
 from orch_support import loggers
 from orch_support.clock import now_unix_ms
+from orch_support.waiting import wait_for_event
 
 log = loggers.get("certificates")
 _CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000
@@ -194,14 +195,7 @@ class CertificateRenewer:
     async def _wait_until_due(self) -> None:
         due_unix_ms = renewal_time_unix_ms(self.source.current(), self._random.random())
         while not self._renewal_requested.is_set() and (remaining_ms := due_unix_ms - self._clock_unix_ms()) > 0:
-            await self._wait(min(remaining_ms / 1000, _LONGEST_WAIT_S))
-
-    async def _wait(self, timeout_s: float) -> None:
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._renewal_requested.wait()
-        except TimeoutError:
-            return
+            await wait_for_event(self._renewal_requested, min(remaining_ms / 1000, _LONGEST_WAIT_S))
 
     async def _renew_until_done(self) -> Identity:
         """Tries each manager in turn, with exponential backoff between rounds."""
@@ -210,7 +204,6 @@ class CertificateRenewer:
             identity = self.source.current()
             renewed = await self._renew_once(identity)
             if renewed is not None:
-                await asyncio.to_thread(self._store.save, renewed)
                 self.problem = ""
                 log.info(
                     "certificate.renewed",
@@ -220,20 +213,26 @@ class CertificateRenewer:
                 )
                 return self.source.current()
             self._renewal_requested.clear()
-            await self._wait(delay_s * self._random.uniform(0.5, 1.0))
+            await wait_for_event(self._renewal_requested, delay_s * self._random.uniform(0.5, 1.0))
             delay_s = _RETRY_FIRST_S if self._renewal_requested.is_set() else min(delay_s * 2, _RETRY_LAST_S)
 
     async def _renew_once(self, identity: Identity) -> Identity | None:
         for address in dict.fromkeys(self._managers()):
             try:
                 identity.check_valid(self._clock_unix_ms())
-                return await renew(address, identity)
+                renewed = await renew(address, identity)
+                await asyncio.to_thread(self._store.save, renewed)
+            except OSError as error:
+                self._record_failure(Unavailable("cannot save the new certificate", str(error), "check the disk"))
+                return None
             except Unauthenticated as error:
                 # The certificate has expired or the node was removed, so every other manager would refuse too.
                 self._record_failure(error)
                 return None
             except OrchError as error:
                 self._record_failure(error)
+            else:
+                return renewed
         return None
 
     def _record_failure(self, error: OrchError) -> None:

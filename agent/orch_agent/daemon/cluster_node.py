@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import shutil
 import subprocess
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 import grpc
@@ -19,13 +19,13 @@ from orch_agent.daemon.agent import Agent
 from orch_agent.daemon.certificate_renewal import CertificateRenewer
 from orch_agent.daemon.manager_process import ManagerRunner, ManagerSettings, ManagerStartup
 from orch_agent.daemon.manager_state import erase_state
-from orch_agent.daemon.paths import NodePaths
+from orch_agent.daemon.options import DaemonOptions
 from orch_agent.daemon.upgrade import replace_outdated_network_processes
 from orch_agent.gateway.activation import GatewayActivator
-from orch_agent.gateway.page_socket import PageOptions, PageSocket
+from orch_agent.gateway.page_socket import PageSocket
 from orch_agent.host.membership import NodeMembership, NodeStateFile
 from orch_agent.host.processes import haproxy_command, network_command, proxy_command, wait_for_exit
-from orch_agent.host.systemd_scope import ContainerScope
+from orch_agent.local_control.event_history import EVENTS_FILE
 from orch_kernel import KernelError
 from orch_network.limits import HAPROXY_PROCESS, NETWORK_PROCESS, PROXY_PROCESS
 from orch_proto import objects_pb2 as objects
@@ -56,29 +56,14 @@ _ROLES = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class NodeOptions:
-    """The daemon options that a cluster member needs."""
-
-    hostname: str
-    cgroup_parent: str
-    metrics_address: str
-    manager_metrics_address: str
-    log_level: str
-    gateway: GatewayActivator
-    page: PageOptions
-    #: Where the keeper and the containers run under systemd.
-    scope: ContainerScope | None = None
-
-
 class ClusterNode:
     """A node that is a member of a cluster.
 
     Args:
         membership: the node's cluster membership.
         identities: stores the node's certificate.
-        paths: the node's directories and sockets.
         options: the daemon's options.
+        gateway: serves the web page and the Docker API.
         state: stores the membership.
         group: owns the background tasks.
     """
@@ -88,13 +73,12 @@ class ClusterNode:
         membership: NodeMembership,
         *,
         identities: IdentityStore,
-        paths: NodePaths,
-        options: NodeOptions,
+        options: DaemonOptions,
+        gateway: GatewayActivator,
         state: NodeStateFile,
         group: asyncio.TaskGroup,
     ) -> None:
         self.membership = membership
-        self._paths = paths
         self._options = options
         self._state = state
         self._group = group
@@ -103,16 +87,8 @@ class ClusterNode:
         self._channels = ManagerChannels(self._certificates.source, SESSION_OPTIONS)
         self._session_identity: Identity | None = None
         self.manager: ManagerRunner | None = None
-        self._page = PageSocket(options.gateway, paths.run_dir, options.page)
-        self.agent = Agent(
-            membership,
-            options.hostname,
-            paths,
-            options.metrics_address,
-            dial=self._dial,
-            node=self,
-            gateway=options.gateway,
-        )
+        self._page = PageSocket(gateway, options.run_dir, options.page)
+        self.agent = Agent(membership, options, dial=self._dial, node=self, gateway=gateway)
         self._tasks: list[asyncio.Task[None]] = []
         self._role_change = asyncio.Lock()
 
@@ -139,7 +115,7 @@ class ClusterNode:
     @property
     def manager_socket(self) -> Path:
         """The socket through which the local CLI reaches the manager."""
-        return self._paths.manager_socket
+        return self._options.manager_socket
 
     @property
     def manager_problem(self) -> tuple[str, str] | None:
@@ -157,12 +133,12 @@ class ClusterNode:
 
     async def start(self, startup: ManagerStartup) -> None:
         """Starts all components without waiting for them to connect."""
-        for directory in (self._paths.runtime_root, self._paths.network_root):
+        for directory in (self._options.runtime_root, self._options.network_root):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self.is_manager:
             # The manager is the slowest to start. The agent retries until it is up.
             self._start_manager(startup)
-        await asyncio.to_thread(replace_outdated_network_processes, self._paths.network_root)
+        await asyncio.to_thread(replace_outdated_network_processes, self._options.network_root)
         await self._start_keeper()
         self._tasks = [
             self._group.create_task(self._watch_keeper(), name="keeper-watch"),
@@ -232,10 +208,9 @@ class ClusterNode:
     async def wait_for_demotion(self) -> bool:
         """Waits for a pending demotion to take effect, and returns whether the node is now a worker."""
         deadline = asyncio.get_running_loop().time() + DEMOTION_WAIT_S
-        while True:
-            if not self.is_manager or asyncio.get_running_loop().time() > deadline:
-                return not self.is_manager
+        while self.is_manager and asyncio.get_running_loop().time() <= deadline:  # noqa: ASYNC110 -- it is a file
             await asyncio.sleep(READY_POLL_S)
+        return not self.is_manager
 
     async def stop(self) -> None:
         """Stops the agent and the manager. Containers and the keeper keep running."""
@@ -267,20 +242,23 @@ class ClusterNode:
         notes += await self.agent.remove_kernel_state(force=True)
         await self.stop()
         if is_last_manager:
-            notes += await erase_state(self._paths.state_dir)
+            notes += await erase_state(self._options.state_dir)
         if kept := self.agent.kept_container_names():
             notes.append(f"the files of these containers become volumes in the node's next cluster: {', '.join(kept)}")
         for directory in ("manager", "uploads", "finished-jobs", "usage", *(() if kept else ("logs", "snapshots"))):
-            await asyncio.to_thread(shutil.rmtree, self._paths.state_dir / directory, ignore_errors=True)
-        (self._paths.state_dir / "manager.retired").unlink(missing_ok=True)
+            await asyncio.to_thread(shutil.rmtree, self._options.state_dir / directory, ignore_errors=True)
+        for name in ("manager.retired", EVENTS_FILE):
+            (self._options.state_dir / name).unlink(missing_ok=True)
         for directory in ("tasks", "runtime", "network"):
-            await asyncio.to_thread(shutil.rmtree, self._paths.run_dir / directory, ignore_errors=True)
+            await asyncio.to_thread(shutil.rmtree, self._options.run_dir / directory, ignore_errors=True)
         return notes
 
     # ---- updates from the leader -------------------------------------------------------------------
 
     def node_changed(self, node: objects.Node) -> None:
-        """Renews the certificate if the node's role has changed or the leader requests rotation."""
+        """Saves the node's name, and renews the certificate if its role has changed or the leader asks for that."""
+        if node.description.hostname != self.membership.hostname:
+            self._save(replace(self.membership, hostname=node.description.hostname))
         desired_role = _ROLES.get(node.role or node.spec.desired_role)
         if desired_role is not None and desired_role is not self.identity.role:
             log.info("node.role_changing", desired=desired_role, current=self.identity.role)
@@ -290,11 +268,14 @@ class ClusterNode:
 
     def managers_changed(self, addresses: tuple[str, ...]) -> None:
         """Saves the manager addresses for use after a restart."""
-        self.membership = replace(self.membership, managers=addresses)
+        self._save(replace(self.membership, managers=addresses))
+
+    def _save(self, membership: NodeMembership) -> None:
+        self.membership = membership
         try:
-            self._state.save(self.membership)
-        except OSError as error:  # A full disk must not end the session. The leader sends the list after each start.
-            log.warning("node.managers_not_saved", why=str(error))
+            self._state.save(membership)
+        except OSError as error:  # A full disk must not end the session. Each new session brings the same facts.
+            log.warning("node.membership_not_saved", why=str(error))
 
     def _dial(self, address: str) -> grpc.aio.Channel:
         self._session_identity = self.identity
@@ -317,15 +298,15 @@ class ClusterNode:
                 self._page.close()
                 await self.manager.stop()
                 self.manager = None
-                await asyncio.to_thread(shutil.rmtree, self._paths.state_dir / "manager", ignore_errors=True)
+                await asyncio.to_thread(shutil.rmtree, self._options.state_dir / "manager", ignore_errors=True)
 
     # ---- processes ---------------------------------------------------------------------------------
 
     def _start_manager(self, startup: ManagerStartup) -> None:
         own = self.membership.advertise_address
         settings = ManagerSettings(
-            state_dir=self._paths.state_dir,
-            run_dir=self._paths.run_dir,
+            state_dir=self._options.state_dir,
+            run_dir=self._options.run_dir,
             node_id=self.membership.node_id,
             listen_address=self.membership.listen_address,
             advertise_address=self.membership.advertise_address,
@@ -341,15 +322,15 @@ class ClusterNode:
         scope = self._options.scope
         with scope.adopting_keeper() if scope else contextlib.nullcontext():
             ensure_keeper(
-                root=str(self._paths.runtime_root),
+                root=str(self._options.runtime_root),
                 cgroup_parent=self._options.cgroup_parent,
                 managed_processes={
-                    NETWORK_PROCESS: network_command(root=self._paths.network_root, node=self._options.hostname)
+                    NETWORK_PROCESS: network_command(root=self._options.network_root, node=self._options.hostname)
                 },
                 launch_prefix=scope.launch_prefix() if scope else (),
                 on_demand_processes={
-                    PROXY_PROCESS: proxy_command(root=self._paths.network_root),
-                    HAPROXY_PROCESS: haproxy_command(directory=self._paths.ingress_dir),
+                    PROXY_PROCESS: proxy_command(root=self._options.network_root),
+                    HAPROXY_PROCESS: haproxy_command(directory=self._options.ingress_dir),
                 },
             )
 
@@ -357,10 +338,10 @@ class ClusterNode:
         """Restarts the keeper if it dies. This happens only if it hits a bug or an operator kills it."""
         while True:
             with contextlib.suppress(OSError, ValueError):  # It has gone, or is only just starting.
-                if is_keeper_running(str(self._paths.runtime_root)):
-                    await wait_for_exit(int((self._paths.runtime_root / "keeper.lock").read_text()))
+                if is_keeper_running(str(self._options.runtime_root)):
+                    await wait_for_exit(int((self._options.runtime_root / "keeper.lock").read_text()))
             await asyncio.sleep(until_tick_s(KEEPER_CHECK_S))
-            if is_keeper_running(str(self._paths.runtime_root)):
+            if is_keeper_running(str(self._options.runtime_root)):
                 continue
             log.error("keeper.died", why="unknown", then="restarting it; containers keep running")
             await self._start_keeper()

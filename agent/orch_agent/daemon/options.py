@@ -46,7 +46,9 @@ class DaemonOptions:
     advertise_address: str
     listen_address: str
     log_level: str
+    #: The API socket of slirp4netns. Only a rootless node has one.
     slirp_socket: Path | None = None
+    #: The privileges that this node allows containers. See `orch_model.access.privileges`.
     allow: tuple[str, ...] = ()
     generic_resources: tuple[GenericResource, ...] = ()
     cdi_dirs: tuple[str, ...] = ()
@@ -56,6 +58,26 @@ class DaemonOptions:
     docker_tls_names: tuple[str, ...] = ()
     page: PageOptions = field(default_factory=PageOptions)
 
+    @property
+    def runtime_root(self) -> Path:
+        """The directory of the keeper and the supervisor."""
+        return self.run_dir / "runtime"
+
+    @property
+    def network_root(self) -> Path:
+        """The directory of the network process."""
+        return self.run_dir / "network"
+
+    @property
+    def ingress_dir(self) -> Path:
+        """The directory of HAProxy's files."""
+        return self.run_dir / "ingress"
+
+    @property
+    def manager_socket(self) -> Path:
+        """The socket through which local clients reach the manager."""
+        return self.run_dir / "manager.sock"
+
 
 def _policy(rule: str) -> str:
     reason = privileges.privilege_problem(rule)
@@ -64,7 +86,7 @@ def _policy(rule: str) -> str:
     return rule
 
 
-def _water_marks(text: str) -> Watermarks | None:
+def _watermarks(text: str) -> Watermarks | None:
     try:
         return Watermarks.read(text)
     except ValueError as error:
@@ -211,7 +233,7 @@ def read_options(arguments: list[str]) -> DaemonOptions:
     )
     parser.add_argument(
         "--image-gc",
-        type=_water_marks,
+        type=_watermarks,
         default=Watermarks(defaults.IMAGE_GC_HIGH_PERCENT, defaults.IMAGE_GC_LOW_PERCENT),
         metavar="HIGH,LOW",
         help=(

@@ -32,6 +32,8 @@ class NodeMembership:
     #: This node's client certificate for etcd. If empty, it is at the same paths as on the other managers.
     datastore_cert_file: str = ""
     datastore_key_file: str = ""
+    #: The name by which the cluster knows this node. Empty until its first session.
+    hostname: str = ""
 
     @property
     def host(self) -> str:

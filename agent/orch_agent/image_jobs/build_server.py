@@ -13,13 +13,12 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from socket import SO_PEERCRED, SOL_SOCKET, socket
 
-from orch_agent.client_stream import ClientStream, Stream
+from orch_agent.client_stream import ClientStream
 from orch_agent.image_jobs.pool import ImageWorkers
 from orch_model.access import privileges
 from orch_model.access.node_policy import Policy
 from orch_model.builds.session import FailureFinder
 from orch_proto import defaults
-from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
 from orch_rpc import servers
 from orch_support import loggers
@@ -101,33 +100,33 @@ class BuildServer:
         except OSError as error:
             log.warning("build.refused", reason=str(error))  # the client sees its connection close
 
-    async def serve(self, stream: Stream, scope: Mapping[str, str], *, for_admin: bool) -> None:
+    async def serve(self, client: ClientStream, scope: Mapping[str, str], *, for_admin: bool) -> None:
         """Forwards a build session between a relay and a build process."""
         settings = {**self._build_settings(for_admin=for_admin), **scope}
         settings["quota_group"] = self._quota_group(scope["stack_prefix"])
         async with self._workers.worker(settings) as worker:
 
             async def forward_input() -> None:
-                while isinstance(message := await stream.read(), dispatcher.RelayDown):
-                    if message.input.WhichOneof("input") not in ("data", "end_of_data"):
+                while (frame := await client.next_input()) is not None:
+                    if frame.WhichOneof("input") not in ("data", "end_of_data"):
                         break
-                    worker.writer.write(message.input.data)
+                    worker.writer.write(frame.data)
                     await worker.writer.drain()
                 worker.writer.write_eof()  # the client disconnected, so cancel the build
 
             forwarder = asyncio.create_task(forward_input(), name="build-input")
             try:
-                await stream.write(dispatcher.RelayUp(output=calls.RelayOutput(ready=True)))
+                await client.send(calls.RelayOutput(ready=True))
                 finder = FailureFinder()
                 with contextlib.suppress(ConnectionError):  # the build process exited before it read all input
                     while data := await worker.reader.read(defaults.RELAY_CHUNK_BYTES):
                         finder.feed(data)
-                        await stream.write(dispatcher.RelayUp(output=calls.RelayOutput(data=data)))
+                        await client.send(calls.RelayOutput(data=data))
                 outcome = calls.RelayOutput(result=calls.RelayResult())
                 if finder.failure:  # the manager takes the audit record's outcome from this message
                     outcome.error.code, outcome.error.message = finder.failure["code"], finder.failure["message"]
-                await stream.write(dispatcher.RelayUp(output=outcome))
-                await ClientStream(stream).finish(forwarder)
+                await client.send(outcome)
+                await client.finish(forwarder)
             finally:
                 forwarder.cancel()
                 with contextlib.suppress(asyncio.CancelledError, OSError):

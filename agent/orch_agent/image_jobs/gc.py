@@ -18,6 +18,7 @@ from pathlib import Path
 
 import grpc
 
+from orch_agent.errors import RelayFailed, closed_channel_as_error
 from orch_builder.cache.build_cache import BuildCache
 from orch_images.errors import ImageError, ImageInUse, ImageNotFound
 from orch_images.model import ImageInfo
@@ -236,9 +237,12 @@ class ImageGarbageCollector:
                 images=[_image_names(image) for image in candidates[start : start + defaults.WANTED_IMAGES_MAX]],
             )
             try:
-                response = await dispatcher_pb2_grpc.RelayStub(channel).WantedImages(request, timeout=RPC_TIMEOUT_S)
-            except grpc.aio.AioRpcError as error:
-                reason = str(from_status(error.code(), error.details() or "")).replace("\n", ": ")
+                with closed_channel_as_error():
+                    stub = dispatcher_pb2_grpc.RelayStub(channel)
+                    response = await stub.WantedImages(request, timeout=RPC_TIMEOUT_S)
+            except (grpc.aio.AioRpcError, RelayFailed) as error:
+                cause = error if isinstance(error, RelayFailed) else from_status(error.code(), error.details() or "")
+                reason = str(cause).replace("\n", ": ")
                 raise CollectionRefused(
                     f"cannot remove images: no manager confirmed that they are unused ({reason})"
                 ) from error

@@ -7,18 +7,16 @@ archive is fully verified. The image gets only the requested name, whatever name
 from __future__ import annotations
 
 import asyncio
-import os
 import tempfile
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from pathlib import Path
 
 import grpc
 
-from orch_agent.errors import RelayFailed
-from orch_agent.image_jobs.pool import ImageWorkers, run_job
+from orch_agent.errors import RelayFailed, closed_channel_as_error
+from orch_agent.image_jobs.pool import ImageWorkers, append_to_archive, run_job
 from orch_agent.single_flight import SingleFlight
-from orch_images.errors import ImageError
+from orch_images.errors import DiskFull, ImageError
 from orch_images.store import ImageStore
 from orch_proto import defaults, dispatcher_pb2_grpc
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -30,8 +28,6 @@ log = loggers.get("images")
 #: The maximum number of concurrent fetches.
 MAX_FETCHES = 3
 FETCH_TIMEOUT_S = 3600.0
-MAX_ARCHIVE_BYTES = 64 << 30
-_READ_BYTES = defaults.RELAY_CHUNK_BYTES
 
 
 class FetchFailed(ImageError):  # noqa: N818
@@ -83,14 +79,15 @@ class ImagePeers:
         what = f"cannot fetch {reference} from another node"
         try:
             async with self._slots, asyncio.timeout(FETCH_TIMEOUT_S):
-                await self._download_and_load(reference, image_id)
+                with closed_channel_as_error():
+                    await self._download_and_load(reference, image_id)
         except TimeoutError:
             raise FetchFailed(f"{what}: it took more than {FETCH_TIMEOUT_S:g} s; try again") from None
         except grpc.aio.AioRpcError as error:
             refusal = from_status(error.code(), error.details() or "")
             reason = str(refusal).removeprefix(f"cannot fetch the image {reference}: ").replace("\n", ": ")
             raise FetchFailed(f"{what}: {reason}") from error
-        except (RelayFailed, OSError) as error:
+        except (RelayFailed, DiskFull, OSError) as error:
             raise FetchFailed(f"{what}: {error}") from error
         finally:
             self.transfers.pop(image_id, None)
@@ -121,12 +118,9 @@ class ImagePeers:
                             transfer.peer = source.hostname
                         received += len(part.data)
                         transfer.done_bytes, transfer.total_bytes = received, max(received, source.estimated_bytes)
-                        if received > MAX_ARCHIVE_BYTES:
-                            raise RelayFailed("RESOURCE_EXHAUSTED", f"it is larger than {MAX_ARCHIVE_BYTES >> 30} GiB")
-                        await asyncio.to_thread(file.write, part.data)
+                        await asyncio.to_thread(append_to_archive, file.file, part.data)
                 finally:
                     call.cancel()
-                file.flush()
                 transfer.phase, transfer.total_bytes = calls.ImageTransfer.PHASE_UNPACKING, received
                 job: dict[str, object] = {
                     "work": "accept",
@@ -142,30 +136,3 @@ class ImagePeers:
                         raise RelayFailed(str(event.get("code", "")), str(event["error"]))
         elapsed_s = asyncio.get_running_loop().time() - started_s
         log.info("image.fetched", image=reference, bytes=received, seconds=round(elapsed_s, 1))
-
-
-@asynccontextmanager
-async def archive_pipe(scratch: Path) -> AsyncIterator[tuple[str, asyncio.StreamReader]]:
-    """Creates a FIFO for an image worker's archive, and yields its path and a reader.
-
-    The reader blocks until the worker writes, and reaches end of file when the worker closes the FIFO.
-    """
-    with tempfile.TemporaryDirectory(dir=scratch, prefix="save-") as directory:
-        path = f"{directory}/archive"
-        os.mkfifo(path, 0o600)
-        # Opened without waiting for the writer.
-        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-        reader = asyncio.StreamReader(limit=_READ_BYTES)
-        transport, _ = await asyncio.get_running_loop().connect_read_pipe(
-            lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(descriptor, "rb")
-        )
-        try:
-            yield path, reader
-        finally:
-            transport.close()
-
-
-async def read_chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
-    """Yields a reader's data in chunks that fit into a relay frame."""
-    while data := await reader.read(_READ_BYTES):
-        yield data

@@ -1,19 +1,24 @@
-"""Starts the fork server for image jobs on demand and stops it when it is idle."""
+"""The daemon's side of image jobs: starts their fork server on demand, and exchanges events and archives with them."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import json
+import os
 import socket
+import tempfile
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import IO
 
 from orch_agent.errors import RelayFailed
+from orch_images.files import require_space
 from orch_kernel.interpreter import python_module
 from orch_model.events import StoreEventSink
+from orch_proto import defaults
 from orch_proto.node_pb2 import ImageTransfer
 
 #: How long an idle fork server stays alive. It uses about 20 MiB.
@@ -21,6 +26,7 @@ IDLE_TIMEOUT_S = 120.0
 #: How long to wait for a cancelled job to exit: the worker's own timeout plus a margin.
 EXIT_TIMEOUT_S = 10.0
 MAX_LINE_BYTES = 1 << 20
+MAX_ARCHIVE_BYTES = 64 << 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,3 +150,38 @@ def parse_transfer(event: Mapping[str, object]) -> ImageTransfer:
     fields = event["transfer"]
     assert isinstance(fields, dict)
     return ImageTransfer(**fields)
+
+
+def append_to_archive(file: IO[bytes], data: bytes) -> None:
+    """Writes part of an archive that a job will read. It blocks.
+
+    Raises:
+        DiskFull: the node would lose its reserve of disk space.
+        RelayFailed: the archive is too large.
+    """
+    if file.tell() + len(data) > MAX_ARCHIVE_BYTES:
+        raise RelayFailed("RESOURCE_EXHAUSTED", f"the archive is larger than {MAX_ARCHIVE_BYTES >> 30} GiB")
+    require_space(file.fileno(), len(data))
+    file.write(data)
+    file.flush()
+
+
+@asynccontextmanager
+async def archive_pipe(scratch: Path) -> AsyncIterator[tuple[str, asyncio.StreamReader]]:
+    """Creates a FIFO for an image worker's archive, and yields its path and a reader.
+
+    The reader blocks until the worker writes, and reaches end of file when the worker closes the FIFO.
+    """
+    with tempfile.TemporaryDirectory(dir=scratch, prefix="save-") as directory:
+        path = f"{directory}/archive"
+        os.mkfifo(path, 0o600)
+        # Opened without waiting for the writer.
+        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        reader = asyncio.StreamReader(limit=defaults.RELAY_CHUNK_BYTES)
+        transport, _ = await asyncio.get_running_loop().connect_read_pipe(
+            lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(descriptor, "rb")
+        )
+        try:
+            yield path, reader
+        finally:
+            transport.close()

@@ -107,9 +107,7 @@ class Ingress:
             return  # without routes, no assignment waits for a round
         self._applied.clear()
         self._wake.set()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(0 if self.problem else defaults.PROXY_CONFIRM_MS / 1000):
-                await self._applied.wait()
+        await wait_for_event(self._applied, 0 if self.problem else defaults.PROXY_CONFIRM_MS / 1000)
 
     async def samples(self) -> list[Sample]:
         """Returns a sample of each route and each of its servers. Empty while HAProxy does not answer."""

@@ -1,26 +1,49 @@
-"""Keeps the recent events of this node's objects in memory, so that clients can replay and follow them."""
+"""Keeps the recent events of this node's objects, so that clients can replay and follow them."""
 
 from __future__ import annotations
 
 import asyncio
+import io
 import time
 from collections import deque
 from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from google.protobuf.message import DecodeError
+from google.protobuf.proto import parse_length_prefixed, serialize_length_prefixed
 
 from orch_model.access.stack_prefix import is_surely_owned
 from orch_proto import defaults
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
 from orch_proto.types_pb2 import OBJECT_KIND_IMAGE
+from orch_support import loggers
+from orch_support.state_files import replacing
+
+log = loggers.get("events")
+#: In the state directory.
+EVENTS_FILE: Final = "docker-events"
+#: Lets events accumulate. A crash loses those that are waiting.
+_SAVE_DELAY_S: Final = 1.0
 
 
 class EventHistory:
     """Keeps the latest `EVENT_HISTORY` events. A reader that falls further behind misses the oldest."""
 
-    def __init__(self) -> None:
+    def __init__(self, state_dir: Path) -> None:
+        self._path = state_dir / EVENTS_FILE
         self._events: deque[ObjectEvent] = deque(maxlen=defaults.EVENT_HISTORY)
-        self._total = 0
+        self._total = self._saved_total = 0
         self._added = asyncio.Event()
         self._is_closed = False
+        try:
+            with suppress(FileNotFoundError):
+                saved = io.BytesIO(self._path.read_bytes())
+                while (event := parse_length_prefixed(ObjectEvent, saved)) is not None:
+                    self._events.append(event)
+        except (OSError, DecodeError, ValueError, OverflowError):
+            loggers.report_damage(self._path, "docker events --since lacks earlier events")
 
     def add(self, event: ObjectEvent) -> None:
         """Records an event at the current time."""
@@ -30,10 +53,33 @@ class EventHistory:
         self._added.set()
         self._added.clear()
 
-    def close(self) -> None:
-        """Ends all streams."""
-        self._is_closed = True
-        self._added.set()
+    async def run(self) -> None:
+        """Saves new events until cancelled. It then ends all streams."""
+        try:
+            while True:
+                if self._saved_total == self._total:
+                    await self._added.wait()
+                await asyncio.sleep(_SAVE_DELAY_S)
+                await self._save()
+        finally:
+            self._is_closed = True
+            self._added.set()
+            await self._save()
+
+    async def _save(self) -> None:
+        def write(events: list[ObjectEvent]) -> None:
+            data = io.BytesIO()
+            for event in events:
+                serialize_length_prefixed(event, data)
+            with replacing(self._path, durable=False) as file:
+                file.write(data.getbuffer())
+
+        if self._saved_total != (total := self._total):
+            try:
+                await asyncio.to_thread(write, list(self._events))
+            except OSError as error:
+                log.warning("events.not_saved", file=str(self._path), why=str(error))
+            self._saved_total = total
 
     async def read(self, request: ObjectEventsRequest, stack_prefix: str) -> AsyncIterator[ObjectEvent]:
         """Yields the requested events that a user with this prefix may see."""

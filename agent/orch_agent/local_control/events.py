@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from signal import SIGKILL
 from typing import Final
 
@@ -25,8 +26,8 @@ _HEALTH: Final = {types.HEALTH_STATE_HEALTHY: "healthy", types.HEALTH_STATE_UNHE
 class ContainerEventRecorder:
     """Records the events of this node's containers, and of the images, volumes and networks that they use."""
 
-    def __init__(self) -> None:
-        self.history = EventHistory()
+    def __init__(self, state_dir: Path) -> None:
+        self.history = EventHistory(state_dir)
         #: Set, and then replaced with a new event, whenever a task changes.
         self.next_change = asyncio.Event()
         self._statuses: dict[str, types.TaskStatus] = {}

@@ -7,9 +7,8 @@ manager.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from types import SimpleNamespace
 from typing import Any, Final, NoReturn, cast
 
@@ -32,6 +31,7 @@ from orch_rpc.actions import AuditAction, task_action
 from orch_rpc.audit import record_refusal
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial, InvalidArgument, Unavailable, from_call_error
+from orch_support.waiting import wait_for_event
 
 #: The other calls need the cluster's state. For example, only a manager knows which volumes services still need.
 _NODE_CALLS: Final = READ_ONLY_CALLS | {"image_tag", "image_remove", "image_resolve", "volume_create", "volume_remove"}
@@ -77,9 +77,7 @@ class LocalControlService:
             yield control.WatchEvent(action=control.WATCH_ACTION_SNAPSHOT, object=item)
         yield control.WatchEvent(action=control.WATCH_ACTION_SNAPSHOT_END)
         while self._current_view() is view:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_WATCH_POLL_S):
-                    await changed.wait()
+            await wait_for_event(changed, _WATCH_POLL_S)
             changed, previous, current = view.events.next_change, current, snapshot()
             for key, item in current.items():
                 if item != previous.get(key):

@@ -30,24 +30,8 @@ _ECHO: Final = struct.Struct(">BBHHH")
 _KEY: Final = struct.Struct(">8sH")
 #: Common MTUs to try if the largest size fails: tunnels, PPPoE and jumbo frames.
 _COMMON_MTUS: Final = (
-    576,
-    1024,
-    1280,
-    1340,
-    1380,
-    1400,
-    1420,
-    1440,
-    1450,
-    1460,
-    1472,
-    1480,
-    1492,
-    1500,
-    4000,
-    8000,
-    9000,
-)
+    576, 1024, 1280, 1340, 1380, 1400, 1420, 1440, 1450, 1460, 1472, 1480, 1492, 1500, 4000, 8000, 9000,
+)  # fmt: skip
 #: Many interfaces accept this much more than their MTU.
 _VLAN_TAG_BYTES: Final = 4
 #: The number of sizes to try between the largest common MTU that works and the next one.
@@ -101,6 +85,8 @@ def _exchange(
     """Sends each packet up to ``tries`` times and returns those that got a reply."""
     waiting = dict(enumerate(packets))
     answered: set[Packet] = set()
+    replies = select.poll()  # select() refuses descriptors from 1024 on
+    replies.register(sock, select.POLLIN)
     for _ in range(tries):
         if not waiting:
             break
@@ -110,7 +96,7 @@ def _exchange(
                 sock.sendto(*write(key, packet))
         deadline = time.monotonic() + _INTERVAL_S
         while waiting and (left := deadline - time.monotonic()) > 0:
-            if not select.select([sock], [], [], left)[0]:
+            if not replies.poll(left * 1000):
                 break
             with contextlib.suppress(OSError):
                 found = read(sock.recv(65_535))

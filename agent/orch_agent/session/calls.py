@@ -10,7 +10,7 @@ from pathlib import Path
 
 from orch_agent.client_threads import run_for_client
 from orch_agent.doctor.network_check import NetworkDoctor
-from orch_agent.errors import AgentError
+from orch_agent.errors import AgentError, RelayFailed
 from orch_agent.network.port_conflicts import try_ports
 from orch_agent.observability.disk_usage import container_usage, disk_usage
 from orch_agent.observability.stats import StatsReader
@@ -18,7 +18,7 @@ from orch_agent.observability.usage import UsageRecorder
 from orch_agent.packet_client import PacketLink
 from orch_agent.volumes.store import InvalidVolumeName, Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
 from orch_images import reference
-from orch_images.errors import ImageError, ImageInUse, ImageNotFound, InvalidReference
+from orch_images.errors import ImageError, ImageNotFound, InvalidReference
 from orch_images.files import tree_bytes
 from orch_images.layers.snapshots import Snapshots
 from orch_images.model import ImageInfo, write_config
@@ -70,9 +70,9 @@ def call_error(error: Exception) -> calls.CallError:
             code = "NOT_FOUND"
         case InvalidReference() | InvalidVolumeName():
             code = "INVALID_ARGUMENT"
-        case ImageInUse() | VolumeError():
-            code = "FAILED_PRECONDITION"
-        case ImageError() | AgentError():
+        case RelayFailed():
+            code = error.code
+        case ImageError() | VolumeError() | AgentError():
             code = "FAILED_PRECONDITION"
         case _:
             code = "INTERNAL"
@@ -85,7 +85,7 @@ class NodeCallHandler:
     def __init__(
         self,
         *,
-        node: NodeFacts,
+        node: Callable[[], NodeFacts],
         images: ImageStore,
         volumes: VolumeStore,
         stats: StatsReader,
@@ -163,13 +163,13 @@ class NodeCallHandler:
             case "image_list":
                 usage = self._images.disk_usage()
                 result.image_list.images.extend(
-                    image_summary(image, self._node, usage[image.id].unique_bytes if image.id in usage else 0)
+                    image_summary(image, self._node(), usage[image.id].unique_bytes if image.id in usage else 0)
                     for image in self._images.list()
                 )
                 result.image_list.SetInParent()
             case "image_inspect":
                 image = self._images.resolve(call.image_inspect.reference)
-                result.image_inspect.image.CopyFrom(image_summary(image, self._node))
+                result.image_inspect.image.CopyFrom(image_summary(image, self._node()))
                 tagged_at_unix_ms = self._images.tagged_at_unix_ms(call.image_inspect.reference)
                 result.image_inspect.image.tagged_at_unix_ms = tagged_at_unix_ms
                 result.image_inspect.chain_ids.extend(image.chain_ids)
@@ -227,8 +227,8 @@ class NodeCallHandler:
             created_at_unix_ms=unix_ms(volume.created),
             mountpoint=volume.path,
             damage=volume.damage,
-            node_id=self._node.id,
-            node_hostname=self._node.hostname,
+            node_id=self._node().id,
+            node_hostname=self._node().hostname,
             used_by=self._volume_users(volume.name),
             is_empty=self._volumes.is_empty(volume.name),
             superseded_below=self._volumes.superseded_below(volume.name),
@@ -246,7 +246,7 @@ class NodeCallHandler:
         if call.options:
             raise VolumeError(f"cannot create volume {call.name}: the cluster stores driver options; use a manager")
         if call.is_expected:
-            self._volumes.require(call.name, None, self._node.hostname)
+            self._volumes.require(call.name, None, self._node().hostname)
         return self._local_volume(self._volumes.ensure(call.name, labels=call.labels))
 
     def _prune_volumes(self, call: calls.VolumePruneCall) -> calls.VolumePruneResult:

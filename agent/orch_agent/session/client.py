@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Protocol
@@ -30,10 +29,12 @@ from orch_proto import defaults, dispatcher_pb2_grpc
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as node_calls
 from orch_proto import objects_pb2 as objects
+from orch_proto.version import VERSION
 from orch_rpc.errors import InvalidArgument, OrchError
 from orch_rpc.identity import REJOIN
 from orch_rpc.requests import parse_request
 from orch_support import loggers
+from orch_support.waiting import wait_for_event
 
 log = loggers.get("session")
 MAX_OUTGOING = 256
@@ -70,7 +71,6 @@ class SessionClient:
         relay: serves streaming calls.
         handler: receives updates about the node and the managers.
         applied: waits until the network reflects an assignment set that needs confirmation, and returns its ID.
-        version: the orch version.
         traffic: counts the requests to routes.
         cpu: measures the tasks that are autoscaled by CPU usage.
     """
@@ -88,10 +88,8 @@ class SessionClient:
         relay: RelayServer,
         handler: SessionHandler,
         applied: Callable[[], Awaitable[str]],
-        version: str,
         traffic: TrafficCounter | None = None,
         cpu: CpuMeter | None = None,
-        random_source: random.Random | None = None,
     ) -> None:
         self._node_id = node_id
         self._managers = managers
@@ -104,11 +102,10 @@ class SessionClient:
         self._relay = relay
         self._handler = handler
         self._applied = applied
-        self._version = version
         self._traffic = traffic
         self._cpu = cpu
         self._measured_task_ids: Sequence[str] = ()
-        self._timing = SessionTiming(random_source)
+        self._timing = SessionTiming()
         self._description_changed = asyncio.Event()
         self._heard_at_s = 0.0
         #: Set when the next heartbeat may be due at another time.
@@ -158,9 +155,7 @@ class SessionClient:
         """
         self._closing.set()
         if self.status.connected:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(CLOSE_TIMEOUT_S):
-                    await self._closed.wait()
+            await wait_for_event(self._closed, CLOSE_TIMEOUT_S)
 
     async def run(self) -> None:
         """Runs sessions one after another, and follows redirects to the leader without delay."""
@@ -175,7 +170,6 @@ class SessionClient:
             leader, turn_s = "", 0.0
             try:
                 await self._run_session(address)
-                self.status.last_error = "the manager ended the session"
             except _SessionBroken as broken:
                 self.status.last_error, leader = str(broken), broken.leader
             finally:
@@ -199,12 +193,8 @@ class SessionClient:
     async def _back_off(self, timeout_s: float) -> bool:
         """Waits for the backoff to elapse. Returns True if it was interrupted."""
         self._reconnect_requested.clear()
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._reconnect_requested.wait()
-        except TimeoutError:
-            return False
-        return True
+        await wait_for_event(self._reconnect_requested, timeout_s)
+        return self._reconnect_requested.is_set()
 
     @property
     def channel(self) -> grpc.aio.Channel | None:
@@ -239,7 +229,7 @@ class SessionClient:
             node_id=self._node_id,
             description=self._initial_description,
             highest_term=self.status.highest_term,
-            version=self._version,
+            version=VERSION,
             running_tasks=self._worker.running_task_ids(),
             detached_for_ms=0 if self._lost_at_s is None else 1 + round((loop.time() - self._lost_at_s) * 1000),
         )
@@ -283,18 +273,15 @@ class SessionClient:
     async def _exchange(self, stream: _Stream, channel: grpc.aio.Channel, silence: asyncio.Timeout) -> None:
         outgoing: asyncio.Queue[dispatcher.AgentMessage] = asyncio.Queue(MAX_OUTGOING)
         async with asyncio.TaskGroup() as group:
-            senders = [
-                group.create_task(self._send(stream, outgoing)),
-                group.create_task(self._send_heartbeats(outgoing, silence)),
-                group.create_task(self._send_statuses(outgoing)),
-                group.create_task(self._send_descriptions(outgoing)),
-                group.create_task(self._send_applied(outgoing)),
-                group.create_task(self._send_leaving(outgoing)),
-                group.create_task(self._end_when_outdated()),
-            ]
+            group.create_task(self._send(stream, outgoing))
+            group.create_task(self._send_heartbeats(outgoing, silence))
+            group.create_task(self._send_statuses(outgoing))
+            group.create_task(self._send_descriptions(outgoing))
+            group.create_task(self._send_applied(outgoing))
+            group.create_task(self._send_leaving(outgoing))
+            group.create_task(self._end_when_outdated())
             if self._traffic is not None:
-                senders.append(group.create_task(_send_held(self._traffic, outgoing)))
-            relays: set[asyncio.Task[None]] = set()
+                group.create_task(_send_held(self._traffic, outgoing))
             while isinstance(message := await stream.read(), dispatcher.ManagerMessage):
                 self._check_term(message.term)
                 self._heard_at_s = asyncio.get_running_loop().time()
@@ -318,15 +305,12 @@ class SessionClient:
                     case "call":
                         group.create_task(self._handle_call(message.call, outgoing))
                     case "relay":
-                        relay = group.create_task(self._relay.serve(message.relay.relay_id, channel))
-                        relays.add(relay)
-                        relay.add_done_callback(relays.discard)
+                        group.create_task(self._relay.serve(message.relay.relay_id, channel))
                     case "node":
                         self._handler.node_changed(message.node)
                     case "end":
                         self._handle_end(message.end)
-            for task in (*senders, *relays):
-                task.cancel()
+            raise _SessionBroken("the manager ended the session")
 
     def _check_term(self, term: int) -> None:
         if term < self.status.highest_term:
@@ -336,8 +320,9 @@ class SessionClient:
         self.status.highest_term = term
 
     async def _send(self, stream: _Stream, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
-        while True:
-            await stream.write(await outgoing.get())
+        with suppress(asyncio.InvalidStateError):  # The call has ended, and the reader is about to learn why.
+            while True:
+                await stream.write(await outgoing.get())
 
     async def _send_heartbeats(
         self, outgoing: asyncio.Queue[dispatcher.AgentMessage], silence: asyncio.Timeout
@@ -379,11 +364,7 @@ class SessionClient:
     async def _send_descriptions(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         last = self._initial_description
         while True:
-            try:
-                async with asyncio.timeout(defaults.DESCRIPTION_REFRESH_MS / 1000):
-                    await self._description_changed.wait()
-            except TimeoutError:
-                pass
+            await wait_for_event(self._description_changed, defaults.DESCRIPTION_REFRESH_MS / 1000)
             self._description_changed.clear()
             now = self._description()
             if now != last:

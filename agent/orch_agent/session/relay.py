@@ -6,12 +6,12 @@ Calls that target a container are served by `orch_agent.containers`.
 from __future__ import annotations
 
 import asyncio
-import os
 import tempfile
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
+from typing import IO
 
 import grpc
 
@@ -22,8 +22,8 @@ from orch_agent.containers.service import KINDS, ContainerCalls
 from orch_agent.errors import RelayFailed
 from orch_agent.image_jobs.build_server import BuildServer
 from orch_agent.image_jobs.gc import ImageGarbageCollector
-from orch_agent.image_jobs.peers import ImagePeers, archive_pipe, read_chunks
-from orch_agent.image_jobs.pool import ImageWorkers, parse_transfer, run_job
+from orch_agent.image_jobs.peers import ImagePeers
+from orch_agent.image_jobs.pool import ImageWorkers, append_to_archive, archive_pipe, parse_transfer, run_job
 from orch_agent.observability.log_order import merge_by_time
 from orch_agent.runtime import EventSink
 from orch_agent.session.calls import call_error, image_summary, unix_ms
@@ -48,7 +48,6 @@ from orch_support.fair_share import FairSlots
 
 log = loggers.get("relay")
 FIRST_CALL_WAIT_S = 10.0
-MAX_UPLOAD_BYTES = 64 << 30
 LOG_QUEUE_CHUNKS = 16
 #: The interval between progress reports while pruning images.
 PRUNE_PROGRESS_S = 2.0
@@ -58,7 +57,7 @@ class RelayServer:
     """Serves relay streams.
 
     Args:
-        node: this node.
+        node: returns this node.
         images: the node's image store.
         preparer: provides log paths.
         controllers: the node's task controllers by task ID.
@@ -75,7 +74,7 @@ class RelayServer:
     def __init__(
         self,
         *,
-        node: NodeFacts,
+        node: Callable[[], NodeFacts],
         images: ImageStore,
         preparer: TaskPreparer,
         controllers: Mapping[str, TaskController],
@@ -107,7 +106,7 @@ class RelayServer:
         """Opens a relay stream and serves the call on it. Errors are sent to the client."""
         stream = dispatcher_pb2_grpc.RelayStub(channel).Open(None)
         try:
-            hello = dispatcher.RelayHello(relay_id=relay_id, node_id=self._node.id)
+            hello = dispatcher.RelayHello(relay_id=relay_id, node_id=self._node().id)
             await stream.write(dispatcher.RelayUp(hello=hello))
             async with asyncio.timeout(FIRST_CALL_WAIT_S):
                 first = await stream.read()
@@ -126,18 +125,17 @@ class RelayServer:
 
     async def respond(self, call: calls.RelayCall, stream: Stream) -> None:
         """Serves a call on an open stream. Errors other than the loss of the stream are sent to the client."""
+        client = ClientStream(stream)
         try:
             with self._image_slot(call):
-                await self._serve_call(call, stream)
+                await self._serve_call(call, client)
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
             raise
         except Exception as error:
             failure = call_error(error)
-            if isinstance(error, RelayFailed):
-                failure.code = error.code
             if failure.code == "INTERNAL":
                 log.exception("relay.failed", error, call=str(call.WhichOneof("call")))  # noqa: PLE1205, TRY401 -- not a standard logger
-            await _send(stream, calls.RelayOutput(error=failure))
+            await client.send(calls.RelayOutput(error=failure))
 
     def _image_slot(self, call: calls.RelayCall) -> AbstractContextManager[None]:
         """Limits the image jobs of users other than administrators, because each job has a process."""
@@ -146,13 +144,13 @@ class RelayServer:
         reason = "this node has too many open image transfers and builds; close some and try again"
         return self._image_slots.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason))
 
-    async def _serve_call(self, call: calls.RelayCall, stream: Stream) -> None:
+    async def _serve_call(self, call: calls.RelayCall, client: ClientStream) -> None:
         scope = {"stack_prefix": call.stack_prefix, "reserved_images": " ".join(call.reserved_images)}
         match call.WhichOneof("call"):
             case "logs":
-                await self._serve_logs(call.logs, stream)
+                await self._serve_logs(call.logs, client)
             case "image_load" | "image_commit" as kind:
-                await self._serve_image_job(stream, {"work": kind.removeprefix("image_"), **scope}, call)
+                await self._serve_image_job(client, {"work": kind.removeprefix("image_"), **scope}, call)
             case "image_pull" | "image_push" as kind:
                 job: dict[str, object] = {
                     "work": kind.removeprefix("image_"),
@@ -160,16 +158,16 @@ class RelayServer:
                     "login": encode_login(getattr(call, kind).login),
                     "platform": call.image_pull.platform,
                 }
-                await self._serve_image_job(stream, {**job, **scope})
+                await self._serve_image_job(client, {**job, **scope})
             case "image_save":
-                await self._serve_image_save(call.image_save, stream)
+                await self._serve_image_save(call.image_save, client)
             case "image_fetch":
-                await self._serve_fetch(call.image_fetch, stream)
+                await self._serve_fetch(call.image_fetch, client)
             case "image_prune":
-                await self._serve_prune(call.image_prune, stream)
+                await self._serve_prune(call.image_prune, client)
             case "registry_check":
                 await _check_login(call.client, call.registry_check.login)
-                await _send(stream, calls.RelayOutput(result=calls.RelayResult()))
+                await client.send(calls.RelayOutput(result=calls.RelayResult()))
             case "image_import":
                 changes = list(call.image_import.changes)
                 job = {
@@ -178,23 +176,22 @@ class RelayServer:
                     "changes": changes,
                     "platform": call.image_import.platform,
                 }
-                await self._serve_image_job(stream, {**job, **scope})
+                await self._serve_image_job(client, {**job, **scope})
             case "image_build":
-                await self._builds.serve(stream, scope, for_admin=not call.client)
+                await self._builds.serve(client, scope, for_admin=not call.client)
             case "volume_read" | "volume_write":
-                await self._volumes.serve(call, ClientStream(stream))
+                await self._volumes.serve(call, client)
             case kind if kind in KINDS:
-                await self._containers.serve(call, stream)
+                await self._containers.serve(call, client)
             case kind:
                 raise RelayFailed("UNIMPLEMENTED", f"this node does not support the call {kind}; upgrade it")
 
     # ---- logs --------------------------------------------------------------------------------------
 
-    async def _serve_logs(self, call: calls.LogsCall, stream: Stream) -> None:
+    async def _serve_logs(self, call: calls.LogsCall, client: ClientStream) -> None:
         if not all(map(is_task_id, call.task_ids)):
             raise RelayFailed("INVALID_ARGUMENT", "cannot read logs: a task ID is not valid; list tasks with orch ps")
-        client = ClientStream(stream)
-        listening = asyncio.create_task(_until_cancelled(stream), name="logs-caller")
+        listening = asyncio.create_task(_until_cancelled(client), name="logs-caller")
         forwarding = asyncio.create_task(self._forward_logs(call, client), name="logs-lines")
         try:
             # A client may disconnect while it is following a task that writes nothing.
@@ -246,8 +243,8 @@ class RelayServer:
                     task_id=task_id,
                     service_name=task.service_name if task is not None else "",
                     slot=task.slot if task is not None else 0,
-                    node_id=self._node.id,
-                    node_hostname=self._node.hostname,
+                    node_id=self._node().id,
+                    node_hostname=self._node().hostname,
                     timestamp_unix_ns=record.timestamp_unix_ns,
                     stream=record.stream,
                     line=record.line,
@@ -259,30 +256,30 @@ class RelayServer:
     # ---- images ------------------------------------------------------------------------------------
 
     async def _serve_image_job(
-        self, stream: Stream, job: dict[str, object], call: calls.RelayCall | None = None
+        self, client: ClientStream, job: dict[str, object], call: calls.RelayCall | None = None
     ) -> None:
         """Saves the upload or a container's changes to a file, runs the job in a worker and streams its events."""
         self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
         # The worker starts up while the upload is being received.
         async with self._workers.worker() as worker:
             with tempfile.NamedTemporaryFile(dir=self._scratch, prefix="upload-") as upload:
-                await _send(stream, calls.RelayOutput(ready=True))
+                await client.send(calls.RelayOutput(ready=True))
                 if call is not None and call.HasField("image_commit"):
-                    job |= await self._files.write_changes(call.image_commit, upload.fileno())
+                    job |= await self._files.write_changes(call.image_commit, upload.file)
                 else:
-                    await _receive_upload(stream, upload.fileno())
+                    await _receive_upload(client, upload.file)
                 job = {**job, "root": str(self._images.root), "upload": upload.name}
                 async for event in run_job(worker, job):
-                    await self._forward_image_event(stream, event)
+                    await self._forward_image_event(client, event)
 
-    async def _serve_image_save(self, call: calls.ImageSaveCall, stream: Stream) -> None:
+    async def _serve_image_save(self, call: calls.ImageSaveCall, client: ClientStream) -> None:
         """Streams an image archive to the client while a worker process writes it."""
         self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
         async with self._workers.worker() as worker, archive_pipe(self._scratch) as (path, reader):
 
             async def forward() -> None:
-                async for data in read_chunks(reader):
-                    await _send(stream, calls.RelayOutput(data=data))
+                while data := await reader.read(defaults.RELAY_CHUNK_BYTES):
+                    await client.send(calls.RelayOutput(data=data))
 
             forwarding = asyncio.create_task(forward(), name="image-save")
             try:
@@ -297,28 +294,28 @@ class RelayServer:
                 async for event in run_job(worker, job):
                     if "images" in event:
                         await forwarding  # Send the whole archive before the result.
-                    await self._forward_image_event(stream, event)
+                    await self._forward_image_event(client, event)
             finally:
                 forwarding.cancel()
                 await asyncio.gather(forwarding, return_exceptions=True)
 
-    async def _serve_fetch(self, call: calls.ImageFetchCall, stream: Stream) -> None:
+    async def _serve_fetch(self, call: calls.ImageFetchCall, client: ClientStream) -> None:
         """Fetches an image from another node and reports the progress."""
         fetching = asyncio.create_task(self._peers.fetch(call.reference, call.image_id), name="image-fetch")
         try:
             while not (await asyncio.wait({fetching}, timeout=defaults.TRANSFER_PROGRESS_MS / 1000))[0]:
                 if transfer := self._peers.transfers.get(call.image_id):
-                    await _send(stream, calls.RelayOutput(image_transfer=transfer))
+                    await client.send(calls.RelayOutput(image_transfer=transfer))
             await fetching
         finally:
             fetching.cancel()
         if "@" not in call.reference:
             # The user chose this image, so it replaces even one that was tagged later on this node.
             await asyncio.to_thread(self._images.tag, call.image_id, call.reference, call.tagged_at_unix_ms)
-        fetched = image_summary(await asyncio.to_thread(self._images.resolve, call.image_id), self._node)
-        await _send(stream, calls.RelayOutput(result=calls.RelayResult(images=[fetched])))
+        fetched = image_summary(await asyncio.to_thread(self._images.resolve, call.image_id), self._node())
+        await client.send(calls.RelayOutput(result=calls.RelayResult(images=[fetched])))
 
-    async def _serve_prune(self, call: calls.ImagePruneCall, stream: Stream) -> None:
+    async def _serve_prune(self, call: calls.ImagePruneCall, client: ClientStream) -> None:
         """Removes unused images or build cache entries, and reports progress because that can be slow."""
 
         def matches(image: ImageInfo) -> bool:
@@ -331,30 +328,30 @@ class RelayServer:
         pruning = asyncio.create_task(work, name="image-prune")
         try:
             while not (await asyncio.wait({pruning}, timeout=PRUNE_PROGRESS_S))[0]:
-                progress = calls.BuildProgress(text=f"{self._node.hostname}: {self._collection.progress_text}")
-                await _send(stream, calls.RelayOutput(build_progress=progress))
+                progress = calls.BuildProgress(text=f"{self._node().hostname}: {self._collection.progress_text}")
+                await client.send(calls.RelayOutput(build_progress=progress))
             removed = await pruning
         finally:
             pruning.cancel()
         pruned = calls.ImagePruneResult(
             untagged=removed.untagged, deleted=removed.deleted, freed_bytes=removed.freed_bytes
         )
-        await _send(stream, calls.RelayOutput(result=calls.RelayResult(image_prune=pruned)))
+        await client.send(calls.RelayOutput(result=calls.RelayResult(image_prune=pruned)))
 
-    async def _forward_image_event(self, stream: Stream, event: dict[str, object]) -> None:
+    async def _forward_image_event(self, client: ClientStream, event: dict[str, object]) -> None:
         if "progress" in event:
             progress = calls.BuildProgress(text=str(event["progress"]))
-            await _send(stream, calls.RelayOutput(build_progress=progress))
+            await client.send(calls.RelayOutput(build_progress=progress))
         elif "transfer" in event:
-            await _send(stream, calls.RelayOutput(image_transfer=parse_transfer(event)))
+            await client.send(calls.RelayOutput(image_transfer=parse_transfer(event)))
         elif isinstance(pushed := event.get("pushed"), dict):
-            await _send(stream, calls.RelayOutput(pushed=calls.ManifestDescriptor(**pushed)))
+            await client.send(calls.RelayOutput(pushed=calls.ManifestDescriptor(**pushed)))
         elif "error" in event:
             raise RelayFailed(str(event.get("code", "FAILED_PRECONDITION")), str(event["error"]))
         elif isinstance(done := event.get("images"), list):
             infos = (replace(self._images.resolve(image_id), references=tuple(names)) for image_id, names in done)
-            images = await asyncio.to_thread(list, (image_summary(info, self._node) for info in infos))
-            await _send(stream, calls.RelayOutput(result=calls.RelayResult(images=images)))
+            images = await asyncio.to_thread(list, (image_summary(info, self._node()) for info in infos))
+            await client.send(calls.RelayOutput(result=calls.RelayResult(images=images)))
 
 
 async def _check_login(client: str, login: calls.RegistryLogin) -> None:
@@ -367,27 +364,14 @@ async def _check_login(client: str, login: calls.RegistryLogin) -> None:
         raise RelayFailed("UNAUTHENTICATED", str(error)) from error
 
 
-async def _receive_upload(stream: Stream, descriptor: int) -> None:
-    received = 0
-    while isinstance(message := await stream.read(), dispatcher.RelayDown):
-        match message.input.WhichOneof("input"):
-            case "data":
-                received += len(message.input.data)
-                if received > MAX_UPLOAD_BYTES:
-                    raise RelayFailed("RESOURCE_EXHAUSTED", f"the upload is larger than {MAX_UPLOAD_BYTES >> 30} GiB")
-                await asyncio.to_thread(os.write, descriptor, message.input.data)
-            case "end_of_data":
-                return
-            case "cancel":
-                raise RelayFailed("CANCELLED", "the client disconnected during the upload")
+async def _receive_upload(client: ClientStream, file: IO[bytes]) -> None:
+    while (frame := await client.next_input()) is not None:
+        if frame.HasField("end_of_data"):
+            return
+        await asyncio.to_thread(append_to_archive, file, frame.data)
     raise RelayFailed("CANCELLED", "the upload was interrupted; try again")
 
 
-async def _until_cancelled(stream: Stream) -> None:
-    while isinstance(message := await stream.read(), dispatcher.RelayDown):
-        if message.input.WhichOneof("input") == "cancel":
-            return
-
-
-async def _send(stream: Stream, output: calls.RelayOutput) -> None:
-    await stream.write(dispatcher.RelayUp(output=output))
+async def _until_cancelled(client: ClientStream) -> None:
+    while await client.next_input() is not None:
+        pass

@@ -88,7 +88,7 @@ class TaskPreparer:
     """Sets up and releases the resources that tasks need on this node.
 
     Args:
-        node: the node's values for templates.
+        node: returns the node's values for templates.
         assigned: returns the current assignments.
         images, networks: provide those of each task.
         snapshots, volumes, containers: the node's stores.
@@ -107,7 +107,7 @@ class TaskPreparer:
     def __init__(
         self,
         *,
-        node: NodeFacts,
+        node: Callable[[], NodeFacts],
         assigned: Callable[[], AssignedObjects],
         images: TaskImages,
         networks: TaskNetworks,
@@ -125,7 +125,7 @@ class TaskPreparer:
         policies: Collection[str] = (),
         daemon_dirs: Collection[str] = (),
     ) -> None:
-        self._node = node
+        self.node = node
         self._assigned_objects = assigned
         self._images = images
         self.networks = networks
@@ -161,7 +161,7 @@ class TaskPreparer:
         Raises:
             TaskFailure: something that the task needs is missing or not valid.
         """
-        if problem := next(path_problems(task, self._node), ""):
+        if problem := next(path_problems(task, self.node()), ""):
             raise TaskFailure(problem, types.FAILURE_REASON_START)
         if not files_only:
             await self._containers.acquire(container_key(task), task.id)
@@ -215,7 +215,7 @@ class TaskPreparer:
             self._containers.retain(keys.union(map(container_key, local)), group, delete)
 
     def _assigned_in(self) -> str:
-        return f"{self._node.id}/{self._assigned_objects().leadership_id}"
+        return f"{self.node().id}/{self._assigned_objects().leadership_id}"
 
     async def sweep_mounts(self, live: Collection[str]) -> None:
         """Removes the mounts that a previous agent left behind for deleted tasks. `live` may grow while this runs."""
@@ -261,7 +261,7 @@ class TaskPreparer:
             cgroups = await self._helper_cgroups(self._quota_group(task))
         except (LinkRefused, LinkLost) as error:
             raise TaskFailure(f"cannot mount volumes: {error}", types.FAILURE_REASON_MOUNT) from error
-        return await mounts.mount_volumes(task, layers, node=self._node, points=self._mount_points, cgroups=cgroups)
+        return await mounts.mount_volumes(task, layers, node=self.node(), points=self._mount_points, cgroups=cgroups)
 
     def _quota_group(self, task: objects.Task) -> str:
         return group_of(self._records.policy.quotas, task.owner_name)
@@ -299,12 +299,12 @@ class TaskPreparer:
         return Policy.of(self._policies, rules.cluster, rules.node)
 
     def _check_policy(self, task: objects.Task) -> dict[int, BindSource]:
-        return check_policy(task, self.policy(), self._node, self._daemon_dirs)
+        return check_policy(task, self.policy(), self.node(), self._daemon_dirs)
 
     async def _keep(self, task: objects.Task, image: ImageInfo) -> None:
         if (key := container_key(task)) not in self._containers.records:
             await asyncio.to_thread(check_not_orphaned, key, self._volumes)
-        volumes = sorted(volumes_by_target(task, image.config.volumes, self._node).values())
+        volumes = sorted(volumes_by_target(task, image.config.volumes, self.node()).values())
         assigned_in = before.assigned_in if (before := self._containers.records.get(key)) else self._assigned_in()
         kept = KeptContainer(task.service_name, image.id, volumes, task.spec.standalone.auto_remove, assigned_in)
         await self._containers.save(key, kept)
@@ -317,14 +317,14 @@ class TaskPreparer:
         binds = files.write_task_files(
             self._records.directory(task.id),
             task,
-            node=self._node,
+            node=self.node(),
             gateway=self._host_gateway,
             secrets=dependencies.secrets,
             configs=dependencies.configs,
         )
         quotas = self._records.policy.quotas
         oci_mounts = mounts.build_mounts(
-            task, image, lower, node=self._node, volumes=self._volumes, mounted=mounted, binds=sources, quotas=quotas
+            task, image, lower, node=self.node(), volumes=self._volumes, mounted=mounted, binds=sources, quotas=quotas
         )
         upper, work = self._snapshots.prepare(container_key(task), mounted.get("/"))
         if not any(Path(upper).iterdir()):
@@ -336,10 +336,10 @@ class TaskPreparer:
         return _Files(
             image,
             OverlayRootfs(lower=tuple(lower), upper=str(upper), work=str(work)),
-            mounts.with_files([*oci_mounts, *self._sockets.mounts(task, self._node)], binds),
+            mounts.with_files([*oci_mounts, *self._sockets.mounts(task, self.node())], binds),
             id_shift=shift,
             apparmor_profile=self._apparmor.profile_for(task.spec.container.privileges),
-            secret_env=tuple(files.secret_variables(task, self._node, dependencies.secrets, dependencies.configs)),
+            secret_env=tuple(files.secret_variables(task, self.node(), dependencies.secrets, dependencies.configs)),
         )
 
     def _release_files(self, task: objects.Task) -> None:
@@ -375,7 +375,7 @@ class TaskPreparer:
                 f"no command is specified, and image {spec.image} has none; add a command",
                 types.FAILURE_REASON_START,
             )
-        config = container_config(task, image, arguments, prepared_files.mounts, self._node)
+        config = container_config(task, image, arguments, prepared_files.mounts, self.node())
         if not prepared_files.is_adopted:
             config["process"]["env"] += prepared_files.secret_env  # The last entry of a name wins.
             apply_privileges(config, task)
@@ -387,7 +387,7 @@ class TaskPreparer:
                 raise TaskFailure(f"{problem}: set a shorter hostname", types.FAILURE_REASON_START)
         return PreparedTask(
             image_id=prepared_files.image.id,
-            volumes=volumes_by_target(task, image.volumes, self._node),
+            volumes=volumes_by_target(task, image.volumes, self.node()),
             request=ContainerRequest(
                 config=config,
                 rootfs=prepared_files.rootfs,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from orch_agent.task.controller import TaskController
 from orch_agent.task.kept_containers import KeptContainers
 from orch_agent.task.setup.mounts import mounts_volume
 from orch_agent.volumes.mount_points import MountPoints
@@ -15,7 +16,11 @@ class InUse:
     """Answers from the present tasks, on any thread. `worker` returns the worker, which is created later."""
 
     def __init__(
-        self, node: NodeFacts, worker: Callable[[], Worker], containers: KeptContainers, mount_points: MountPoints
+        self,
+        node: Callable[[], NodeFacts],
+        worker: Callable[[], Worker],
+        containers: KeptContainers,
+        mount_points: MountPoints,
     ) -> None:
         self._node, self._worker, self._containers, self.mount_points = node, worker, containers, mount_points
 
@@ -46,7 +51,13 @@ class InUse:
     def mounting_tasks(self, volume: str) -> list[str]:
         """Returns the names of the unfinished tasks that mount a volume."""
         # A stack is reported as removed before its finished tasks are cleaned up, so those do not count as users.
-        tasks = [
-            controller.task for controller in list(self._worker().controllers.values()) if not controller.is_finished
-        ]
-        return sorted(slot_name(task) for task in tasks if mounts_volume(task, volume, self._node))
+        return sorted(
+            slot_name(each.task)
+            for each in list(self._worker().controllers.values())
+            if not each.is_finished and self._mounts(each, volume)
+        )
+
+    def _mounts(self, controller: TaskController, volume: str) -> bool:
+        if (prepared := controller.prepared) and volume in prepared.volumes.values():
+            return True  # its name may come from an earlier name of the node
+        return mounts_volume(controller.task, volume, self._node())

@@ -16,9 +16,8 @@ from orch_agent.runtime import ContainerView, exit_from_event
 from orch_agent.task.context import TaskContext
 from orch_agent.task.controller import TaskController
 from orch_agent.task.open_layers import STAND_IN_PREFIX
-from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.quota_groups import group_limits
-from orch_agent.task.record import TaskRecord, TaskRecords
+from orch_agent.task.record import TaskRecord
 from orch_agent.worker import offline_restarts
 from orch_agent.worker.reporter import StatusReporter
 from orch_builder.containers import step_containers
@@ -46,24 +45,13 @@ class Worker:
 
     Args:
         context: the dependencies shared by the controllers.
-        preparer: sets up and releases task resources.
-        records: saves tasks across agent restarts.
         reporter: sends statuses to the leader.
         network: receives the assigned networks and services.
         group: owns the controllers' asyncio tasks. It must be entered before the worker handles any event.
-        clock_ms: returns the current time in Unix milliseconds.
     """
 
     def __init__(
-        self,
-        *,
-        context: TaskContext,
-        preparer: TaskPreparer,
-        records: TaskRecords,
-        reporter: StatusReporter,
-        network: NetworkSync,
-        group: asyncio.TaskGroup,
-        clock_ms: Callable[[], int] = now_unix_ms,
+        self, context: TaskContext, reporter: StatusReporter, network: NetworkSync, group: asyncio.TaskGroup
     ) -> None:
         self.controllers: dict[str, TaskController] = {}
         #: Called for each task that is removed from the node.
@@ -74,12 +62,11 @@ class Worker:
         self._abandoned: dict[str, objects.Task] = {}
         self._assignments = Assignments()
         self._context = context
-        self._preparer = preparer
-        self._records = records
+        self._preparer = context.preparer
+        self._records = context.records
         self._reporter = reporter
         self._network = network
         self._group = group
-        self._clock_ms = clock_ms
         self._runs: dict[str, asyncio.Task[None]] = {}
         #: When contact with the leader was lost, on the event loop's clock. None while connected.
         self._lost_at_s: float | None = asyncio.get_running_loop().time()
@@ -300,7 +287,7 @@ class Worker:
             each.snapshot() for name in names for each in self.controllers.values() if each.task.service_name == name
         ]
         created = offline_restarts.replacements(
-            tasks, self._acknowledged, now_ms=self._clock_ms(), new_id=new_id, partners=partners
+            tasks, self._acknowledged, now_ms=now_unix_ms(), new_id=new_id, partners=partners
         )
         for task in created:
             old = self.controllers[task.replaces]
@@ -330,7 +317,7 @@ class Worker:
         assert self._lost_at_s is not None
         lost_for_ms = int((asyncio.get_running_loop().time() - self._lost_at_s) * 1000)
         tasks = self._snapshots(service_id)
-        now = self._clock_ms()
+        now = now_unix_ms()
         for waiting in tasks:
             if waiting.not_before_unix_ms:
                 # Rely only on the length of the delay. The deadline may have been computed on another node's clock or
@@ -446,7 +433,9 @@ class Worker:
         while True:
             await asyncio.sleep(defaults.RECONCILE_INTERVAL_MS / 1000)
             try:
-                containers = (await self._context.runtime.link.call("list", {"brief": True}))["containers"]
+                containers = (await self._context.runtime.link.call(runtime_protocol.OP_LIST, {"brief": True}))[
+                    "containers"
+                ]
                 now = {str(container["id"]) for container in containers}
                 unowned = {
                     container_id

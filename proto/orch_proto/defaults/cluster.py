@@ -45,7 +45,7 @@ ORPHANED_AFTER_MS: Final = _group.add(
 )
 FAULT_RETRY_MS: Final = _group.add("first retry of a faulted object", 1_000, "ms", "default", "doubles each time")
 FAULT_RETRY_MAX_MS: Final = _group.add("longest delay between its retries", 256_000, "ms", "limit", "about 4 minutes")
-EVENT_HISTORY: Final = _group.add("Docker events in a node's memory", 1024, "count", "limit", "Docker keeps 256")
+EVENT_HISTORY: Final = _group.add("Docker events that a node keeps", 1024, "count", "limit", "Docker keeps 256")
 EVENT_STORE_BYTES: Final = _group.add("stored events per manager", 64 * 2**20, "bytes", "limit", "about 100,000 events")
 EVENT_AGE_MS: Final = _group.add("age of stored events", 30 * 86_400_000, "ms", "limit", "30 days")
 EVENT_BACKLOG: Final = _group.add("events in memory while the disk is full", 10_000, "count", "limit", "about 4 MiB")

@@ -258,3 +258,13 @@ def test_a_file_that_does_not_fit_leaves_the_old_one(root: tuple[Path, int], pat
     with pytest.raises(CopyFailedError, match="no space left"):
         copy_in(descriptor, request, make_tar(("file", bytes(2 << 20))))
     assert (directory / "data/file").read_text() == "precious"
+
+
+def test_a_tree_that_is_too_deep_is_not_cut_off_silently(
+    root: tuple[Path, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A copy, export or commit that would lack files fails."""
+    monkeypatch.setattr("orch_agent.containers.copy_worker.MAX_DEPTH", 2)
+    (root[0] / "data/a/b/c/d").mkdir(parents=True)
+    with pytest.raises(CopyFailedError, match="more than 2 directories deep"):
+        names_out(root[1], "/data")

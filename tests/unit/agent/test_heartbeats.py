@@ -39,7 +39,6 @@ async def run_until_heard(tmp_path: Path, leader: Any, traffic: Any = None) -> N
             relay=Mock(),
             handler=Mock(),
             applied=applied.get,
-            version="test",
             traffic=traffic,
         )
         running = asyncio.create_task(client.run())

@@ -105,7 +105,7 @@ def test_loaded_images_are_read_outside_the_event_loop() -> None:
         threads.append(threading.current_thread())
         return image
 
-    relay = Mock(_images=Mock(resolve=resolve), _node=NodeFacts("n", "n"))
+    relay = Mock(_images=Mock(resolve=resolve), _node=lambda: NodeFacts("n", "n"))
     asyncio.run(RelayServer._forward_image_event(relay, AsyncMock(), {"images": [["i", []]]}))
     assert threads != [threading.current_thread()]
 

@@ -37,7 +37,7 @@ def serve_logs(
         nothing = cast("Any", None)
         relay = RelayServer(
             record_event=lambda *_: None,
-            node=cast("Any", SimpleNamespace(id="n", hostname="one")),
+            node=cast("Any", lambda: SimpleNamespace(id="n", hostname="one")),
             preparer=cast("Any", SimpleNamespace(log_path=lambda _task_id: directory / "log")),
             controllers={"t": cast("Any", SimpleNamespace(output_closed=over, task=TASK))},
             images=nothing, scratch=directory, runtime_socket=directory, workers=nothing, builds=nothing, peers=nothing,

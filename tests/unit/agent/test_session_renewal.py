@@ -72,7 +72,6 @@ async def session(directory: Path) -> AsyncIterator[tuple[Leader, SessionClient]
             relay=Mock(),
             handler=Mock(session_opened=lambda _: opened.set()),
             applied=asyncio.Queue[str]().get,
-            version="test",
         )
         running = asyncio.create_task(client.run())
         try:
@@ -110,5 +109,16 @@ def test_a_node_that_leaves_during_a_renewal_tells_the_leader(tmp_path: Path, tu
                 NODE_STOP_REASON_LEAVE, 1
             )
             assert leader.has_left
+
+    asyncio.run(scenario())
+
+
+def test_a_write_after_the_end_of_a_session_is_harmless() -> None:
+    """The call may end before the reader wakes up. A message that is sent in between must not end the daemon."""
+
+    async def scenario() -> None:
+        outgoing = asyncio.Queue[Any]()
+        outgoing.put_nowait("a heartbeat")
+        await SessionClient._send(Mock(), Mock(write=AsyncMock(side_effect=asyncio.InvalidStateError)), outgoing)
 
     asyncio.run(scenario())

@@ -125,14 +125,7 @@ def make_node(directory: Path, group: asyncio.TaskGroup, runtime: ScriptedNode) 
         finished_jobs=FinishedJobs(directory.parent / "finished-jobs"),
         report=reporter.report,
     )
-    worker = Worker(
-        context=context,
-        preparer=cast("TaskPreparer", preparer),
-        records=records,
-        reporter=reporter,
-        network=cast("NetworkSync", NullNetwork()),
-        group=group,
-    )
+    worker = Worker(context, reporter, cast("NetworkSync", NullNetwork()), group)
     return Node(worker, runtime, preparer, records, reporter)
 
 

@@ -10,8 +10,7 @@ from orch_model.generic_resources import values_by_kind
 from orch_model.templates.placeholders import NodeFacts, expand, task_hostname
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
-
-DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+from orch_runtime.child.execute import DEFAULT_PATH
 
 
 def arguments(spec: specs.ContainerSpec, image: ImageConfig) -> tuple[str, ...]:
