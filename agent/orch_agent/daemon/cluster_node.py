@@ -320,7 +320,7 @@ class ClusterNode:
 
     def _ensure_keeper(self) -> None:
         scope = self._options.scope
-        with scope.adopting_keeper() if scope else contextlib.nullcontext():
+        with scope.kept_active() if scope else contextlib.nullcontext():
             ensure_keeper(
                 root=str(self._options.runtime_root),
                 cgroup_parent=self._options.cgroup_parent,

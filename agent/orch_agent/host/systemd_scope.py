@@ -46,8 +46,6 @@ _KEEPER_PROPERTIES = (
     "SyslogIdentifier=orch-runtime",
     "SyslogLevel=err",
 )
-#: Processes may fork while they are being moved, so the move is repeated until none are left.
-_MOVE_ROUNDS = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,27 +64,21 @@ class ContainerScope:
         """Returns a command prefix that runs a program in the scope, outside orchd's sandbox.
 
         The program is started by systemd, because a child of orchd would inherit its seccomp filter, capability
-        bounding set and ``no_new_privs`` and pass them on to every container. Use the prefix inside `adopting_keeper`.
+        bounding set and ``no_new_privs`` and pass them on to every container. Use the prefix inside `kept_active`.
         """
-        files = (mount / _SLICE / self.unit / _RUNTIME_LEAF / "cgroup.procs" for mount in _service_cgroups())
+        files = (mount / _SLICE / self.unit / _RUNTIME_LEAF / "cgroup.procs" for mount in _service_hierarchies())
         script = "".join(f"echo 0 >{shlex.quote(str(file))} && " for file in files) + 'exec "$@"'
         command = ["systemd-run", "--quiet", "--collect", f"--unit={self.unit.removesuffix('.scope')}-launcher"]
         return [*command, *(f"--property={setting}" for setting in _KEEPER_PROPERTIES), "sh", "-c", script, "sh"]
 
-    @contextlib.contextmanager
-    def adopting_keeper(self) -> Iterator[None]:
-        """Creates the scope if needed, lets the caller start a keeper, and moves the keeper's processes there.
+    def kept_active(self) -> contextlib.AbstractContextManager[None]:
+        """Creates the scope if needed, and keeps it active for a block that starts a keeper.
 
         Raises:
             RuntimeUnavailable: systemd did not create the scope.
             OSError: a cgroup cannot be written.
         """
-        with contextlib.nullcontext() if self._is_active() else self._created():
-            try:
-                yield
-            finally:
-                for mount, own in _service_cgroups().items():
-                    self._move_keeper(mount, own)
+        return contextlib.nullcontext() if self._is_active() else self._created()
 
     def _is_active(self) -> bool:
         command = ["systemctl", "is-active", "--quiet", self.unit]
@@ -104,43 +96,20 @@ class ContainerScope:
                 reason = placeholder.communicate()[1].strip()
                 raise RuntimeUnavailable(f"cannot create {self.unit}: {reason}; see: systemctl status {self.unit}")
             # The supervisor can enable controllers only while the scope's own cgroup has no process.
-            for mount in _service_cgroups():
-                self._move(mount, placeholder.pid)
+            for mount in _service_hierarchies():
+                leaf = mount / _SLICE / self.unit / _RUNTIME_LEAF
+                leaf.mkdir(parents=True, exist_ok=True)
+                (leaf / "cgroup.procs").write_text(str(placeholder.pid), encoding="ascii")
             yield
 
-    def _move_keeper(self, mount: Path, source: Path) -> None:
-        for _ in range(_MOVE_ROUNDS):
-            members = map(int, (source / "cgroup.procs").read_text(encoding="ascii").split())
-            moving = [pid for pid in members if descends_from_keeper(pid)]
-            if not moving:
-                return
-            for pid in moving:
-                self._move(mount, pid)
 
-    def _move(self, mount: Path, pid: int) -> None:
-        leaf = mount / _SLICE / self.unit / _RUNTIME_LEAF
-        leaf.mkdir(parents=True, exist_ok=True)
-        with contextlib.suppress(ProcessLookupError):
-            (leaf / "cgroup.procs").write_text(str(pid), encoding="ascii")
-
-
-def descends_from_keeper(pid: int) -> bool:
-    """Returns whether a process is a keeper or one of a keeper's descendants."""
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-        while pid > 1:
-            if b"orch_runtime.keeper" in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0"):
-                return True
-            pid = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
-    return False
-
-
-def _service_cgroups() -> dict[Path, Path]:
-    """Returns orchd's own cgroup directory by mount point, for each hierarchy in which systemd tracks the service."""
+def _service_hierarchies() -> set[Path]:
+    """Returns the mount point of each hierarchy in which systemd tracks orchd's service."""
     controllers, unified = read_cgroup_mounts()
-    directories = {}
+    mounts = set()
     for line in Path("/proc/self/cgroup").read_text(encoding="utf-8").splitlines():
         _, names, path = line.split(":", 2)
         mount = controllers.get(names.split(",")[0]) if names else unified
         if mount and PurePosixPath(path).suffix == ".service":
-            directories[Path(mount)] = Path(mount + path)
-    return directories
+            mounts.add(Path(mount))
+    return mounts
