@@ -145,29 +145,22 @@ def test_worker_says_how_to_run_a_container(pair: Playground) -> None:
     assert pair.orch("--host", host, "info", "-f", template).stdout == "active false\n"
 
 
-def test_templates_have_the_name_that_the_cluster_uses(pair: Playground) -> None:
+def test_templates_have_the_name_that_the_cluster_uses(tmp_path: Path, busybox: str) -> None:
     """A renamed node expands its new name, although its host keeps the old one, and remembers it without a manager."""
-    docker = DockerCli(pair, node=2)
-    web = "{image: 'test:1', command: [sleep, '999'], stop_grace_period: 0s, environment: {N: '{{.Node.Hostname}}'}"
-    pair.orch("node", "update", "--hostname", "renamed", "node-2")
-    try:
-        pair.deploy(
-            "named", f"services: {{web: {web}, deploy: {{placement: {{constraints: [node.role == worker]}}}}}}}}"
-        )
-        task = container_id(pair.running("named_web")[0])[:12]
-        assert docker("exec", task, "sh", "-c", "echo $N").stdout == "renamed\n"
-        pair.freeze(1, "manager")
-        pair.kill("orchd", 2)
-        pair.playground("start", "node-2", ok=False)
+    own = Playground(f"named-{os.getpid()}", unique_subnet(4), tmp_path, workers=1)
+    with running_playground(own):
+        build_test_image(own, Path(busybox))
+        own.orch("node", "update", "--hostname", "renamed", "node-2")
+        own.deploy("shop", STACK.replace("node-2", "renamed") + "    environment: {NAME: '{{.Node.Hostname}}'}")
+        docker, task = DockerCli(own, node=2), container_id(own.running("shop_web")[0])[:12]
+        assert docker("exec", task, "sh", "-c", "echo $NAME").stdout == "renamed\n"
+        own.power_off(1)
+        own.kill("orchd", 2)
+        own.playground("start", "node-2", ok=False)
         wait_for(lambda: task in docker("ps", ok=False).stdout, "the adopted container")
         docker("kill", task)
-        new = wait_for(lambda: docker("ps", "-q", "--filter=name=named_web").stdout.split(), "the replacement")[0]
-        assert docker("exec", new, "sh", "-c", "echo $N").stdout == "renamed\n"
-    finally:
-        pair.thaw(1, "manager")
-        wait_for(lambda: not pair.orch("node", "update", "--hostname", "node-2", "renamed", ok=False).returncode, "it")
-        pair.orch("stack", "rm", "named")
-        pair.recover()
+        (new,) = wait_for(lambda: set(docker("ps", "-q").stdout.split()) - {task}, "the replacement")
+        assert docker("exec", new, "sh", "-c", "echo $NAME").stdout == "renamed\n"
 
 
 def test_worker_serves_its_containers_without_a_manager(pair: Playground) -> None:
