@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import grpc
 import grpc.aio
@@ -39,14 +39,8 @@ from orch_rpc.errors import (
 )
 from orch_rpc.identity import REJOIN
 from orch_rpc.requests import parse_request
-from orch_rpc.servers import with_behaviour
+from orch_rpc.servers import Interceptor, with_behaviour
 from orch_support.clock import now_unix_ms
-
-# The class is generic in the type stubs but not at run time.
-if TYPE_CHECKING:
-    _Interceptor = grpc.aio.ServerInterceptor[Any, Any]
-else:
-    _Interceptor = grpc.aio.ServerInterceptor
 
 
 @dataclass(slots=True)
@@ -84,13 +78,11 @@ _current: ContextVar[Call | None] = ContextVar("orch-call", default=None)
 _FIRST_REQUEST_TIMEOUT_S: Final = 2.0
 #: Nodes make these calls on long-lived connections, which keep the certificate that they were opened with.
 _LONG_LIVED: Final = ("Raft/Stream", "Raft/Snapshot", "Relay/")
-#: Callers of a server without the interceptor are treated as anonymous.
-_UNKNOWN: Final = ANONYMOUS
 
 
 def current_call() -> Call:
     """Returns the current call. Outside a call, or without the interceptor, its caller is anonymous."""
-    return _current.get() or Call("", _UNKNOWN)
+    return _current.get() or Call("", ANONYMOUS)
 
 
 def calling_as(caller: Caller, method: str = "") -> None:
@@ -149,7 +141,7 @@ class ServerPolicy:
     clock_unix_ms: Callable[[], int] = now_unix_ms
 
 
-class Authorization(_Interceptor):
+class Authorization(Interceptor):
     """An interceptor that authorizes calls against the access table.
 
     Args:

@@ -11,7 +11,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 
 import grpc
 import grpc.aio
@@ -25,12 +25,7 @@ from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.connection_limits import Peer, parse_peer
 from orch_rpc.errors import Denial, InvalidArgument, OrchError, PermissionDenied, Unauthenticated, Unavailable
 from orch_rpc.rate_limit import RateLimit
-
-# The class is generic in the type stubs but not at run time.
-if TYPE_CHECKING:
-    _Interceptor = grpc.aio.ServerInterceptor[Any, Any]
-else:
-    _Interceptor = grpc.aio.ServerInterceptor
+from orch_rpc.servers import Interceptor
 
 #: Slows down a client that retries in a loop.
 _REFUSAL_DELAY_S: Final = 0.5
@@ -80,7 +75,7 @@ class _Call:
         return parse(b"" if self.is_denied and len(data) > defaults.SMALL_REQUEST_BYTES else data)
 
 
-class CallLimits(_Interceptor):
+class CallLimits(Interceptor):
     """The first interceptor of a manager's servers.
 
     Args:

@@ -24,9 +24,9 @@ from orch_support import loggers
 
 # The class is generic in the type stubs but not at run time.
 if TYPE_CHECKING:
-    _Interceptor = grpc.aio.ServerInterceptor[Any, Any]
+    Interceptor = grpc.aio.ServerInterceptor[Any, Any]
 else:
-    _Interceptor = grpc.aio.ServerInterceptor
+    Interceptor = grpc.aio.ServerInterceptor
 
 _log = loggers.get("rpc")
 #: The group whose members may use the Unix sockets of a node.
@@ -110,7 +110,7 @@ class _ErrorMapper:
             self._observer(self._method, code, time.monotonic() - started)
 
 
-class ErrorInterceptor(_Interceptor):
+class ErrorInterceptor(Interceptor):
     """Maps raised `OrchError`s to their statuses, for every method of a server."""
 
     def __init__(self, observer: CallObserver = _ignore_call) -> None:
@@ -174,7 +174,7 @@ def with_behaviour(
 def new_server(
     observer: CallObserver = _ignore_call,
     *,
-    interceptors: Sequence[_Interceptor] = (),
+    interceptors: Sequence[Interceptor] = (),
     calls_per_connection: int | None = None,
     max_request_bytes: int = defaults.REQUEST_BYTES,
     keepalive_ms: int = defaults.RPC_TIMEOUT_MS,

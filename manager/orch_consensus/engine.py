@@ -113,8 +113,6 @@ class PeerProgress:
     raft_id: int
     #: Highest index known to be persisted on the member.
     match_index: int
-    #: The replication state: "probe", "replicate" or "snapshot".
-    state: str
     #: Whether the member responded within the last election timeout.
     reachable: bool
     #: Whether the member has caught up enough to be promoted.

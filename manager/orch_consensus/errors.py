@@ -192,6 +192,16 @@ class SnapshotCorrupt(StorageError):
         )
 
 
+class UnknownFormat(StorageError):
+    """An intact file was written by a newer version."""
+
+    def __init__(self, file: Path, found: int, known: int) -> None:
+        super().__init__(
+            f"cannot read {file}: it has format {found}, but this version of orch reads format {known}; nothing was "
+            "changed. Install the newer version again"
+        )
+
+
 class MemberFileCorrupt(StorageError):
     """The file that identifies the member cannot be read."""
 

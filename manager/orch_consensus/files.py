@@ -85,6 +85,21 @@ class Files(Protocol):
         ...
 
 
+def replace_file(files: Files, path: Path, content: bytes) -> None:
+    """Replaces a small file atomically and durably. After an OSError, it has its old or its new content."""
+    temp_path = path.with_suffix(".tmp")
+    if temp_path.name in files.list(path.parent):
+        files.remove(temp_path)
+    file = files.create(temp_path)
+    try:
+        file.write(0, content)
+        file.sync_data()
+    finally:
+        file.close()
+    files.rename(temp_path, path)
+    files.sync_directory(path.parent)
+
+
 class _OsFile:
     """A `WritableFile` backed by a file descriptor."""
 

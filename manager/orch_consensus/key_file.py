@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from orch_consensus.errors import DataKeyError, StateLocked
-from orch_consensus.files import Files
+from orch_consensus.files import Files, replace_file
 from orch_consensus.keys import KEY_BYTES, Keyring, new_salt
 
 _SEALED = "sealed-1"
@@ -41,17 +41,7 @@ def write_key_file(files: Files, path: Path, keyring: Keyring, unlock_key: bytes
         OSError: A disk operation failed. Either the old or the new file is in place.
     """
     text = keyring.format() if unlock_key is None else _seal(keyring, unlock_key)
-    temp_path = path.with_suffix(".tmp")
-    if temp_path.name in files.list(path.parent):
-        files.remove(temp_path)
-    file = files.create(temp_path)
-    try:
-        file.write(0, text.encode())
-        file.sync_data()
-    finally:
-        file.close()
-    files.rename(temp_path, path)
-    files.sync_directory(path.parent)
+    replace_file(files, path, text.encode())
 
 
 def is_sealed(files: Files, path: Path) -> bool:

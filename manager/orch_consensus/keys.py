@@ -2,7 +2,7 @@
 
 The text format has one key per line: `<key ID> <64 hex digits>`. The last key encrypts new data; the others decrypt
 data from before a rotation. Each file has its own key, derived from the data key and a random salt in its header (HKDF,
-RFC 5869), so a counter is a safe nonce.
+RFC 5869), so a file that is written once can use a counter as its nonce.
 """
 
 import os

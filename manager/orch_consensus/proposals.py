@@ -82,18 +82,15 @@ class ProposalTracker:
         self._in_flight.append(proposal)
         self._next_deadline_s = min(self._next_deadline_s, proposal.deadline_s)
 
-    def resolve(self, entry: Entry, result: object) -> Proposal | None:
-        """Resolves and returns the local proposal, if any, that matches an applied entry's index and term."""
+    def resolve(self, entry: Entry, result: object) -> None:
+        """Resolves the local proposal, if any, that matches an applied entry's index and term."""
         in_flight = self._in_flight
-        if not in_flight or in_flight[0].index > entry.index:
-            return None
-        proposal = in_flight.popleft()
-        if proposal.index == entry.index and proposal.term == entry.term:
-            if not proposal.outcome.done():
+        while in_flight and in_flight[0].index <= entry.index:
+            proposal = in_flight.popleft()
+            if (proposal.index, proposal.term) != (entry.index, entry.term):
+                proposal.fail(ProposalOutcomeUnknown("it was replaced by another leader's entry"))
+            elif not proposal.outcome.done():
                 proposal.outcome.set_result(Applied(entry.index, entry.term, result))
-            return proposal
-        proposal.fail(ProposalOutcomeUnknown("it was replaced by another leader's entry"))
-        return self.resolve(entry, result)
 
     def expire(self, now_s: float) -> None:
         """Fails the proposals whose deadline has passed."""

@@ -1,4 +1,4 @@
-"""The encoding of the log and of the description of a snapshot."""
+"""The encoding of the log and of the description of a snapshot. It stores the names of enum members."""
 
 import json
 import struct

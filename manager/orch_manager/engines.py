@@ -110,7 +110,7 @@ def replication_service(engine: ConsensusEngine, transport: GrpcTransport) -> Ra
     engine = _in_use(engine)
     if not isinstance(engine, ReplicatedEngine):
         return None
-    return RaftService(engine, transport, caller_node_id=lambda _context: peer_node_id())
+    return RaftService(engine, transport)
 
 
 def peer_node_id() -> str:

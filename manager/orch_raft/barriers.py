@@ -5,7 +5,7 @@ import secrets
 import time
 from dataclasses import dataclass, field
 
-from orch_consensus.errors import EngineStopped, ReadUnconfirmed
+from orch_consensus.errors import EngineStopped
 from orch_raft.core.node import RaftNode
 from orch_raft.core.ready import ConfirmedRead
 
@@ -68,7 +68,7 @@ class ReadBarriers:
                         reader.set_result(applied_index)
         self._confirmed = [pair for pair in self._confirmed if pair[0] > applied_index]
 
-    def stop(self, error: EngineStopped | ReadUnconfirmed) -> None:
+    def stop(self, error: EngineStopped) -> None:
         """Fails all waiting readers."""
         readers = [*self._queued, *(reader for waiting in self._rounds.values() for reader in waiting.readers)]
         readers += [reader for _, confirmed in self._confirmed for reader in confirmed]

@@ -8,9 +8,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractContextManager
 from dataclasses import replace
-from typing import BinaryIO
 
 from orch_consensus.applier import Applier
 from orch_consensus.engine import (
@@ -281,9 +279,7 @@ class RaftLoop:
             waiting_proposals=len(self._proposals),
             members=self.membership.members,
             peers=tuple(
-                PeerProgress(
-                    peer.raft_id, peer.match, peer.state.value, peer.reachable, core.is_caught_up(peer.raft_id)
-                )
+                PeerProgress(peer.raft_id, peer.match, peer.reachable, core.is_caught_up(peer.raft_id))
                 for peer in peers
             ),
             removed_ids=self.membership.removed_ids,
@@ -398,10 +394,7 @@ class RaftLoop:
             return
         self._transport.send([message for message in messages if message.kind is not MessageKind.SNAPSHOT])
         for message in snapshots:
-            self._transport.send_snapshot(message, self._open_snapshot)
-
-    def _open_snapshot(self) -> AbstractContextManager[tuple[SnapshotMeta, BinaryIO]]:
-        return self._storage.snapshots.pinned()
+            self._transport.send_snapshot(message, self._storage.snapshots.pinned)
 
     def installing(self) -> None:
         """Drops the unapplied entries, which the received snapshot supersedes."""

@@ -59,7 +59,6 @@ class EngineOptions:
         """
         if self.max_batch_bytes < self.max_proposal_bytes:
             raise ValueError("max_batch_bytes must be at least max_proposal_bytes: a batch holds at least one proposal")
-        # Allow for the frame's header, tag and padding, and about 30 bytes per entry.
         if self.segment_bytes < self.largest_frame_bytes:
             raise ValueError(
                 f"segment_bytes must be at least {self.largest_frame_bytes}: a segment holds at least one full batch"
@@ -83,5 +82,5 @@ class EngineOptions:
 
     @property
     def largest_frame_bytes(self) -> int:
-        """The size of a segment that holds one full batch."""
+        """The size of a segment that holds one full batch, with the overhead of its frame and its entries."""
         return self.max_batch_bytes + 64 * self.max_batch_entries + 4096

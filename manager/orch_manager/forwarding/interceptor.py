@@ -7,7 +7,7 @@ original caller and the decoded request.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -18,17 +18,12 @@ from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.forwarding.leader_check import LeaderCheck
 from orch_manager.forwarding.methods import METHODS, Method, ServedBy
 from orch_rpc.callers import FORWARDED_CALLER_KEY
-from orch_rpc.servers import with_behaviour
+from orch_rpc.servers import Interceptor, with_behaviour
 
-# The class is generic in the type stubs but not at run time.
-if TYPE_CHECKING:
-    _Interceptor = grpc.aio.ServerInterceptor[Any, Any]
-else:
-    _Interceptor = grpc.aio.ServerInterceptor
 _Context = Any
 
 
-class ForwardingInterceptor(_Interceptor):
+class ForwardingInterceptor(Interceptor):
     """The interceptor that forwards leader-only calls.
 
     Args:

@@ -7,7 +7,7 @@ import contextlib
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import grpc.aio
 
@@ -19,13 +19,9 @@ from orch_proto.objects_pb2 import Cluster
 from orch_rpc.authentication import caller_of
 from orch_rpc.authorization import wait_for_first_request
 from orch_rpc.errors import Unavailable
+from orch_rpc.servers import Interceptor
 from orch_support.state_files import write_file
 
-# The class is generic in the type stubs but not at run time.
-if TYPE_CHECKING:
-    _Interceptor = grpc.aio.ServerInterceptor[Any, Any]
-else:
-    _Interceptor = grpc.aio.ServerInterceptor
 #: The calls through which a manager gets its state, or reports that it has none.
 _STATELESS_CALLS: Final = (
     "/orch.v1.Raft/Stream",
@@ -48,7 +44,7 @@ async def wait_for_state(store: Store) -> bool:
     return True
 
 
-class StateRequired(_Interceptor):
+class StateRequired(Interceptor):
     """The interceptor that fails calls as unavailable while the store is empty, so that callers try another manager.
 
     An empty store would list nothing and know of no revoked certificate.

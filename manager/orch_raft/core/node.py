@@ -100,8 +100,7 @@ class RaftNode:
         Raises:
             ApplyFailed: An entry holds a membership change that only a newer version understands.
         """
-        state = self._state
-        reconfiguration.apply_up_to(state, index)
+        reconfiguration.apply_up_to(self._state, index)
 
     def snapshot_persisted(self, meta: SnapshotMeta) -> None:
         """Records that the snapshot of a Ready is durable and has been loaded into the state machine."""

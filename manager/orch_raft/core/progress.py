@@ -4,6 +4,8 @@ from collections import deque
 from collections.abc import Iterable
 from enum import Enum
 
+from orch_consensus.quorum import majority
+
 
 class ProgressState(Enum):
     """How the leader replicates to a follower."""
@@ -111,12 +113,7 @@ class Progress:
         return True
 
 
-def quorum(voters: int) -> int:
-    """Returns the size of a majority of `voters`."""
-    return voters // 2 + 1
-
-
 def reached_by_quorum(values: Iterable[int]) -> int:
     """Returns the highest value that a majority of voters has reached, or 0 if there are no voters."""
     ranked = sorted(values, reverse=True)
-    return ranked[quorum(len(ranked)) - 1] if ranked else 0
+    return ranked[majority(len(ranked)) - 1] if ranked else 0

@@ -9,9 +9,10 @@ from orch_consensus.engine import MembershipAction, MembershipChange, Role
 from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.errors import ApplyFailed
 from orch_consensus.membership import Membership
+from orch_consensus.quorum import majority
 from orch_raft.core import reads, replication, transfer
 from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
-from orch_raft.core.progress import Progress, ProgressState, quorum
+from orch_raft.core.progress import Progress, ProgressState
 from orch_raft.core.ready import Proposed, RefusalReason, Refused
 from orch_raft.core.roles import become_follower
 from orch_raft.core.state import MemberState
@@ -66,11 +67,11 @@ def _quorum_refusal(state: MemberState, membership: Membership) -> Refused | Non
     if {*voters} == state.voter_ids:
         return None
     reachable = sum(1 for raft_id in voters if state.is_reachable(state.peers[raft_id]))
-    if reachable >= quorum(len(voters)):
+    if reachable >= majority(len(voters)):
         return None
     return Refused(
         RefusalReason.QUORUM_AT_RISK,
-        f"{reachable} of {len(voters)} would be reachable, but {quorum(len(voters))} are needed",
+        f"{reachable} of {len(voters)} would be reachable, but {majority(len(voters))} are needed",
     )
 
 
@@ -106,8 +107,7 @@ def apply_up_to(state: MemberState, index: int) -> None:
     for change_index in [position for position in state.log.membership_indexes if position <= index]:
         membership = membership.after(_change_at(state, change_index))
     state.log.applied_to(index)
-    if membership is not state.applied_membership:
-        state.applied_membership = membership
+    state.applied_membership = membership
     if state.known_changes != state.log.membership_indexes:
         refresh(state)
 

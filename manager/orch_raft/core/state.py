@@ -5,10 +5,11 @@ from dataclasses import dataclass, field
 
 from orch_consensus.engine import Role
 from orch_consensus.membership import Membership, SnapshotMeta
+from orch_consensus.quorum import majority
 from orch_raft.core.config import CoreConfig
 from orch_raft.core.log import RaftLog
 from orch_raft.core.messages import NO_MEMBER, Message, MessageKind
-from orch_raft.core.progress import Progress, quorum
+from orch_raft.core.progress import Progress
 from orch_raft.core.ready import ConfirmedRead
 
 
@@ -141,7 +142,7 @@ class MemberState:
     @property
     def quorum(self) -> int:
         """The number of voters that form a majority."""
-        return quorum(len(self.voter_ids))
+        return majority(len(self.voter_ids))
 
     @property
     def is_electable(self) -> bool:

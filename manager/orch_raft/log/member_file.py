@@ -10,14 +10,14 @@ from pathlib import Path
 from zlib import crc32
 
 from orch_consensus.errors import MemberFileCorrupt
-from orch_consensus.files import Files
+from orch_consensus.files import Files, replace_file
 
 
 class MemberPhase(Enum):
     """The initialisation phase of a state directory."""
 
     #: A bootstrap is in progress. It can be repeated as long as there is no snapshot.
-    BOOTSTRAPPING = "founding"
+    BOOTSTRAPPING = "bootstrapping"
     #: The member is waiting for its first snapshot from the leader.
     JOINING = "joining"
     #: The member has had a snapshot. A missing snapshot now means corruption.
@@ -34,17 +34,7 @@ class MemberFile:
     def write(self, files: Files, path: Path) -> None:
         """Replaces the file atomically and durably. Raises OSError on failure."""
         body = f"{self.raft_id:x} {self.phase.value}"
-        temp_path = path.with_suffix(".tmp")
-        if temp_path.name in files.list(path.parent):
-            files.remove(temp_path)
-        file = files.create(temp_path)
-        try:
-            file.write(0, f"{body} {crc32(body.encode()):08x}\n".encode())
-            file.sync_data()
-        finally:
-            file.close()
-        files.rename(temp_path, path)
-        files.sync_directory(path.parent)
+        replace_file(files, path, f"{body} {crc32(body.encode()):08x}\n".encode())
 
     @classmethod
     def read(cls, files: Files, path: Path) -> "MemberFile | None":

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Self
 from zlib import crc32
 
-from orch_consensus.errors import LogCorrupt
+from orch_consensus.errors import LogCorrupt, UnknownFormat
 from orch_consensus.files import Files, WritableFile
 from orch_consensus.keys import Keyring, new_salt
 from orch_raft.log.frames import Fault, Frame, FrameCodec, sealed_bytes
@@ -125,7 +125,7 @@ def _read_header(raw: bytes, path: Path) -> _Header:
     if crc32(raw[: HEADER_BYTES - 4]) != checksum or magic != _MAGIC:
         raise LogCorrupt(path, 0, "the file header does not match its checksum")
     if version != _VERSION:
-        raise LogCorrupt(path, 8, f"it has format {version}, but this version of orch reads format {_VERSION}")
+        raise UnknownFormat(path, version, _VERSION)
     if number != segment_number(path.name):
         raise LogCorrupt(path, 0, f"the file contains segment {number}, which does not match its name")
     return _Header(key_id, salt, number, first_sequence)

@@ -27,7 +27,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from orch_consensus.engine import SnapshotWriter
-from orch_consensus.errors import DurabilityLost, SnapshotCorrupt
+from orch_consensus.errors import DurabilityLost, SnapshotCorrupt, UnknownFormat
 from orch_consensus.files import Files, WritableFile
 from orch_consensus.keys import Keyring, new_salt
 from orch_consensus.membership import SnapshotMeta
@@ -148,7 +148,6 @@ class SnapshotReceiver:
     """Stages an incoming snapshot on disk. Not thread-safe."""
 
     def __init__(self, files: Files, path: Path, keyring: Keyring, meta: SnapshotMeta, chunk_bytes: int) -> None:
-        self.meta = meta
         self._files = files
         self._path = path.with_suffix(_RECEIVED_SUFFIX)
         self._temp_path = path.with_suffix(_RECEIVED_SUFFIX + _TEMP_SUFFIX)
@@ -217,6 +216,8 @@ class SnapshotStore:
             self._files.sync_directory(self._directory)
             self._remove_before(path.name)
         except OSError as error:
+            with suppress(OSError):  # If the disk is full, the log needs this space.
+                self._files.remove(temp_path)
             raise DurabilityLost(f"write the snapshot {path}", error) from error
         return size_bytes
 
@@ -339,8 +340,10 @@ class _Header:
         if len(raw) < _HEADER_BYTES or crc32(raw[: _HEADER.size]) != int.from_bytes(raw[_HEADER.size :], "big"):
             raise SnapshotCorrupt(path, 0, "its header does not match its checksum")
         magic, version, key_id, salt, index, term = _HEADER.unpack_from(raw)
-        if magic != _MAGIC or version != _VERSION:
-            raise SnapshotCorrupt(path, 0, f"it has format {version}, but this version of orch reads format {_VERSION}")
+        if magic != _MAGIC:
+            raise SnapshotCorrupt(path, 0, "it is not a snapshot")
+        if version != _VERSION:
+            raise UnknownFormat(path, version, _VERSION)
         return cls(key_id, salt, index, term)
 
 

@@ -1,7 +1,7 @@
 """The receiving half of the gRPC transport: `orch.v1.Raft`."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 from orch_consensus.errors import SnapshotRefused
@@ -10,22 +10,21 @@ from orch_raft.core.messages import Message, MessageKind
 from orch_raft.transport.client import GrpcTransport
 from orch_raft.transport.interface import Receiver
 from orch_raft.transport.wire import WireFormatError, decode, decode_meta
-from orch_rpc.authentication import certificate_caller
+from orch_rpc.authentication import peer_of
 from orch_rpc.callers import CallerKind
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
 
 _CHUNK_TIMEOUT_S = defaults.RAFT_CHUNK_TIMEOUT_MS / 1000
 
 
-def peer_node_id(context: Any) -> str:
+def _peer_node_id(context: Any) -> str:
     """Returns the node ID in the certificate of the directly connected peer, ignoring any forwarded identity.
 
     Raises:
         PermissionDenied: The peer is not a manager.
     """
-    certificates = context.auth_context().get("x509_pem_cert", ())
-    caller = certificate_caller(certificates[0]) if certificates else None
-    if caller is None or caller.kind is not CallerKind.MANAGER:
+    caller = peer_of(context)
+    if caller.kind is not CallerKind.MANAGER:
         raise PermissionDenied("cannot accept Raft messages", "the peer did not present a manager certificate")
     return caller.id
 
@@ -36,25 +35,17 @@ class RaftService:
     Args:
         receiver: The engine.
         transport: Receives the address that each peer advertises in its first batch.
-        caller_node_id: Returns the node ID in the caller's certificate.
     """
 
-    def __init__(
-        self,
-        receiver: Receiver,
-        transport: GrpcTransport,
-        *,
-        caller_node_id: Callable[[Any], str] = peer_node_id,
-    ) -> None:
+    def __init__(self, receiver: Receiver, transport: GrpcTransport) -> None:
         self._receiver = receiver
         self._transport = transport
-        self._caller_node_id = caller_node_id
 
     async def Stream(  # noqa: N802  # gRPC method name
         self, request_iterator: AsyncIterator[raft_pb2.RaftMessageBatch], context: Any
     ) -> AsyncIterator[raft_pb2.RaftStreamAck]:
         """Receives messages from one peer until either side closes the stream."""
-        node_id = self._caller_node_id(context)
+        node_id = _peer_node_id(context)
         checked: set[int] = set()
         receiver = self._receiver
         async for batch in request_iterator:
@@ -88,7 +79,7 @@ class RaftService:
         if first is None or not first.HasField("meta"):
             raise InvalidArgument("cannot accept the snapshot", "its first chunk has no metadata")
         sender: int = getattr(first, "from")
-        self._check_sender(sender, self._caller_node_id(context))
+        self._check_sender(sender, _peer_node_id(context))
         meta = decode_meta(first.meta)
         message = Message(MessageKind.SNAPSHOT, sender, 0, first.term, snapshot=meta)
         try:

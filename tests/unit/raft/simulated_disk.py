@@ -136,7 +136,8 @@ class SimulatedDisk:
     def remove(self, path: Path) -> None:
         """Removes a file."""
         self.operate("remove")
-        del self._directories[path.parent][path.name]
+        if self._directories[path.parent].pop(path.name, None) is None:
+            raise FileNotFoundError(errno.ENOENT, "No such file or directory", str(path))
         self._changed(path.parent)
 
     def sync_directory(self, directory: Path) -> None:

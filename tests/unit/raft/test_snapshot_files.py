@@ -1,5 +1,6 @@
 """Snapshot files are written atomically, and corruption is detected."""
 
+import errno
 import random
 from pathlib import Path
 from typing import BinaryIO
@@ -70,6 +71,19 @@ def test_any_size_of_state_reads_back(size: int) -> None:
     snapshots(disk).save(SnapshotMeta(5, 1, MEMBERSHIP), writes(data))
     _, stream = snapshots(disk).open_latest()
     assert b"".join(iter(lambda: stream.read(1), b"")) == data
+
+
+def test_a_failed_save_frees_its_space() -> None:
+    """A snapshot that fills the disk is removed. Each attempt has a new name, so they would pile up."""
+
+    def fill(stream: BinaryIO) -> None:
+        stream.write(state(1))
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    disk = make_disk()
+    with pytest.raises(DurabilityLost):
+        snapshots(disk).save(SnapshotMeta(5, 1, MEMBERSHIP), fill)
+    assert disk.list(DIRECTORY) == []
 
 
 def test_save_is_atomic() -> None:
