@@ -15,7 +15,7 @@ unset PYTHONDONTWRITEBYTECODE
 unprivileged=(tests/unit tests/mutation)
 # These do not depend on the wall clock, so they can run on whatever CPU time the others leave.
 background=(tests/simulation tests/fuzz)
-privileged=(tests/journeys tests/cluster tests/gateway tests/web tests/network tests/runtime_images tests/runtime tests/faults tests/guest)
+privileged=(tests/journeys tests/cluster tests/gateway tests/web tests/network tests/runtime_images tests/runtime tests/faults tests/guest tests/compatibility)
 all_directories=("${unprivileged[@]}" "${background[@]}" "${privileged[@]}")
 marks=(-m "not long")
 quick=

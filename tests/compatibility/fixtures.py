@@ -1,0 +1,81 @@
+"""The files that `record.py` writes for each release. docs/compatibility.md lists them."""
+
+from __future__ import annotations
+
+import json
+import lzma
+import subprocess
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from google.protobuf.json_format import MessageToDict
+from google.protobuf.message import Message
+
+import orch
+from orch_manager.store.schema import StoreObject
+
+DIRECTORY = Path(__file__).parent
+#: Nodes store their addresses, so every recorded cluster has these.
+SUBNET = "172.31.249.0/24"
+#: The value of the stack's secret.
+PASSWORD = "open sesame"
+
+
+@dataclass(frozen=True)
+class Release:
+    """The fixtures of one release."""
+
+    directory: Path
+
+    def __str__(self) -> str:
+        return self.directory.name
+
+    @cached_property
+    def expected(self) -> dict[str, Any]:
+        """What the running cluster reported."""
+        expected: dict[str, Any] = json.loads(lzma.decompress((self.directory / "expected.json.xz").read_bytes()))
+        return expected
+
+    def unpack(self, name: str, target: Path) -> Path:
+        """Unpacks an archive, such as "node-1", with its modes, and returns the target."""
+        target.mkdir(parents=True, exist_ok=True)
+        subprocess.run(["tar", "-xpf", self.directory / f"{name}.tar.xz", "-C", target], check=True)
+        return target
+
+
+RELEASES = [Release(path.parent) for path in sorted(DIRECTORY.glob("*/protocol.binpb"))]
+
+
+def as_json(message: Message) -> dict[str, Any]:
+    """Returns the fields of a message by name."""
+    return MessageToDict(message, preserving_proto_field_name=True)
+
+
+def by_kind(objects: Iterable[StoreObject]) -> dict[str, dict[str, Any]]:
+    """Returns objects by kind and ID."""
+    found: dict[str, dict[str, Any]] = {}
+    for item in objects:
+        found.setdefault(type(item).__name__, {})[item.id] = as_json(item)
+    return found
+
+
+async def read_history(client: orch.Client) -> dict[str, Any]:
+    """Returns a cluster's events by position, and its audit records by sequence number."""
+    events = {str(event.position): as_json(event) async for event in client.cluster.events(follow=False)}
+    audit = {str(each.sequence): as_json(each) async for page in client.cluster.audit_log() for each in page.records}
+    return {"events": events, "audit": audit}
+
+
+def losses(recorded: Any, found: Any, path: str = "") -> Iterator[str]:
+    """Yields the recorded values that are missing or have changed. A later version may add keys."""
+    if isinstance(recorded, dict) and isinstance(found, dict):
+        for key, value in recorded.items():
+            yield from losses(value, found.get(key), f"{path}/{key}")
+    elif isinstance(recorded, list) and isinstance(found, list) and len(recorded) == len(found):
+        for position, pair in enumerate(zip(recorded, found, strict=True)):
+            yield from losses(*pair, f"{path}/{position}")
+    elif recorded != found:
+        yield f"{path}: {recorded!r:.200} is now {found!r:.200}"

@@ -1,0 +1,172 @@
+"""Records the fixtures of this version from a real cluster.
+
+Run it as root, once for each release:
+
+    tests/isolated.sh env PYTHONPATH=tests .venv/bin/python -m compatibility.record
+
+It replaces tests/compatibility/VERSION. Never run it again for a version that has been released.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import lzma
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import orch
+from cluster.playground_driver import Playground, wait_for
+from cluster.shared_playgrounds import running_playground
+from compatibility import descriptors
+from compatibility.fixtures import DIRECTORY, PASSWORD, SUBNET, by_kind, read_history
+from orch_manager.store.schema import KINDS
+from orch_manager.store.snapshot import read_snapshot
+from orch_playground.layout import NodeLayout
+from orch_playground.power import processes_of_part
+from orch_proto.version import VERSION
+from orch_rpc.backups import read_backup
+from orch_support.clock import now_unix_ms
+
+_BUSYBOX = ("--volume", "/bin/busybox:/busybox:ro", "--entrypoint", "/busybox")
+#: What the next version finds in the run directory when it adopts the running containers.
+_RUN_FILES = ("tasks-policy.pb", "tasks/*/*.pb", "tasks/*/told", "runtime/containers/*/*.json")
+
+
+def populate(cluster: Playground, out: Path) -> str:
+    """Creates every kind of object, some before a snapshot and some after it. Returns the unlock key."""
+    run = cluster.orch
+    # The certificates then last as long as their root, which is 20 years.
+    run("cluster", "update", "--name", "recorded", "--cert-expiry", "7300d")
+    run("cluster", "ca", "--rotate")
+    context = cluster.folder / "image"
+    context.mkdir()
+    (context / "index.html").write_text("from the image\n")
+    (context / "Dockerfile").write_text("FROM scratch\nCOPY index.html /site/\nLABEL purpose=fixture\n")
+    run("image", "build", "--tag", "notes:1", str(context))
+    deploy = ("deploy", "--name", "shop", str(shutil.copy(DIRECTORY / "stack.yml", out)))
+    run(*deploy, env={"RELEASE": "1"})
+    role = ("--role", "deploy", "--stack-prefix", "shop")
+    run("cluster", "user", "add", *role, "-o", str(out / "ci.orch-context"), "ci")
+    run("quota", "set", "--tasks", "20", "team")
+    run("domain", "grant", "*.example.com", "shop")
+    run("notify", "add", "http://127.0.0.1:9/hook")
+    run("cluster", "lock")
+    key = run("cluster", "lock", "--rotate", "--quiet").stdout.strip()
+    wait_for(lambda: "data_keys.rotated" in cluster.node.log_file.read_text(), "the snapshot of a key rotation")
+
+    change_managers(cluster)
+    run(*deploy)
+    run("exec", "shop_db", "/busybox", "sh", "-c", "cd /data; echo first order >orders; /busybox ln -s orders latest")
+    run("job", "run", "shop_report")
+    run("node", "update", "--label-add", "zone=a", "node-2")
+    run("config", "create", "removed", "-", stdin="gone")
+    run("config", "rm", "removed")
+    note = ("--name", "note", "--node", "node-2", "--volume", "/scratch", *_BUSYBOX)
+    run("run", *note, "notes:1", "sh", "-c", "echo kept >/note")
+    run("volume", "export", "shop_data", "-o", str(out / "volume.tar"))
+    cluster.playground("kill", "node-2", "--signal", "TERM", "--part", "orchd")  # saves the history of usage
+    wait_for(lambda: not processes_of_part(cluster.nodes[1], "orchd"), "orchd to stop")
+    cluster.recover()
+    return key
+
+
+def change_managers(cluster: Playground) -> None:
+    """Puts changes of the membership into the log."""
+
+    def learners() -> list[bool]:
+        return [member.learner for member in cluster.info().members]
+
+    cluster.orch("node", "promote", "node-2")
+    wait_for(lambda: learners() == [False, False], "a second voter", 60)
+    cluster.orch("node", "demote", "node-2")
+    wait_for(lambda: learners() == [False], "its removal", 60)
+    wait_for(lambda: not (cluster.nodes[1].state_dir / "manager").exists(), "the former manager to stop")
+
+
+def back_up(cluster: Playground, file: Path) -> dict[str, dict[str, Any]]:
+    """Writes a backup and returns its objects."""
+    cluster.orch("cluster", "backup", str(file))
+    _, objects = read_snapshot(io.BytesIO(read_backup(io.BytesIO(file.read_bytes())).data))
+    assert {type(item) for item in objects} == set(KINDS), "add the missing kind of object to this script"
+    return by_kind(objects)
+
+
+def capture(cluster: Playground, backup: Path, copy: Callable[[], None]) -> dict[str, dict[str, Any]]:
+    """Calls `copy` while the nodes are frozen, and returns the objects that they had then."""
+
+    def attempt() -> dict[str, dict[str, Any]] | None:
+        before = back_up(cluster, backup)
+        for node in cluster.nodes:
+            cluster.freeze(node.number)
+        copy()
+        for node in cluster.nodes:
+            cluster.thaw(node.number)
+        return before if back_up(cluster, backup) == before else None
+
+    return wait_for(attempt, "the cluster to come to rest", 120)
+
+
+def pack(archive: Path, node: NodeLayout, state: str, *run_files: str) -> None:
+    """Archives a part of a node's state directory as `state`, and the matching files of its run directory as `run`."""
+    names = [node.state_dir / state, *(path for pattern in run_files for path in sorted(node.run_dir.glob(pattern)))]
+    options = [
+        "--exclude=orchd.log",
+        f"--transform=s,^{node.state_dir},state,S",
+        f"--transform=s,^{node.run_dir},run,S",
+    ]
+    subprocess.run(["tar", "--absolute-names", "--numeric-owner", *options, "-cJf", archive, *names], check=True)
+
+
+async def history(node: NodeLayout) -> dict[str, Any]:
+    """Returns the events and audit records that a manager serves."""
+    async with orch.connect(f"unix://{node.manager_socket}") as client:
+        return await read_history(client)
+
+
+def record(cluster: Playground, out: Path) -> None:
+    manager, worker = cluster.nodes
+    expected: dict[str, Any] = {"unlock_key": populate(cluster, out)}
+
+    def copy_nodes() -> None:
+        for node in cluster.nodes:
+            pack(out / f"{node.hostname}.tar.xz", node, "", *_RUN_FILES)
+
+    expected["history"] = asyncio.run(history(manager))
+    expected["objects"] = capture(cluster, out / "cluster.backup", copy_nodes)
+
+    def copy_etcd() -> None:
+        pack(out / "etcd-manager.tar.xz", manager, "manager")
+        items = json.loads(cluster.etcdctl("get", "--prefix", "/orch/", "--write-out=json").stdout)["kvs"]
+        # The leased keys disappear when the managers stop.
+        keys = {item["key"]: item["value"] for item in items if not item.get("lease")}
+        (out / "etcd-keys.json.xz").write_bytes(lzma.compress(json.dumps(keys).encode()))
+
+    cluster.orch("cluster", "migrate", *cluster.datastore_options)
+    change_managers(cluster)
+    cluster.orch("node", "update", "--label-add", "zone=b", worker.hostname)
+    expected["etcd_objects"] = capture(cluster, cluster.folder / "etcd.backup", copy_etcd)
+    expected["unix_ms"] = now_unix_ms()
+    (out / "expected.json.xz").write_bytes(lzma.compress(json.dumps(expected, indent=1).encode()))
+    (out / "protocol.binpb").write_bytes(descriptors.current().SerializeToString())
+
+
+def main() -> None:
+    os.environ.update(PASSWORD=PASSWORD, ORCH_MONITOR="")
+    with tempfile.TemporaryDirectory() as folder:
+        cluster = Playground("recorded", SUBNET, Path(folder), workers=1, datastore="embedded", with_etcd=True)
+        (out := cluster.folder / VERSION).mkdir()
+        with running_playground(cluster, "--own-images", "--no-disks"):
+            record(cluster, out)
+        shutil.rmtree(DIRECTORY / VERSION, ignore_errors=True)
+        shutil.copytree(out, DIRECTORY / VERSION, copy_function=shutil.copyfile)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,143 @@
+"""A node continues from the state directory and the run directory of every release."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster.playground_driver import Playground, wait_for
+from cluster.shared_playgrounds import running_playground
+from compatibility.fixtures import PASSWORD, RELEASES, SUBNET, Release, as_json, losses
+from orch._connection.contexts import Context
+from orch_agent.host.membership import NodeStateFile
+from orch_agent.observability.usage_history import UsageHistory
+from orch_agent.task.kept_containers import KeptContainers
+from orch_agent.task.log_reader import parse_record
+from orch_agent.task.record import TaskRecords
+from orch_agent.volumes.store import VolumeStore
+from orch_agent.volumes.unpacking import unpack
+from orch_images.store import ImageStore
+from orch_proto.node_pb2 import UsageCall
+from orch_proto.types_pb2 import TASK_STATE_RUNNING
+from orch_rpc.identity import IdentityStore
+from orch_runtime.supervisor.container import load_container
+
+pytestmark = pytest.mark.parametrize("release", RELEASES, ids=str)
+
+
+@pytest.fixture
+def worker(release: Release, tmp_path: Path) -> Path:
+    """The worker's directories `state` and `run`."""
+    return release.unpack("node-2", tmp_path / "node-2")
+
+
+def recorded_node(release: Release) -> dict[str, Any]:
+    nodes: list[dict[str, Any]] = list(release.expected["objects"]["Node"].values())
+    return next(node for node in nodes if node["description"]["hostname"] == "node-2")
+
+
+def assert_orders(directory: Path) -> None:
+    assert (directory / "orders").read_text() == "first order\n"
+    assert (directory / "latest").readlink() == Path("orders")
+
+
+def test_membership_and_certificates(release: Release, worker: Path) -> None:
+    """The node knows its ID and its managers, and has its current and its retired certificate."""
+    node, identities = recorded_node(release), IdentityStore(worker / "state")
+    membership, identity = NodeStateFile(worker / "state").load_verified(identities), identities.load()
+    assert membership is not None
+    assert identity is not None
+    assert (membership.node_id, membership.managers) == (node["id"], ("172.31.249.11:2377",))
+    assert (identity.name, identity.roots_digest) == (node["id"], node["certificate"]["roots_digest"])
+    assert [each.name for each in identities.retired()] == [node["id"]]
+    identity.check_valid(release.expected["unix_ms"])
+
+
+@pytest.mark.parametrize("node", ["node-1", "node-2"])
+def test_images(release: Release, tmp_path: Path, node: str) -> None:
+    """The image keeps its name and its files, whether it was built on the node or came from another."""
+    store = ImageStore(release.unpack(node, tmp_path) / "state/images", durable=False)
+    store.collect_garbage()
+    (layer,) = store.lower_dirs(store.resolve("notes:1"))
+    assert Path(layer, "site/index.html").read_text() == "from the image\n"
+
+
+def test_volumes_and_containers(worker: Path) -> None:
+    """A volume keeps its labels and data, and a stopped container keeps its image and its anonymous volume."""
+    volumes = VolumeStore(worker / "state/volumes")
+    data = volumes.inspect("shop_data")
+    assert (data.damage, data.labels["keep"]) == ("", "yes")
+    assert_orders(Path(data.path))
+    (container,) = KeptContainers(worker / "state/containers").records.values()
+    assert container.image_id == ImageStore(worker / "state/images").resolve("notes:1").id
+    assert sorted([*container.volumes, "shop_data"]) == list(volumes.names())
+
+
+def test_task_records(release: Release, worker: Path) -> None:
+    """The agent and the supervisor find the running tasks, with their secrets and their logs."""
+    tasks = release.expected["objects"]["Task"]
+    records = TaskRecords(worker / "run/tasks").load()
+    running = {each.task.service_name: each for each in records if each.status.state == TASK_STATE_RUNNING}
+    assert running.keys() == {"shop_db", "shop_monitor", "shop_web"}
+    for record in running.values():
+        recorded = tasks[record.task.id]
+        assert not list(losses(recorded["spec"], as_json(record.task.spec)))
+        container = load_container(record.task.id, str(worker / "run/runtime/containers" / record.task.id))
+        assert container is not None
+        assert container.pid == recorded["status"]["container"]["pid"]
+    database = running["shop_db"]
+    assert [secret.spec.data for secret in database.dependencies.secrets.values()] == [PASSWORD.encode()]
+    line = parse_record((worker / "state/logs" / database.task.id / "container.log").read_bytes())
+    assert line is not None
+    assert line.line == b"started\n"
+
+
+def test_history_of_usage(release: Release, worker: Path) -> None:
+    """The node still knows how much memory it used."""
+    history, now_ms = UsageHistory(), release.expected["unix_ms"] // 10_000 * 10_000
+    history.load((worker / "state/usage/history").read_bytes())
+    assert any(history.answer(UsageCall(since_unix_ms=now_ms - 600_000, step_ms=10_000, steps=60), now_ms).node.memory)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners: needs root")
+def test_exported_volume(release: Release, tmp_path: Path) -> None:
+    """An exported volume can be imported."""
+    with (release.directory / "volume.tar").open("rb") as archive:
+        unpack(archive, str(tmp_path), exact=False, on_data=lambda _size_bytes: None)
+    assert_orders(tmp_path)
+
+
+def test_context(release: Release) -> None:
+    """A user's context file can be imported."""
+    context = Context.from_json((release.directory / "ci.orch-context").read_text(), "the fixture")
+    assert (context.name, context.endpoints) == ("ci", ("172.31.249.11:2377",))
+
+
+@pytest.mark.long
+def test_cluster_starts(release: Release, tmp_path: Path) -> None:
+    """Both nodes start on the recorded directories, as after a power loss, and run the stack with its data.
+
+    It uses the real clock. The recorded certificates last for 20 years.
+    """
+    cluster = Playground(f"recorded-{os.getpid()}", SUBNET, tmp_path, workers=1, datastore="embedded")
+    with running_playground(cluster, "--own-images", "--no-disks", "--no-cluster"):
+        for node in cluster.nodes:
+            cluster.power_off(node.number)
+            node.state_dir.rename(f"{node.state_dir}.empty")
+            (release.unpack(node.hostname, node.state_dir.with_name("unpacked")) / "state").rename(node.state_dir)
+        cluster.start()
+        cluster.orch("cluster", "unlock", stdin=release.expected["unlock_key"])
+        recorded = release.expected["objects"]["Task"].keys()
+
+        def is_replaced() -> bool:
+            return len([task for task in cluster.running() if task.id not in recorded]) == 5
+
+        wait_for(is_replaced, "new tasks of all services", 90)
+        assert cluster.get(8080, "/index.html") + cluster.get(8080, "/page.html") == "from the image\nwelcome\n"
+        files = cluster.orch("exec", "shop_db", "/busybox", "cat", "/data/latest", "/run/secrets/password").stdout
+        assert files == f"first order\n{PASSWORD}"
+        cluster.orch("cp", "note:/note", str(tmp_path))
+        assert (tmp_path / "note").read_text() == "kept\n"
