@@ -78,17 +78,21 @@ def test_volumes_and_containers(worker: Path) -> None:
 
 def test_task_records(release: Release, worker: Path) -> None:
     """The agent and the supervisor find the running tasks, with their secrets and their logs."""
-    tasks = release.expected["objects"]["Task"]
+    tasks, node_id = release.expected["objects"]["Task"], recorded_node(release)["id"]
     records = TaskRecords(worker / "run/tasks").load()
-    running = {each.task.service_name: each for each in records if each.status.state == TASK_STATE_RUNNING}
-    assert running.keys() == {"shop_db", "shop_monitor", "shop_web"}
+    running = {each.task.id: each for each in records if each.status.state == TASK_STATE_RUNNING}
+    assert running.keys() == {
+        key
+        for key, task in tasks.items()
+        if (task["node_id"], task["status"]["state"]) == (node_id, "TASK_STATE_RUNNING")
+    }
     for record in running.values():
         recorded = tasks[record.task.id]
         assert not list(losses(recorded["spec"], as_json(record.task.spec)))
         container = load_container(record.task.id, str(worker / "run/runtime/containers" / record.task.id))
         assert container is not None
         assert container.pid == recorded["status"]["container"]["pid"]
-    database = running["shop_db"]
+    (database,) = (record for record in running.values() if record.task.service_name == "shop_db")
     assert [secret.spec.data for secret in database.dependencies.secrets.values()] == [PASSWORD.encode()]
     line = parse_record((worker / "state/logs" / database.task.id / "container.log").read_bytes())
     assert line is not None
