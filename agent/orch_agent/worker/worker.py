@@ -31,7 +31,7 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime import protocol as runtime_protocol
-from orch_runtime.names import OP_RESUME
+from orch_runtime.names import OP_LIST, OP_RESUME
 from orch_support import loggers
 from orch_support.clock import now_unix_ms
 from orch_support.waiting import wait_for_event
@@ -433,9 +433,7 @@ class Worker:
         while True:
             await asyncio.sleep(defaults.RECONCILE_INTERVAL_MS / 1000)
             try:
-                containers = (await self._context.runtime.link.call(runtime_protocol.OP_LIST, {"brief": True}))[
-                    "containers"
-                ]
+                containers = (await self._context.runtime.link.call(OP_LIST, {"brief": True}))["containers"]
                 now = {str(container["id"]) for container in containers}
                 unowned = {
                     container_id
