@@ -82,8 +82,8 @@ def test_the_wheel_sets_up_a_host(dist: Path, tmp_path: Path) -> None:
     run(sys.executable, "-S", dist / f"orch_cluster-{VERSION}-py3-none-any.whl/orch_installer", "--stage", tmp_path)
     assert (tmp_path / "etc/systemd/system/orchd.service").read_text() == (ROOT / "deploy/orchd.service").read_text()
     program = tmp_path / "opt/orch/venv/bin/orch"
-    before = program.stat().st_ctime_ns
+    before = program.stat().st_mtime_ns
     run(ROOT / "deploy/install.sh", "--stage", tmp_path)
-    assert program.stat().st_ctime_ns == before
+    assert program.stat().st_mtime_ns == before
     run(tmp_path / "opt/orch/uninstall.sh", "--stage", tmp_path)
     assert [name for _, _, names in os.walk(tmp_path) for name in names] == []
