@@ -3,9 +3,9 @@
     python tests/bench/build.py [--rounds N] [--base ROOT_FILE_SYSTEM.tar]
 
 Each builder is called through its command line, with a running daemon and an identical context. Rounds are interleaved,
-so background load affects all builders equally. `--base` builds the guestbook on a Debian root file system (see
-docs/performance.md). The default is a similar image on busybox with 2 MB of files. Nothing is downloaded. Needs root,
-busybox-static and Debian's docker.io.
+so background load affects all builders equally. `--base` builds the guestbook on a Debian root file system with
+python3, such as one from debootstrap. The default is a similar image on busybox with 2 MB of files. Nothing is
+downloaded. Needs root, busybox-static and dockerd.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+import comparison
 import dockerd
 from playground_setup import bench_playground, summary
 
@@ -83,7 +84,7 @@ def docker_build(peer: dockerd.Docker, context: Path, buildkit: str) -> Build:
 
 def main() -> None:
     """Runs the benchmark."""
-    parser = argparse.ArgumentParser(description="builds of orch and docker,, interleaved")
+    parser = argparse.ArgumentParser(description="builds of orch and docker, interleaved")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--base", type=Path, help="the guestbook's base image as a tar of its root file system")
     arguments = parser.parse_args()
@@ -140,6 +141,7 @@ def report(durations: dict[str, dict[str, list[float]]]) -> None:
         for name, values in builders.items():
             ratio = "" if name == ORCH else f"  orch takes {median(builders[ORCH]) / median(values):.2f} of it"
             print(f"{label:18} {name:24} {summary(values)}{ratio}")
+        comparison.report(f"Build an image: {label}", "BuildKit", builders[ORCH], builders["docker build, BuildKit"])
 
 
 if __name__ == "__main__":

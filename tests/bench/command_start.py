@@ -13,6 +13,7 @@ import tempfile
 import time
 from pathlib import Path
 
+from bench import comparison
 from bench.playground_setup import SLEEPER, bench_playground, summary
 from gateway.clients import installed_client
 
@@ -60,6 +61,9 @@ def main() -> None:
             for program in programs:
                 cpu_s, elapsed_s = zip(*(times[program] for times in rounds), strict=True)
                 print(f"{program.name:6} {command:30} CPU {min(cpu_s):.3f} s, elapsed {summary(list(elapsed_s))}")
+            if command == "service ls":
+                ours_s, theirs_s = ([times[program][1] for times in rounds] for program in programs)
+                comparison.report("Run a short command", "docker", ours_s, theirs_s)
 
 
 if __name__ == "__main__":

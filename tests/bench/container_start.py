@@ -27,6 +27,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from bench import comparison
 from orch_runtime.client import RuntimeClient
 from orch_runtime.config import DEFAULT_CAPABILITIES, compile_config, default_config
 from orch_runtime.config.default_seccomp import default_profile
@@ -220,6 +223,9 @@ def main() -> int:
             p95 = ordered[min(int(len(ordered) * 0.95), len(ordered) - 1)]
             median = statistics.median(values)
             print(f"{name:<16} {ordered[0]:>7.2f} {median:>7.2f} {p95:>7.2f}  {median / reference:.2f}")
+        if "crun" in figures:
+            ours_s, theirs_s = ([value / 1000 for value in figures[name]] for name in ("orch", "crun"))
+            comparison.report("Start a container", "crun", ours_s, theirs_s)
         print("pool:", {key: value for key, value in bench.client.version().items() if str(key).startswith("pool")})
         if arguments.burst:
             bench.burst(arguments.burst)

@@ -1,10 +1,9 @@
 """Measures sequential writes per second through the control API.
 
-Usage: ORCH_HOST=... python tests/bench/control_writes.py [--seconds S] [--clients N]
+Usage: python tests/bench/control_writes.py [--seconds S] [--clients N]
 
-Needs a running cluster (`orch playground up --managers 3`, then `orch playground env`) and leaves it unchanged. Writes
-alternately create and remove a 480-byte config. The target is half the rate that `raft_etcd.py` reports for etcd with
-one write in flight.
+Writes go to the leader of three managers, and alternately create and remove a 480-byte config. The target is half the
+rate that `raft_etcd.py` reports for etcd with one write in flight.
 """
 
 import argparse
@@ -19,6 +18,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import orch
+from bench.playground_setup import three_managers
 
 VALUE_BYTES = 480
 
@@ -52,7 +52,10 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--clients", type=int, default=1)
     arguments = parser.parse_args()
-    asyncio.run(measure(arguments.seconds, arguments.clients))
+    with three_managers("embedded") as playground:
+        os.environ["ORCH_HOST"] = f"unix://{playground.node_layout(playground.leader()).manager_socket}"
+        for _ in range(3):
+            asyncio.run(measure(arguments.seconds, arguments.clients))
 
 
 if __name__ == "__main__":

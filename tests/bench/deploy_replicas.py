@@ -20,7 +20,7 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from bench import dockerd
+from bench import comparison, dockerd
 from bench.playground_setup import SLEEPER, bench_playground, build_image, summary, three_managers
 from cluster.playground_driver import ORCH, Playground
 
@@ -96,6 +96,8 @@ def main() -> None:
                     other = sorted(pair[index] for pair in theirs)
                     ratio = median(other) / median(own)
                     print(f"{label} of {replicas}: docker {summary(other)}  orch is {ratio:.1f} times as fast")
+                    if replicas == max(options.replicas):
+                        comparison.report(f"{('Deploy', 'Remove')[index]} {replicas} replicas", "Swarm", own, other)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Runs a private Docker Swarm for comparison.
 
-Needs Debian's docker.io (dockerd, containerd, runc). The daemon gets temporary directories and its own mount and
-network namespaces, because Swarm creates bridges and firewall rules. It pulls no images.
+Needs dockerd, containerd and runc (tests/install-dockerd.sh). The daemon gets temporary directories and its own mount
+and network namespaces, because Swarm creates bridges and firewall rules. It pulls no images.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +45,8 @@ class Docker:
         self.socket = directory / "docker.sock"
         #: The running daemon's network namespace, which starts with only loopback.
         self.network = Path()
+        #: The running daemon's process, as this machine numbers it, and its version.
+        self.pid, self.version = 0, ""
 
     def run(self, *args: str, stdin: bytes | None = None, check: bool = True) -> str:
         result = subprocess.run(
@@ -53,6 +55,11 @@ class Docker:
         if check and result.returncode != 0:
             raise RuntimeError(f"docker {' '.join(args)}: {result.stderr.decode()}")
         return result.stdout.decode().strip()
+
+    def post(self, path: str, body: dict[str, Any], timeout_s: float) -> None:
+        """Makes one call without Docker's client. Raises `RuntimeError` or `OSError` if it fails."""
+        with closing(_Connection(self.socket, timeout_s)) as connection:
+            connection.post(path, body)
 
     def running(self, service: str) -> int:
         states = self.run(
@@ -102,12 +109,13 @@ class Docker:
 class _Connection(http.client.HTTPConnection):
     """HTTP over the daemon's unix socket."""
 
-    def __init__(self, path: Path) -> None:
-        super().__init__("docker", timeout=STEP_LIMIT_S)
+    def __init__(self, path: Path, timeout_s: float = STEP_LIMIT_S) -> None:
+        super().__init__("docker", timeout=timeout_s)
         self._path = str(path)
 
     def connect(self) -> None:
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        self.sock.settimeout(self.timeout)
         self.sock.connect(self._path)
 
     def post(self, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
@@ -136,30 +144,48 @@ def docker_client() -> str:
 def unavailable_reason() -> str | None:
     """Returns why Docker cannot be used, or None if it can."""
     absent = [tool for tool in ("dockerd", "containerd", "runc") if shutil.which(tool) is None]
-    return f"{', '.join(absent)} missing: apt-get install docker.io (its service need not run)" if absent else None
+    return f"{', '.join(absent)} missing: use tests/bench/record.sh, which installs them" if absent else None
 
 
 @contextmanager
 def swarm(*options: str) -> Iterator[Docker]:
     """Runs a temporary dockerd in Swarm mode, with the busybox image `bench:1`. `options` are dockerd's."""
+    with _daemon(["unshare", "--net"], *options) as peer:
+        peer.run("import", "--change", "ENV PATH=/bin", "-", "bench:1", stdin=_root_file_system(peer.directory))
+        peer.run("swarm", "init", "--advertise-addr", "127.0.0.1", "--listen-addr", "127.0.0.1")
+        print(f"dockerd {peer.version}", flush=True)
+        yield peer
+
+
+@contextmanager
+def three_managers() -> Iterator[list[Docker]]:
+    """Runs a Swarm of three managers on the loopback addresses of one namespace. The first is the leader."""
+    options = ("--bridge=none", "--iptables=false")
+    with ExitStack() as stack:
+        first = stack.enter_context(_daemon(["unshare", "--net"], *options))
+        first.run("swarm", "init", "--advertise-addr", "127.0.0.1", "--listen-addr", "127.0.0.1")
+        token, managers = first.run("swarm", "join-token", "--quiet", "manager"), [first]
+        for address in ("127.0.0.2", "127.0.0.3"):
+            managers.append(stack.enter_context(_daemon(["nsenter", f"--net={first.network}", "unshare"], *options)))
+            addresses = ("--advertise-addr", address, "--listen-addr", address)
+            managers[-1].run("swarm", "join", "--token", token, *addresses, "127.0.0.1:2377")
+        _wait(lambda: first.run("node", "ls", "--format", "{{.Status}} {{.ManagerStatus}}").count("Ready Reach") == 2)
+        yield managers
+
+
+@contextmanager
+def _daemon(unshare: list[str], *options: str) -> Iterator[Docker]:
     directory = Path(tempfile.mkdtemp(prefix="orch-bench-docker-", dir="/var/tmp"))
     peer = Docker(directory)
     log = (directory / "log").open("w")
     # In a PID namespace, containerd, the shims and the containers all exit with the daemon.
     daemon = subprocess.Popen(
         [
-            *("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"),
-            *("sh", "-c", 'ip link set lo up; exec dockerd "$@"', "dockerd"),
+            *(*unshare, "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"),
+            *("sh", "-c", 'ip link set lo up; mount -t tmpfs run /run; exec dockerd "$@"', "dockerd"),
             *("--data-root", str(directory / "data"), "--exec-root", str(directory / "exec")),
-            *(
-                "--pidfile",
-                str(directory / "pid"),
-                "--host",
-                f"unix://{peer.socket}",
-                "--cgroup-parent",
-                f"/{directory.name}",
-            ),
-            *options,
+            *("--pidfile", str(directory / "pid"), "--host", f"unix://{peer.socket}"),
+            *("--cgroup-parent", f"/{directory.name}", *options),
         ],
         stdout=log,
         stderr=log,
@@ -168,12 +194,12 @@ def swarm(*options: str) -> Iterator[Docker]:
     peer.network = Path(f"/proc/{daemon.pid}/ns/net")
     try:
         deadline = time.monotonic() + START_LIMIT_S
-        while not peer.run("version", "--format", "{{.Server.Version}}", check=False):
+        while not (version := peer.run("version", "--format", "{{.Server.Version}}", check=False)):
             if daemon.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError(f"dockerd did not start: {(directory / 'log').read_text()[-2000:]}")
             time.sleep(0.1)
-        peer.run("import", "--change", "ENV PATH=/bin", "-", "bench:1", stdin=_root_file_system(directory))
-        peer.run("swarm", "init", "--advertise-addr", "127.0.0.1", "--listen-addr", "127.0.0.1")
+        peer.version = version
+        peer.pid = int(Path(f"/proc/{daemon.pid}/task/{daemon.pid}/children").read_text())
         yield peer
     finally:
         # Killing PID 1 kills every process in the namespace.

@@ -19,7 +19,7 @@ import grpc
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from bench import dockerd
+from bench import comparison, dockerd
 from bench.playground_setup import SLEEPER, bench_playground, summary
 from cluster.playground_driver import Playground, is_up, task_processes
 from orch_playground.processes import all_pids, identify
@@ -113,9 +113,11 @@ def main() -> None:
                 if peer is not None:
                     other += measure(1, lambda: heal_once_docker(peer, "heal_sleeper"))
             print(f"delay {delay}: orch   {summary(own)}")
-            if other:
+            if peer is not None:
                 print(f"delay {delay}: docker {summary(other)}")
-                peer.remove("heal") if peer is not None else None
+                if delay == "0s":
+                    comparison.report("Replace a killed task", "Swarm", own, other)
+                peer.remove("heal")
             playground.orch("stack", "rm", "heal")
 
 

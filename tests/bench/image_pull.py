@@ -22,6 +22,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+import comparison
 import dockerd
 from playground_setup import summary
 
@@ -108,6 +109,7 @@ def measure(peer: dockerd.Docker, name: str, directory: Path, rounds: int) -> No
         os.sync()
     for program, values in durations.items():
         print(f"{program:16} {summary(values)}")
+    comparison.report("Pull an image", "Docker", durations["orch"], durations["docker pull"])
 
 
 if __name__ == "__main__":

@@ -31,6 +31,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import grpc.aio
 
+from bench import comparison
 from etcd_server import EtcdServer
 from orch_consensus.engine import Member
 from orch_consensus.membership import Membership
@@ -271,6 +272,9 @@ async def compare_rates(directory: Path, rounds: int, seconds: float, *, engines
         columns = "".join(f"{per_s:13.0f} {p50_ms:7.2f} {p99_ms:7.2f}" for per_s, p50_ms, p99_ms in rows)
         wanted = REQUIRED_ON_ETCD if engines else REQUIRED[writers]
         print(f"{writers:9}{columns} {rows[0][0] / rows[1][0]:6.2f} {wanted:7.1f}")
+        if not engines and writers != WRITERS[-1]:
+            ours_s, theirs_s = ([1000 / row[0]] for row in rows)
+            comparison.report(f"Commit 1,000 writes, {writers} in flight", "etcd", ours_s, theirs_s)
     if not engines:
         print("Both of etcd's latencies are the mean, because h2load reports no percentiles.")
 

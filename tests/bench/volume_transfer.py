@@ -20,8 +20,10 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from bench import comparison
 from bench.playground_setup import bench_playground, summary
 from cluster.playground_driver import ORCH, Playground, command_line, wait_for
+from gateway.test_ssh import CACHE, SERVE, USERS
 from orch_playground.processes import ProcessId
 
 STACK = """\
@@ -38,18 +40,23 @@ volumes: {data: {}}
 @contextmanager
 def ssh_server(folder: Path) -> Iterator[str]:
     """Runs sshd, and yields the command that reaches it."""
-    sshd, key = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin"), folder / "key"
-    assert sshd is not None, "install openssh-server"
+    assert (CACHE / "sshd").exists(), "run tests/gateway/install-clients.sh --long"
+    key = folder / "key"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    Path("/run/sshd").mkdir(exist_ok=True)
     settings = (f"ListenAddress=127.0.0.1:{port}", f"AuthorizedKeysFile={key}.pub", "StrictModes=no", "PidFile=none")
     ssh = f"ssh -qF none -i {key} -p {port} -oBatchMode=yes -oStrictHostKeyChecking=no -oUserKnownHostsFile=/dev/null"
-    with subprocess.Popen([sshd, "-D", "-f", os.devnull, "-h", key, *(f"-o{each}" for each in settings)]) as server:
+    (folder / "passwd").write_text(USERS)
+    (folder / "sshd_config").write_text("\n".join((*settings, f"HostKey={key}")))
+    with subprocess.Popen(
+        ["unshare", "--mount", "sh", "-ec", SERVE.format(prefix=CACHE / "sshd")], cwd=folder
+    ) as server:
         try:
-            wait_for(lambda: not subprocess.run([*ssh.split(), "127.0.0.1", "true"], check=False).returncode, "sshd")
-            yield f"{ssh} 127.0.0.1"
+            wait_for(
+                lambda: not subprocess.run([*ssh.split(), "ann@127.0.0.1", "true"], check=False).returncode, "sshd"
+            )
+            yield f"{ssh} ann@127.0.0.1"
         finally:
             server.terminate()
 
@@ -138,6 +145,9 @@ def main() -> None:
             print(f"{count} files of {size_bytes >> 10} KiB")
             for name, values_s in times_s.items():
                 print(f"  {name:12} {summary(values_s)}  {count * size_bytes / (1 << 20) / median(values_s):.1f} MiB/s")
+            if count == 1:
+                work = f"Move a volume of {options.mib} MiB"
+                comparison.report(work, "tar and ssh", times_s["move"], times_s["tar|ssh|tar"])
         sizes = ((1, options.mib << 17), (1, options.mib << 20), (options.files // 8, 4096), (options.files, 4096))
         for count, size_bytes in sizes:
             fill(data, count, size_bytes)

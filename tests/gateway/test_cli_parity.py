@@ -68,8 +68,9 @@ def test_every_service_flag_exists(docker: DockerCli, verb: str, capsys: pytest.
 def test_every_verb_exists_or_names_a_substitute(docker: DockerCli) -> None:
     """No docker command ends in a bare "unknown"."""
     missing = []
-    only_orch = "cluster,cluster user,task,registry,quota,route,domain,notify,doctor,playground,completion"
-    for group in ("", "swarm", "container", *GROUPS.keys() - only_orch.split(",")):
+    docker_has = re.findall(r"(?m)^  ([a-z]+) +Manage ", docker("--help").stdout)
+    assert "service" in docker_has
+    for group in ("", "swarm", "container", *GROUPS.keys() & docker_has):
         for verb in re.findall(r"(?m)^  ([a-z][a-z-]+) +[A-Z]", docker(*group.split(), "--help").stdout):
             try:
                 dispatch([*group.split(), verb, "--help"])
