@@ -3,7 +3,7 @@
 #
 #   tests/run.sh                 static checks, then all tests except the long ones
 #   tests/run.sh --quick         static checks and the fast unit tests: no root needed, under a minute
-#   tests/run.sh --long          the long tests as well, and the cluster and fault tests again on etcd
+#   tests/run.sh --long          the long tests as well, which take hours; tests/long.sh runs them in parts
 #   tests/run.sh [...] -- ARGS   passes ARGS to pytest (-k name, -x, --lf)
 #   PYTHON=python3.14 tests/run.sh   recreates .venv with that interpreter first
 set -euo pipefail
@@ -17,14 +17,13 @@ unprivileged=(tests/unit tests/mutation)
 background=(tests/simulation tests/fuzz)
 privileged=(tests/journeys tests/cluster tests/gateway tests/web tests/network tests/runtime_images tests/runtime tests/faults tests/guest tests/compatibility)
 all_directories=("${unprivileged[@]}" "${background[@]}" "${privileged[@]}")
-marks=(-m "not long")
 quick=
 long=
 original_args=("$@")
 while [ $# -gt 0 ]; do
   case "$1" in
     --quick) quick=yes ;;
-    --long) marks=(--hypothesis-profile thorough) long=yes ;;
+    --long) long=yes ;;
     --) shift; break ;;
     *) printf 'run.sh: unknown option %s: use --quick, --long or --\n' "$1" >&2; exit 2 ;;
   esac
@@ -43,9 +42,6 @@ fi
 if [ -n "$quick" ]; then deploy/prepare-host.sh --python-only; else deploy/prepare-host.sh --tests --no-browser; fi
 export PATH="$PWD/.venv/bin:$PATH:/usr/sbin:/sbin"
 
-# The long tests include tests/guest, which boots its own kernel (User-Mode Linux, x86 only).
-if [ -z "$quick" ] && [ -n "$long" ] && [ "$(uname -m)" = x86_64 ]; then tests/guest/build-kernel.sh; fi
-
 logs=$(mktemp -d)
 install_pid=
 # An installation is left to finish, because an interrupted dpkg needs repair.
@@ -53,7 +49,7 @@ trap 'kill $(jobs -p | grep -vx "$install_pid") 2>/dev/null || true; wait; rm -r
 
 if [ -z "$quick" ]; then
   # Only the tests that need root wait for these.
-  { deploy/prepare-host.sh --tests && tests/gateway/install-clients.sh ${long:+--long}; } </dev/null >"$logs/install" 2>&1 &
+  { deploy/prepare-host.sh --tests && tests/gateway/install-clients.sh; } </dev/null >"$logs/install" 2>&1 &
   install_pid=$!
 
   # At the lowest priority a test may wait long for a core, hence the timeout. A separate cache keeps --lf working.
@@ -106,7 +102,7 @@ if [ -n "$quick" ]; then
   exit "$status"
 fi
 # Some of them wait for managers and etcd, so there are more processes than cores.
-run_tests "${unprivileged[@]}" "${marks[@]}" --numprocesses 3 --dist worksteal "$@"
+run_tests "${unprivileged[@]}" -m "not long" --numprocesses 3 --dist worksteal "$@"
 
 wait "$install_pid" || { cat "$logs/install" >&2; exit 1; }
 cat "$logs/install"
@@ -121,21 +117,7 @@ run_tests "${privileged[@]}" -m "not long" "${isolated[@]}" "$@"
 renice "$(nice)" -g "$background_pid" >/dev/null 2>&1 || true
 record_status wait "$background_pid"
 cat "$logs/background"
-# Long tests need all cores, and some download packages.
-[ -z "$long" ] || run_tests "${background[@]}" -m long --numprocesses 2 --dist worksteal "$@"
-[ -z "$long" ] || run_tests "${privileged[@]}" -m long "$@"
-if [ -n "$long" ]; then
-  ORCH_TEST_DATASTORE=etcd run_tests tests/cluster -m "not long" "${isolated[@]}" "$@"
-  ORCH_TEST_DATASTORE=etcd run_tests tests/cluster tests/faults -m long "$@"
-  # Tests start the first etcd on PATH. This one is Debian 13's.
-  other_etcd=$(tests/install-etcd.sh)
-  [ -z "$other_etcd" ] ||
-    PATH="$other_etcd:$PATH" run_tests tests/unit/consensus tests/unit/etcd tests/cluster/test_playground_etcd.py "$@"
-  # The same for HAProxy.
-  other_haproxy=$(tests/install-haproxy.sh)
-  [ -z "$other_haproxy" ] || PATH="$other_haproxy:$PATH" run_tests \
-    tests/unit/agent/test_haproxy{,_process}.py tests/unit/agent/test_route_traffic.py tests/cluster/test_route*.py "$@"
-fi
+[ -z "$long" ] || record_status tests/long.sh -- "$@"
 leaked=$(comm -13 <(echo "$cgroups_before") <(cgroups))
 if [ "${CI:-}" = true ] && [ -n "$leaked" ]; then
   printf 'run.sh: the tests leaked these cgroups:\n%s\n' "$leaked" >&2
