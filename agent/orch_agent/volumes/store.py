@@ -24,6 +24,8 @@ from orch_support.state_files import remove_file, sync_directory, write_file
 _DATA = "_data"
 _METADATA_FILE = "volume.json"
 _POPULATING = "populating"
+#: Exists once a task has mounted the volume empty. That task may write to it during a later copy from an image.
+_MOUNTED_EMPTY = "mounted-empty"
 _SUPERSEDED = "superseded"
 #: Has an empty file for each volume that was removed without a manager.
 _REMOVED = ".removed"
@@ -107,6 +109,8 @@ class VolumeStore:
                 _undo_interrupted_copy(directory)  # before anyone can write what a later repair would delete
                 if is_copied:
                     self._populate(name, directory, image_layers, image_path, durable=durable)
+        if image_path and _is_empty(directory / _DATA):
+            (directory / _MOUNTED_EMPTY).touch()
         return self._read(name, directory)
 
     def require(self, name: str, generation: int | None, node: str) -> None:
@@ -280,7 +284,7 @@ class VolumeStore:
         """Copies the image's directory into the volume. A marker file exists until the copy is complete."""
         data = directory / _DATA
         marker = directory / _POPULATING
-        if any(data.iterdir()):
+        if not _is_empty(data):
             return
         try:
             copy_from_image(layers, path, data, on_start=lambda: write_file(marker, b"", durable=durable))
@@ -317,12 +321,21 @@ class VolumeStore:
         return self._root / name
 
 
+def _is_empty(directory: Path) -> bool:
+    with os.scandir(directory) as entries:
+        return not any(entries)
+
+
 def _undo_interrupted_copy(directory: Path) -> None:
-    if (marker := directory / _POPULATING).exists():
+    if not (marker := directory / _POPULATING).exists():
+        return
+    if (directory / _MOUNTED_EMPTY).exists():
+        report_damage(directory / _DATA, "an interrupted copy from an image stays, as a task may have added to it")
+    else:
         for child in (directory / _DATA).iterdir():
             files.remove_tree(child)
         sync_directory(directory / _DATA)
-        remove_file(marker)
+    remove_file(marker)
 
 
 def _write_metadata(directory: Path, labels: Mapping[str, str], *, durable: bool) -> None:

@@ -2,6 +2,7 @@ import os
 import stat
 import threading
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -81,6 +82,18 @@ def test_a_repair_deletes_nothing_that_a_task_wrote(volumes: VolumeStore, image:
     (data / "half").write_text("x")
     (tmp_path / "volumes/db/populating").touch()
     volumes.ensure("db", image_layers=[image], image_path="/data", nocopy=True)
+    (data / "mine").write_text("x")
+    volumes.ensure("db", image_layers=[image], image_path="/data")
+    assert names(data) == ["mine"]
+
+
+@pytest.mark.parametrize("options", [{"image_path": "/data", "nocopy": True}, {"image_path": "/not-in-the-image"}])
+def test_a_repair_spares_a_volume_that_a_task_had_before_the_copy(
+    volumes: VolumeStore, image: str, tmp_path: Path, options: dict[str, Any]
+) -> None:
+    """A task that got the volume empty may write to it while another task's copy is under way or interrupted."""
+    data = Path(volumes.ensure("db", image_layers=[image], **options).path)
+    (tmp_path / "volumes/db/populating").touch()
     (data / "mine").write_text("x")
     volumes.ensure("db", image_layers=[image], image_path="/data")
     assert names(data) == ["mine"]
