@@ -52,11 +52,12 @@ def _unchanged_process(request: pytest.FixtureRequest) -> Iterator[None]:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Starts the slowest cluster tests first, so that no parallel worker is left alone with one at the end.
 
-    A long test that sets no time limit gets one that it also meets on a busy machine.
+    A long test may take at least 15 minutes, which it needs on a busy machine.
     """
     for item in items:
-        if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
-            item.add_marker(pytest.mark.timeout(900))
+        limit = item.get_closest_marker("timeout")
+        if item.get_closest_marker("long") and (limit is None or limit.args[0] < 900):
+            item.add_marker(pytest.mark.timeout(900), append=False)
     directories = {"journeys", "cluster"}
     items.sort(key=lambda item: not (item.path.parent.name in directories and item.get_closest_marker("slow")))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -287,14 +288,15 @@ async def run_clients(
     Args:
         sockets: the managers' sockets.
         disturb: injects faults. The run ends when it returns.
-        seed: seeds the clients and names the run. Must be unique within a cluster.
+        seed: seeds the clients.
         clients_each: the number of clients per manager.
         history: the history to append to. Defaults to a new one.
         quiesce: called before the final reads to wait until every manager responds.
     """
     history = history if history is not None else History()
+    run = f"{seed}-{secrets.token_hex(3)}"  # the checker expects that none of the objects exists yet
     clients = [
-        Client(f"n{node}c{number}", socket, history, random.Random(f"{seed} {node} {number}"), seed)
+        Client(f"n{node}c{number}", socket, history, random.Random(f"{seed} {node} {number}"), run)
         for node, socket in enumerate(sockets, 1)
         for number in range(1, clients_each + 1)
     ]
