@@ -315,7 +315,7 @@ class ClusterHandle:
             return (await self._connection.control.UnlockKey(control.UnlockKeyRequest(action=action))).unlock_key
 
     async def backup(self, file: BinaryIO) -> None:
-        """Writes the state to an empty file, for `Daemon.restore`. It contains all secrets and keys unencrypted.
+        """Writes the state to a file or pipe, for `Daemon.restore`. It contains all secrets and keys unencrypted.
 
         Raises:
             Unavailable: the backup is incomplete.

@@ -7,19 +7,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from orch_model.services.releases import ROLLBACK_STATES
-from orch_proto.control_pb2 import (
-    CHANGE_KIND_REMOVE,
-    ApplyStackResponse,
-    Grant,
-    ObjectChange,
-)
+from orch_proto.control_pb2 import CHANGE_KIND_REMOVE, ApplyStackResponse, Grant, ObjectChange
 from orch_proto.objects_pb2 import Service, Stack
-from orch_proto.types_pb2 import (
-    OBJECT_KIND_SERVICE,
-)
-from orch_rpc.errors import (
-    NotFound,
-)
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
+from orch_rpc.errors import NotFound
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator
 from typing import Final, NamedTuple
 
 from orch._connection.connection import Connection
+from orch._connection.reconnect import retrying
 from orch._objects import of_services
 from orch._services import Services
 from orch._tasks.handle import Tasks
@@ -76,9 +77,10 @@ class Jobs:
 
         Raises:
             NotFound: the job was removed, or the run is no longer in its history.
+            Unavailable: contact with the managers was lost and not restored in time.
         """
         while True:
-            job = await self.get(service.id)
+            job = await retrying(self._connection, lambda: self.get(service.id), "follow the run")
             run = next((each for each in job.runs if each.number == service.spec_version), None)
             if run is None:
                 raise NotFound(f"cannot follow run {service.spec_version}", "it has no tasks, or has been replaced")

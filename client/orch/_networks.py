@@ -20,10 +20,6 @@ from orch_proto.specs_pb2 import NetworkSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, rpc_errors
 
 
-class _StoredStacks(Objects[Stack]):
-    _type = Stack
-
-
 class Networks(Objects[Network]):
     """The networks of the cluster. The predefined ``bridge``, ``host`` and ``none`` are not among them."""
 
@@ -97,7 +93,7 @@ class Networks(Objects[Network]):
         """
         networks, services = await self.list(), await Services(self._connection).list()
         specs = [each.spec for each in services if not each.pending_delete]
-        specs += restorable_specs(services, await _StoredStacks(self._connection).list())
+        specs += restorable_specs(services, await Objects(self._connection, Stack).list())
         used = {keep, *(item.target for spec in specs for item in spec.task.networks)}  # a stack's history has names
         conditions = only or PruneFilter()
         return [

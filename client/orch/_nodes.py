@@ -24,10 +24,6 @@ from orch_rpc.errors import FailedPrecondition
 from orch_support.clock import now_unix_ms
 
 
-class _StoredTasks(Objects[Task]):
-    _type = Task
-
-
 class Nodes(Objects[Node]):
     """The nodes of the cluster."""
 
@@ -152,7 +148,7 @@ class Nodes(Objects[Node]):
         Raises:
             FailedPrecondition: a node is not being drained.
         """
-        since_unix_ms, stored = now_unix_ms(), _StoredTasks(self._connection)
+        since_unix_ms, stored = now_unix_ms(), Objects(self._connection, Task)
         found = [await self.get(each) if isinstance(each, str) else each for each in nodes]
         subject, node_ids = ", ".join(node.description.hostname for node in found), [node.id for node in found]
         if any(node.spec.availability != specs.NODE_AVAILABILITY_DRAIN for node in found):

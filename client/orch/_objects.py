@@ -46,8 +46,8 @@ class Objects(Generic[T]):
 
     _type: type[T]
 
-    def __init__(self, connection: Connection) -> None:
-        self._connection = connection
+    def __init__(self, connection: Connection, kind: type[T] | None = None) -> None:
+        self._connection, self._type = connection, kind or self._type
         self._noun = self._type.__name__.lower()
         self._kind = ObjectKind.Value(f"OBJECT_KIND_{self._noun.upper()}")
 

@@ -9,12 +9,15 @@ from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Final, Literal
 
+from orch._connection.reconnect import retrying
 from orch._convergence.evaluation import ServiceConvergence
 from orch._convergence.goals import Goal, RebalanceGoal
+from orch._convergence.pods import pod_members
 from orch._convergence.removal import RELEASE_TIMEOUT_S, require_removed, wait_for_release
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
 from orch._objects import Objects, WriteResult, as_filters, of_services, repeat_if_out_of_date
 from orch._registries import credentials_for
+from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.control_pb2 import (
     CreateRequest,
     Filter,
@@ -266,6 +269,8 @@ class Services(Objects[Service]):
     ) -> AsyncGenerator[Progress]:
         """Yields the progress of services until they have converged or clearly will not, like `Stacks.wait`.
 
+        The other members of their pods start and stop with them, and are awaited too.
+
         Args:
             *services: names, IDs, or services, such as the `WriteResult.value` of a write.
             timeout_s: the time limit in seconds.
@@ -280,9 +285,13 @@ class Services(Objects[Service]):
         found = [await self.get(each) if isinstance(each, str) else each for each in services]
         if removed := [_name(each) for each in found if each.pending_delete]:
             raise NotFound(f"cannot wait for {', '.join(removed)}", "it is being removed")
-        names = frozenset(map(_name, found))
-        filters = as_filters(service=[*(each.id for each in found), *names])
+        names = set(map(_name, found))
         subject = ", ".join(sorted(names))
+        if stacks := {each.spec.annotations.labels.get(NAMESPACE_LABEL, "") for each in found} - {""}:
+            listed = await retrying(self._connection, lambda: self.list(brief=True, stack=stacks), f"watch {subject}")
+            found += pod_members(names, listed)
+            names.update(map(_name, found))
+        filters = of_services(names.union(each.id for each in found))
         updates = follow_progress(self._connection, subject, filters, Goal(names, since_unix_ms), timeout_s=timeout_s)
         async with aclosing(updates):
             async for progress in updates:

@@ -110,7 +110,7 @@ class Stacks(Objects[Stack]):
             resolve_image: when to resolve image tags to digests.
             registry_auth: send the credentials of ``docker login`` for the stack's registries to the nodes.
             timeout_s: how long to wait for removed services (at most 120 s) and to retry while no manager answers (at
-                most 30 s), in seconds. Builds are not interrupted, but their time counts.
+                most 30 s), in seconds. Builds have no time limit, and their time does not count.
             on_build: receives the progress of builds, as in `Images.build_and_deliver`.
             confirm: decides whether new privileges that amount to root on a node are granted. It is called only if
                 there are any. Without it, an administrator's deploy grants them.
@@ -121,11 +121,11 @@ class Stacks(Objects[Stack]):
             InvalidArgument: the file cannot be read, or the manager rejects the stack.
             FailedPrecondition: something that the stack needs is missing or in use, or a policy or quota forbids it.
         """
-        started_at_unix_ms, deadline_s = now_unix_ms(), time.monotonic() + timeout_s
+        started_at_unix_ms = now_unix_ms()
         loaded = await self._loaded(stack)
         request = await _request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         await Images(self._connection).build_and_deliver(loaded.builds, always=build, on_progress=on_build)
-        spec = request.spec
+        spec, deadline_s = request.spec, time.monotonic() + timeout_s
         with suppress(Unavailable):  # applying retries and reports this
             await wait_for_release(self._connection, spec.services, deadline_s - time.monotonic(), spec.name)
         request.confirm_grants = confirm is not None

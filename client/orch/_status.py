@@ -35,21 +35,16 @@ _EXPLAINED_EVENTS: Final = 200
 _USAGE_S: Final = 2.0
 
 
-class _Kind(Objects[T]):
-    def __init__(self, connection: Connection, kind: type[T]) -> None:
-        self._type = kind
-        super().__init__(connection)
-
-    async def by_id(self) -> dict[str, T]:
-        return {each.id: each for each in await self.list(brief=True)}
+async def _by_id(connection: Connection, kind: type[T]) -> dict[str, T]:
+    return {each.id: each for each in await Objects(connection, kind).list(brief=True)}
 
 
 async def read_snapshot(connection: Connection, info: ClusterInfoResponse, read_events: _EventReader) -> Snapshot:
     """Lists the objects and the recent failures."""
     if not info.raft_index:  # this manager has no state to list
         return Snapshot(now_unix_ms(), info)
-    nodes, stacks = await _Kind(connection, Node).by_id(), await _Kind(connection, Stack).by_id()
-    services, tasks = await _Kind(connection, Service).by_id(), await _Kind(connection, Task).by_id()
+    nodes, stacks = await _by_id(connection, Node), await _by_id(connection, Stack)
+    services, tasks = await _by_id(connection, Service), await _by_id(connection, Task)
     # A task that failed for good keeps its output however long ago that was, so the events are limited by number.
     events = await read_events(last=defaults.STATUS_EVENTS, min_level=EVENT_LEVEL_WARNING)
     return Snapshot(now_unix_ms(), info, nodes, stacks, services, tasks, events)

@@ -67,7 +67,7 @@ class _Control:
 
 def client(cluster: Cluster) -> orch.Client:
     connection = cast("Any", SimpleNamespace(control=_Control(cluster), on_notice=print))
-    handles = {"services": orch.Services, "stacks": orch.Stacks, "nodes": orch.Nodes}
+    handles = {"services": orch.Services, "stacks": orch.Stacks, "nodes": orch.Nodes, "containers": orch.Containers}
     return cast("orch.Client", SimpleNamespace(**{name: handle(connection) for name, handle in handles.items()}))
 
 
@@ -265,5 +265,41 @@ def test_a_broken_member_of_a_pod_ends_the_wait(broken: str, other: str, *, is_u
             last = await last_progress(api.stacks.wait(await api.stacks.deploy(loaded), timeout_s=40))
             assert last.outcome is (orch.Outcome.ROLLED_BACK if is_update else orch.Outcome.FAILED)
             assert f"shop_{other}: waits for shop_{broken}, which is in its pod" in last.reasons
+
+    run(scenario())
+
+
+def test_a_wait_for_a_service_includes_its_pod() -> None:
+    """Scaling an owner whose sharer cannot start fails with the sharer's reason. Other services are left out."""
+
+    async def scenario() -> None:
+        app = member("app", "vpn", replicas=1)
+        app.task.container.env.append("BROKEN=1")
+        async with deployed(stack(member("vpn", replicas=1), app, member("db", replicas=1))) as cluster:
+            cluster.behaviour.broken_env = "BROKEN=1"
+            services = client(cluster).services
+            last = await last_progress(services.wait((await services.scale("shop_vpn", 2)).value, timeout_s=40))
+            assert last.outcome is orch.Outcome.FAILED
+            assert [each.name for each in last.services] == ["shop_app", "shop_vpn"]
+            assert "shop_vpn: waits for shop_app, which is in its pod" in last.reasons
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("action", ["start", "stop"])
+def test_a_wait_for_a_container_ends_if_its_node_is_down(action: str) -> None:
+    """The caller learns that the node is down, instead of waiting until it returns."""
+
+    async def scenario() -> None:
+        async with deployed() as cluster:
+            spec = orch.container_spec("web:1", name="lone")
+            spec.task.ClearField("networks")
+            async with client(cluster).containers.create(spec) as container:
+                if action == "stop":
+                    await container.start()
+                next(agent for agent in cluster.agents if agent.node_id == container.task.node_id).connected = False
+                with pytest.raises(orch.Unavailable, match="is down"):
+                    async with asyncio.timeout(300):
+                        await getattr(container, action)()
 
     run(scenario())

@@ -190,7 +190,7 @@ class ContextStore:
             NotFound: the context does not exist.
             FailedPrecondition: it is in use.
         """
-        if self.current() == name:
+        if self._saved_current() == name:
             raise FailedPrecondition(
                 f"cannot remove the context {name!r}",
                 "it is in use",
@@ -202,11 +202,14 @@ class ContextStore:
             raise NotFound(f"there is no context {name!r}", "", "`orch context ls` lists the contexts") from error
 
     def current(self) -> str:
-        """Returns the name of the context in use.
+        """Returns the name of the context in use: ``$ORCH_CONTEXT``, or else the one that `use` has set.
 
         Raises:
             InvalidArgument: the file is damaged. Falling back to the default would send commands to the wrong cluster.
         """
+        return os.environ.get("ORCH_CONTEXT") or self._saved_current()
+
+    def _saved_current(self) -> str:
         path = self._directory / "current"
         try:
             name = path.read_text(encoding="utf-8", errors="replace").strip()

@@ -41,6 +41,9 @@ _READS: Final = frozenset(
         "NodeInfo",
         "PageAddress",
         "CheckSessions",
+        "ListUsers",
+        "ListDestinations",
+        "GetUnlockKey",
     }
 )
 #: After this many missed probes, calls that can fail over are cancelled. Other calls send a notice.
@@ -278,14 +281,9 @@ class FailoverChannel:
         return invoke
 
     def stream_stream(self, path: str, **codecs: Any) -> Callable[..., Any]:
-        """Returns a callable for a bidirectional method. Without a request iterator, the call has no watchdog."""
+        """Returns a callable for a bidirectional method, guarded by a watchdog."""
 
-        def invoke(requests: AsyncIterator[Any] | None = None, **options: Any) -> Any:
-            if requests is None:
-                return self._channels[self._current].stream_stream(path, **codecs)(**options)
-            return guarded(requests, options)
-
-        async def guarded(requests: AsyncIterator[Any], options: dict[str, Any]) -> AsyncGenerator[Any, None]:
+        async def invoke(requests: AsyncIterator[Any], **options: Any) -> AsyncGenerator[Any, None]:
             if self._failed:
                 await self.select()
             manager, channel = self._current, self._channels[self._current]

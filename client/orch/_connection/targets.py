@@ -13,7 +13,6 @@ from orch_rpc.errors import InvalidArgument, NotFound
 from orch_rpc.ssh_addresses import SSH_SCHEME
 
 HOST_VARIABLE: Final = "ORCH_HOST"
-CONTEXT_VARIABLE: Final = "ORCH_CONTEXT"
 MANAGER_SOCKET: Final = "manager.sock"
 DAEMON_SOCKET: Final = "orchd.sock"
 _SYSTEM_RUN_DIR: Final = "/run/orch"
@@ -46,7 +45,7 @@ def find_target(host: str | Context = "") -> str | Context:
         return host
     contexts = ContextStore()
     text = host or os.environ.get(HOST_VARIABLE, "")
-    if not text and (text := _current(contexts)) != DEFAULT_CONTEXT:
+    if not text and (text := contexts.current()) != DEFAULT_CONTEXT:
         return contexts.load(text)
     text = default_host() if text == DEFAULT_CONTEXT else text
     if (path := text.removeprefix("unix://")).startswith("/"):
@@ -81,14 +80,10 @@ def daemon_socket(host: str | Context = "") -> str:
     return os.path.join(os.path.dirname(target), DAEMON_SOCKET)
 
 
-def _current(contexts: ContextStore) -> str:
-    return os.environ.get(CONTEXT_VARIABLE, "") or contexts.current()
-
-
 def _context_for(address: str, contexts: ContextStore) -> Context:
     """Returns the context for an address: one that lists it, or else the current one, or else the only one."""
     endpoint = str(parse_address(address))
-    candidates, current = [each for each in contexts.load_intact() if not each.ssh_url], _current(contexts)
+    candidates, current = [each for each in contexts.load_intact() if not each.ssh_url], contexts.current()
     found = (
         [each for each in candidates if endpoint in each.endpoints and each.name == current]
         or [each for each in candidates if endpoint in each.endpoints]

@@ -11,12 +11,14 @@ from contextlib import asynccontextmanager, suppress
 from typing import Final, Literal
 
 from orch._connection.connection import Connection, closing_call
+from orch._nodes import Nodes
 from orch._objects import as_filters
 from orch._services import Services
 from orch_docker.container_state import exit_code, has_ended, is_restarting, is_running
 from orch_docker.standalone import FOREVER_MS
 from orch_model.services.container_settings import signal_number
 from orch_model.services.modes import is_current_run
+from orch_model.services.task_counts import down_nodes
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
@@ -46,6 +48,7 @@ class Container:
     """A standalone container and its operations. Get one from `Containers.create` or `Containers.open`.
 
     The attributes follow the cluster while a method waits. Only one asyncio task may use it at a time.
+    Starting and stopping raise `Unavailable` if its node is down.
     """
 
     def __init__(self, connection: Connection, container_id: str, events: AsyncGenerator[control.WatchEvent]) -> None:
@@ -118,6 +121,18 @@ class Container:
                 raise Unavailable("cannot watch the container", "the manager ended the watch", "try again")
             self._apply(event)
 
+    async def _wait_for_node(self, verb: str, condition: Callable[[], object]) -> None:
+        """Works like `wait_until`, but raises `Unavailable` once the container's node is down."""
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 1000):
+                    return await self.wait_until(condition)
+            node_ids = {task.node_id for task in self._tasks.values() if task.node_id and not has_ended(task)}
+            for node in down_nodes((await Nodes(self._connection).by_id(node_ids)).values()).values():
+                why = f"node {node.description.hostname} is down"
+                advice = "check its state when the node is back; `orch node ls` shows the nodes"
+                raise Unavailable(f"cannot confirm the {verb} of container {self.name}", why, advice)
+
     async def _stop_reading(self) -> None:
         if self._next_event is not None:
             self._next_event.cancel()
@@ -184,7 +199,7 @@ class Container:
             InvalidArgument: there is no such signal.
         """
         await self._set_state(types.TASK_STATE_SHUTDOWN, signal, grace_ms)
-        await self.wait_until(lambda: not self.task.id or has_ended(self.task))
+        await self._wait_for_node("stop", lambda: not self.task.id or has_ended(self.task))
         await self.wait_for_auto_removal()
 
     async def remove(self, *, force: bool = False, volumes: bool = False) -> None:
@@ -293,7 +308,9 @@ class Container:
         with suppress(TimeoutError):
             async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 1000):
                 await self.wait_until(lambda: self.task.node_id or is_stuck() or self.service.fault)
-        await self.wait_until(lambda: not self.task.node_id or self.task.status.state >= types.TASK_STATE_READY)
+        await self._wait_for_node(
+            "start", lambda: not self.task.node_id or self.task.status.state >= types.TASK_STATE_READY
+        )
         if not self.task.node_id or has_ended(self.task) or self.is_removed:
             raise self._failure(self.task)
 
@@ -301,8 +318,8 @@ class Container:
         def task() -> Task:
             return self._tasks.get(task_id, Task())
 
-        await self.wait_until(
-            lambda: task().status.container.started_at_unix_ms or has_ended(task()) or self.service.fault
+        await self._wait_for_node(
+            "start", lambda: task().status.container.started_at_unix_ms or has_ended(task()) or self.service.fault
         )
         if not task().status.container.started_at_unix_ms:
             await self._kill()  # keeps the restart policy from retrying

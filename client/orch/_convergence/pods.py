@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -11,6 +11,14 @@ from orch_model.services.pods import partners_of
 from orch_proto.objects_pb2 import Service
 
 _HOLDS_UP: Final = STALLED - {ServiceConvergence.ROLLED_BACK}
+
+
+def pod_members(names: Collection[str], services: Sequence[Service]) -> list[Service]:
+    """Returns the services that are in one pod with a named service, including those that are named."""
+    specs = {each.spec.annotations.name: each.spec for each in services if not each.pending_delete}
+    owners = {name: [name, *partners_of(spec, specs)][-1] for name, spec in specs.items()}
+    pods = {owners[name] for name in names if name in owners}
+    return [each for each in services if owners.get(each.spec.annotations.name) in pods]
 
 
 def awaited_members(services: Sequence[Service], found: Mapping[str, ServiceProgress]) -> dict[str, list[str]]:

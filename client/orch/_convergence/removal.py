@@ -38,10 +38,6 @@ async def require_removed(updates: AsyncGenerator[Progress], subject: str) -> No
         raise NotConvergedError(f"cannot confirm that {subject} has stopped", "`orch node ls` shows the nodes", last)
 
 
-class _StoredServices(Objects[Service]):
-    _type = Service
-
-
 async def wait_for_release(
     connection: Connection, specs: Sequence[ServiceSpec], timeout_s: float, stack: str = ""
 ) -> None:
@@ -55,7 +51,7 @@ async def wait_for_release(
         timeout_s: the time limit. `RELEASE_TIMEOUT_S` applies too.
         stack: the stack that is about to be deployed. If it was removed, all its services have to go first.
     """
-    removed = await _StoredServices(connection).list(removing="true")
+    removed = await Objects(connection, Service).list(removing="true")
     if not removed:
         return
     names, ports = {spec.annotations.name for spec in specs}, ClusterPorts()

@@ -11,9 +11,9 @@ import pytest
 
 from orch._connection import failover, reconnect
 from orch_model.log_cursor import LogCursor
-from orch_proto.control_pb2 import WATCH_ACTION_SNAPSHOT_END, ExecRequest, ListRequest, LogsRequest, RemoveStackRequest
+from orch_proto.control_pb2 import WATCH_ACTION_SNAPSHOT_END, ListRequest, LogsRequest, RemoveStackRequest
 from orch_proto.control_pb2_grpc import ControlStub
-from orch_proto.node_pb2 import LogLine, LogsOptions, RelayOutput
+from orch_proto.node_pb2 import LogLine, LogsOptions
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import OutcomeUnknown
@@ -93,19 +93,3 @@ def test_resumed_logs_neither_repeat_nor_skip_lines() -> None:
     assert all(cursor.advance(line) for line in lines[:3])
     assert cursor.next_request().options == LogsOptions(follow=True, tail_lines=-1, since_unix_ms=1)
     assert [cursor.advance(line) for line in lines] == [False, False, False, True, True]
-
-
-def test_streams_can_be_written_without_an_iterator(tmp_path: Path) -> None:
-    """The client's stubs support gRPC's reader-writer API."""
-
-    class Echo(FakeControl):
-        async def Exec(self, requests: Any, _context: Any) -> AsyncIterator[RelayOutput]:  # noqa: N802
-            yield RelayOutput(data=(await anext(requests)).input.data)
-
-    async def scenario() -> None:
-        async with serving(tmp_path, Echo()), unix_channel(tmp_path / "manager.sock") as channel:
-            call = ControlStub(failover.FailoverChannel({"only": channel}, stale=False)).Exec()
-            await call.write(ExecRequest(input={"data": b"ping"}))
-            assert [output.data async for output in call] == [b"ping"]
-
-    asyncio.run(scenario())
