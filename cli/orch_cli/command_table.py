@@ -109,6 +109,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "run": Subcommand("task.run:RUN", "Run a container outside any service", shortcuts=("run",), common=True),
             "start": Subcommand("task.run:START", "Start stopped containers from orch run", shortcuts=("start",)),
             "stop": Subcommand("task.run:STOP", "Stop containers from orch run", shortcuts=("stop",)),
+            "restart": Subcommand("task.run:RESTART", "Restart containers from orch run", shortcuts=("restart",)),
             "rename": Subcommand("task.run:RENAME", "Rename a container from orch run", shortcuts=("rename",)),
             "rm": Subcommand("task.run:RM", "Remove containers from orch run", shortcuts=("rm",)),
             "exec": Subcommand("task.exec:EXEC", "Run a command in a running task", shortcuts=("exec",), common=True),

@@ -90,7 +90,11 @@ def parse(
     handler = _load_handler(command)
     parser = Parser(prog=f"orch {typed or f'{group_name} {name}'}", description=command.help, allow_abbrev=False)
     handler.configure(parser)
-    arguments = parser.parse_words(list(words), options_first=handler.options_first)
+    try:
+        arguments = parser.parse_words(list(words), options_first=handler.options_first)
+    except UsageError as error:
+        error.status = handler.error_status if error.status == EXIT_ERROR else error.status
+        raise
     arguments.host, arguments.stale, arguments.command_group = host, stale, group_name
     return Invocation(handler, arguments)
 

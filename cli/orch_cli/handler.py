@@ -10,6 +10,8 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
+from orch_cli.errors import EXIT_ERROR
+
 
 class CommandHandler(NamedTuple):
     """The implementation of a command."""
@@ -20,6 +22,8 @@ class CommandHandler(NamedTuple):
     run: Callable[[argparse.Namespace], int | Coroutine[Any, Any, int]]
     #: Whether options must precede positional arguments, because later ones belong to another program.
     options_first: bool = False
+    #: The exit status of an error that has none of its own. A command for which 1 is an answer needs another.
+    error_status: int = EXIT_ERROR
 
     def execute(self, arguments: argparse.Namespace) -> int:
         """Runs the command to its end, on a new event loop if it needs one."""

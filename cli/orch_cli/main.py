@@ -23,6 +23,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         for stream in filter(None, streams):
             stream.reconfigure(encoding="utf-8")
     sys.stdout, sys.stderr = (stream and EscapingStream(stream) for stream in streams)  # None if closed
+    found: int | Invocation = EXIT_ERROR
     try:
         found = _load_command() if argv is None else dispatch(argv)
         return found if isinstance(found, int) else found.handler.execute(found.arguments)
@@ -33,7 +34,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), streams[0].fileno())
         return EXIT_ERROR
     except Exception as error:
-        return report(error)
+        return report(error, found)
     finally:
         sys.stdout, sys.stderr = streams
 
@@ -48,8 +49,8 @@ def _load_command() -> int | Invocation:
         gc.enable()
 
 
-def report(error: Exception) -> int:
-    """Prints an error, with its traceback if ORCH_DEBUG is set, and returns its exit status."""
+def report(error: Exception, command: int | Invocation = EXIT_ERROR) -> int:
+    """Prints a command's error, with its traceback if ORCH_DEBUG is set, and returns its exit status."""
     if os.environ.get("ORCH_DEBUG", "") not in ("", "0"):
         traceback.print_exc()
     if isinstance(error, ExplainedError):
@@ -59,7 +60,9 @@ def report(error: Exception) -> int:
     else:
         advice = "this is a bug; please report it with the output from ORCH_DEBUG=1"
         note(format_error("unexpected error", f"{type(error).__name__}: {error}", advice))
-    return error.status if isinstance(error, CliError) else EXIT_ERROR
+    if isinstance(error, CliError) and error.status != EXIT_ERROR:
+        return error.status
+    return EXIT_ERROR if isinstance(command, int) else command.handler.error_status
 
 
 if __name__ == "__main__":

@@ -9,8 +9,6 @@ _CONTAINER: Final = {
     "diff": "look at the files with `orch exec` or `orch cp`",
     "export": "use `orch cp TASK:/ -` for a tar archive of the files",
     "port": "`orch service ls` and `orch ps` show the published ports",
-    "rename": "create it again with `orch run --name` or `orch service create --name`",
-    "restart": "use `orch service restart`, or `orch stop` and `orch start`",
     "update": "use `orch service update`",
     "wait": "use `orch attach` for the exit status of a running container, or `orch inspect -f '{{.State.ExitCode}}'`",
 }

@@ -31,8 +31,8 @@ class Backup:
 
 
 def write_part(stream: BinaryIO, part: control.BackupPart) -> None:
-    """Appends a part, preceded by the magic string if it is the first."""
-    if stream.tell() == 0:
+    """Appends a part, preceded by the magic string if it is the header. The stream may be a pipe."""
+    if part.HasField("header"):
         stream.write(MAGIC)
     data = part.SerializeToString()
     stream.write(_LENGTH.pack(len(data)) + data)

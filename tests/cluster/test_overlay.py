@@ -420,7 +420,7 @@ def doctor_findings(three: Playground) -> dict[str, list[str]]:
     result = three.orch("doctor", "network", "--format", "json", ok=False)
     report = json.loads(result.stdout)
     assert result.status == (0 if report["ok"] else 1), result
-    assert report["ways"] == 6, result
+    assert report["paths"] == 6, result
     return {
         item["subject"]: item["nodes"]
         for item in report["findings"]
@@ -456,7 +456,7 @@ def test_the_doctor_locates_faults(three: Playground) -> None:
     assert found == {"names": [names[3]], "port": [names[2], names[3]], "firewall": [names[2]], "overlay": [names[3]]}
     three.partition(f"{names[2]}|{names[3]}")
     try:
-        assert doctor_findings(three) == {"way": [names[2], names[3]]}
+        assert doctor_findings(three) == {"path": [names[2], names[3]]}
     finally:
         three.heal()
     assert doctor_findings(three) == {}

@@ -177,4 +177,7 @@ def test_it_stays_out_of_the_stack_s_way(shop: Playground, tmp_path: Path) -> No
     wait_for(lambda: "shop_web" not in shop.services(), "the service is gone")
     shop.orch("stop", "long")
     shop.orch("start", "long")
+    (before,) = shop.running("long")
+    shop.orch("restart", "-t", "0", "long")
+    assert shop.wait_running("long", 1)[0].id != before.id
     assert shop.orch("exec", "long", "cat", "/run/secrets/password").stdout == "hidden\n"

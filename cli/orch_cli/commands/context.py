@@ -97,13 +97,12 @@ def _run_create(arguments: argparse.Namespace) -> int:
         raise UsageError(f"cannot create the context {context.name}", why, "see `orch context create --help`")
     if context.ssh_url:
         return _save(context, replace=False)
-    context = Context(
-        name=arguments.name,
+    context = dataclasses.replace(
+        context,
         endpoints=tuple(str(parse_address(each.removeprefix("tcp://"))) for each in arguments.endpoint),
         certificate=_read(arguments.cert),
         key=_read(arguments.key),
         roots=_read(arguments.ca),
-        description=arguments.description,
     )
     return _save(context, replace=False)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from functools import partial
@@ -17,7 +16,7 @@ from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, format_error
 from orch_cli.handler import CommandHandler
 from orch_cli.output.datastore import endpoint_lines, members_summary
 from orch_cli.output.listing import natural_key
-from orch_cli.output.objects import to_json
+from orch_cli.output.objects import add_json_option, print_json, to_json
 from orch_cli.output.units import format_time
 from orch_model.ingress.listing import ServiceRoute, service_routes
 from orch_model.status.route_problems import route_problems
@@ -33,10 +32,6 @@ class _Report:
     #: The measurements, as text and as JSON.
     lines: list[str] = field(default_factory=list)
     document: dict[str, object] = field(default_factory=dict)
-
-
-def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
 
 
 async def _run(arguments: argparse.Namespace, *, etcd: bool, network: bool, routes: bool = False) -> int:
@@ -59,7 +54,7 @@ async def _run(arguments: argparse.Namespace, *, etcd: bool, network: bool, rout
     problems = sum(not finding.note for finding in report.findings)
     if arguments.format == "json":
         document = {"ok": not problems, **report.document, "findings": [asdict(each) for each in report.findings]}
-        print(json.dumps(document, indent=4, ensure_ascii=False))
+        print_json(document)
     else:
         _print_text(report, problems)
     return EXIT_ERROR if problems else EXIT_OK
@@ -86,7 +81,7 @@ async def _add_network(report: _Report, cluster: orch.Client) -> None:
     names = sorted((node.hostname for node in examination.nodes), key=natural_key)
     paths = sum(len(result.probes) for result in examination.probed.values())
     report.examined.append(f"{counted(len(names), 'node')} examined, {paths} paths tested")
-    report.document |= {"nodes": names, "ways": paths}
+    report.document |= {"nodes": names, "paths": paths}
 
 
 def _add_routes(report: _Report, snapshot: orch.Snapshot, traffic: list[RouteTraffic]) -> None:
@@ -118,6 +113,6 @@ def _print_text(report: _Report, problems: int) -> None:
     print(f"{', '.join(report.examined)}: {verdict}")
 
 
-ALL: Final = CommandHandler(_configure, partial(_run, etcd=True, network=True, routes=True))
-ETCD: Final = CommandHandler(_configure, partial(_run, etcd=True, network=False))
-NETWORK: Final = CommandHandler(_configure, partial(_run, etcd=False, network=True))
+ALL: Final = CommandHandler(add_json_option, partial(_run, etcd=True, network=True, routes=True))
+ETCD: Final = CommandHandler(add_json_option, partial(_run, etcd=True, network=False))
+NETWORK: Final = CommandHandler(add_json_option, partial(_run, etcd=False, network=True))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 from functools import partial
 from typing import Final
 
@@ -21,7 +20,7 @@ from orch_cli.options.nodes import (
 )
 from orch_cli.options.values import parse_filters, parse_pairs
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
-from orch_cli.output.objects import to_json
+from orch_cli.output.objects import add_json_option, print_json
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.transfers import print_volumes, transfer_display
 from orch_cli.output.units import format_memory
@@ -238,27 +237,20 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    async with connect(arguments) as cluster:
+    async def remove(cluster: orch.Client, reference: str) -> None:
+        warn(*await cluster.nodes.remove(reference, force=arguments.force, rejoin=arguments.rejoin))
 
-        async def handle(reference: str) -> None:
-            warn(*await cluster.nodes.remove(reference, force=arguments.force, rejoin=arguments.rejoin))
-            print(reference)
-
-        return await for_each(arguments.references, handle)
+    return await apply_to_references(remove, arguments)
 
 
 # ---- info --------------------------------------------------------------------------------------------
-
-
-def _configure_info(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
 
 
 async def _run_info(arguments: argparse.Namespace) -> int:
     async with orch.connect_daemon(arguments.host) as daemon:
         info = await daemon.info()
     if arguments.format == "json":
-        print(json.dumps(to_json(info), indent=4, ensure_ascii=False))
+        print_json(info)
         return EXIT_OK
     lines = [
         ("State", enum_word(MembershipState, info.state)),
@@ -283,4 +275,4 @@ ACTIVATE: Final = CommandHandler(_configure_references, _run_activate)
 PROMOTE: Final = CommandHandler(_configure_references, partial(_set_roles, role="manager"))
 DEMOTE: Final = CommandHandler(_configure_references, partial(_set_roles, role="worker"))
 RM: Final = CommandHandler(_configure_rm, _run_rm)
-INFO: Final = CommandHandler(_configure_info, _run_info)
+INFO: Final = CommandHandler(add_json_option, _run_info)

@@ -22,6 +22,7 @@ _DESTINATIONS: Final = Listing(
         ("Result", "RESULT"),
     ),
     quiet="Name",
+    extra=(("AddedBy", "ADDED BY"),),
 )
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Iterable
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
 import orch
 from orch_cli.connection import connect, for_each
-from orch_cli.errors import EXIT_OK, CliError, UsageError, note
+from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters
 from orch_cli.output.listing import add_list_options, print_listing
@@ -107,32 +107,38 @@ async def _run_scale(arguments: argparse.Namespace) -> int:
 # ---- rollback, restart -------------------------------------------------------------------------------
 
 
-def _configure_change(parser: argparse.ArgumentParser) -> None:
+def _configure_references(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="SERVICE", nargs="+", help="name, ID or ID prefix")
+
+
+def _configure_change(parser: argparse.ArgumentParser) -> None:
+    _configure_references(parser)
     add_wait_options(parser)
 
 
 async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
     """Rolls services back or restarts their tasks, as a rolling update."""
-    waiter, services = Waiter(arguments), []
+    waiter, services = Waiter(arguments), list[Service]()
     async with connect(arguments, waiter.on_notice) as cluster:
-        for reference in arguments.references:
+
+        async def change(reference: str) -> None:
             changed = await (cluster.services.rollback(reference) if rollback else cluster.services.restart(reference))
+            warn(*changed.warnings)
             services.append(changed.value)
             verb = "is rolling back to its previous version" if rollback else "is restarting"
             name = changed.value.spec.annotations.name
             if not rollback and is_scheduled(changed.value) and (run := active_run(changed.value)):
                 verb = f"has started run {run.number}: `orch job history {name}` shows how it ends"
             print(f"{name} {verb}", flush=True)
+
+        failed = await for_each(arguments.references, change)
         status = await waiter.wait_for_services(cluster, services, rolling_back=rollback)
-        return await waiter.wait_for_routes(cluster, services) if rollback and not status else status
+        if rollback and services and not status:
+            status = await waiter.wait_for_routes(cluster, services)
+        return failed or status
 
 
 # ---- pause, resume -----------------------------------------------------------------------------------
-
-
-def _configure_pause(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="SERVICE", nargs="+", help="name, ID or ID prefix")
 
 
 async def _run_pause(arguments: argparse.Namespace) -> int:
@@ -147,13 +153,17 @@ async def _run_pause(arguments: argparse.Namespace) -> int:
 
 
 async def _run_resume(arguments: argparse.Namespace) -> int:
-    waiter, services = Waiter(arguments), []
+    waiter, services = Waiter(arguments), list[Service]()
     async with connect(arguments, waiter.on_notice) as cluster:
-        for reference in arguments.references:
+
+        async def resume(reference: str) -> None:
             services.append((await cluster.services.resume(reference)).value)
             print(f"{services[-1].spec.annotations.name}: {services[-1].update_status.message}", flush=True)
+
+        failed = await for_each(arguments.references, resume)
         rolling_back = all(each.update_status.state == UPDATE_STATE_ROLLBACK_STARTED for each in services)
-        return await waiter.wait_for_services(cluster, services, rolling_back=rolling_back)
+        status = await waiter.wait_for_services(cluster, services, rolling_back=rolling_back)
+        return failed or status
 
 
 # ---- promote -----------------------------------------------------------------------------------------
@@ -164,18 +174,24 @@ def _configure_promote_stack(parser: argparse.ArgumentParser) -> None:
     add_wait_options(parser)
 
 
-async def _promote(cluster: orch.Client, references: Iterable[str]) -> list[Service]:
-    services = []
-    for reference in references:
+async def _promote(
+    cluster: orch.Client, waiter: Waiter, references: Sequence[str], dependants: Sequence[Service] = ()
+) -> int:
+    services: list[Service] = []
+
+    async def promote(reference: str) -> None:
         services.append((await cluster.services.promote(reference)).value)
         print(f"{services[-1].spec.annotations.name}: canary promoted", flush=True)
-    return services
+
+    failed = await for_each(references, promote)
+    status = await waiter.wait_for_services(cluster, [*services, *dependants] if services else [])
+    return failed or status
 
 
 async def _run_promote(arguments: argparse.Namespace) -> int:
     waiter = Waiter(arguments)
     async with connect(arguments, waiter.on_notice) as cluster:
-        return await waiter.wait_for_services(cluster, await _promote(cluster, arguments.references))
+        return await _promote(cluster, waiter, arguments.references)
 
 
 async def _run_promote_stack(arguments: argparse.Namespace) -> int:
@@ -183,18 +199,17 @@ async def _run_promote_stack(arguments: argparse.Namespace) -> int:
     async with connect(arguments, waiter.on_notice) as cluster:
         stack = await cluster.stacks.get(name)
         services = await cluster.services.list(stack=stack.annotations.name)
-        if not await _promote(cluster, (service.id for service in services if awaits_promotion(service))):
+        if not (canaries := [service.id for service in services if awaits_promotion(service)]):
             why = "none of its services has a canary that awaits promotion"
             raise CliError(f"cannot promote stack {name}", why, f"`orch stack services {name}` shows their state")
-        awaited = [service for service in services if awaits_promotion(service) or service.waits_for]
-        return await waiter.wait_for_services(cluster, awaited)
+        return await _promote(cluster, waiter, canaries, [service for service in services if service.waits_for])
 
 
 # ---- rm ----------------------------------------------------------------------------------------------
 
 
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="SERVICE", nargs="+", help="name, ID or ID prefix")
+    _configure_references(parser)
     add_wait_options(parser, "the programs to exit")
 
 
@@ -220,7 +235,7 @@ PS: Final = CommandHandler(_configure_ps, _run_ps)
 SCALE: Final = CommandHandler(_configure_scale, _run_scale)
 ROLLBACK: Final = CommandHandler(_configure_change, partial(_change, rollback=True))
 RESTART: Final = CommandHandler(_configure_change, partial(_change, rollback=False))
-PAUSE: Final = CommandHandler(_configure_pause, _run_pause)
+PAUSE: Final = CommandHandler(_configure_references, _run_pause)
 RESUME: Final = CommandHandler(_configure_change, _run_resume)
 PROMOTE: Final = CommandHandler(_configure_change, _run_promote)
 PROMOTE_STACK: Final = CommandHandler(_configure_promote_stack, _run_promote_stack)

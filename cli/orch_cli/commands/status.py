@@ -14,6 +14,7 @@ from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, note
 from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import escape_line, strip_sequences
+from orch_cli.output.objects import add_json_option
 from orch_cli.output.routes import canary_table
 from orch_cli.output.units import format_time
 from orch_model.enums import enum_word
@@ -29,13 +30,9 @@ _UNKNOWN: Final = 3
 _OUTPUT_LINES: Final = 5
 
 
-def _add_format(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="the output format (default: text)")
-
-
 def _configure_status(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("stack", metavar="STACK", nargs="?", default="", help="show only what affects this stack")
-    _add_format(parser)
+    add_json_option(parser)
     parser.epilog = "Exit status: 0 if all is well, 1 for a warning, 2 if something is critical, 3 if it is unknown."
 
 
@@ -76,7 +73,7 @@ async def _run_status(arguments: argparse.Namespace) -> int:
 
 def _configure_explain(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("reference", metavar="SERVICE|TASK|NODE|STACK", help="a name or ID, also of one that is gone")
-    _add_format(parser)
+    add_json_option(parser)
 
 
 async def _run_explain(arguments: argparse.Namespace) -> int:
@@ -135,5 +132,5 @@ def _last_lines(output: str) -> list[str]:
     ]
 
 
-STATUS: Final = CommandHandler(_configure_status, _run_status)
+STATUS: Final = CommandHandler(_configure_status, _run_status, error_status=_UNKNOWN)
 EXPLAIN: Final = CommandHandler(_configure_explain, _run_explain)

@@ -185,7 +185,7 @@ def _broken_paths(examination: Examination) -> list[Finding]:
 def _first_failure(probe: PeerProbe) -> str:
     """Returns the first check that fails on a path, since later checks depend on it. Empty if all pass."""
     if not probe.overlay_small:
-        return "overlay" if probe.answers_ping else "way"
+        return "overlay" if probe.answers_ping else "path"
     if not probe.overlay_full:
         return "size"
     return "" if probe.overlay_stream else "stream"
@@ -219,7 +219,7 @@ def _no_connectivity(
 ) -> Finding:
     del examination
     return Finding(
-        "way",
+        "path",
         culprits,
         f"no packet gets through {_between(paths, culprits)}",
         "the data-path addresses respond to neither ping nor UDP",
@@ -306,7 +306,7 @@ def _no_stream(examination: Examination, culprits: tuple[str, ...], paths: Mappi
 _FINDING_BY_FAILURE: Final[
     Mapping[str, Callable[[Examination, tuple[str, ...], Mapping[NodePair, PeerProbe]], Finding]]
 ] = {
-    "way": _no_connectivity,
+    "path": _no_connectivity,
     "overlay": _no_overlay,
     "size": _too_large,
     "stream": _no_stream,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Sequence
 
 from orch_cli.errors import UsageError
@@ -44,6 +45,12 @@ def parse_pairs(values: Sequence[str], what: str) -> dict[str, str]:
             raise UsageError(f"invalid {what} {text!r}", "the name is missing", "use NAME=VALUE")
         result[name] = value
     return result
+
+
+def parse_variables(values: Sequence[str], what: str) -> dict[str, str]:
+    """Works like `parse_pairs`, but a bare name takes its value from the environment, and is skipped if it has none."""
+    known = (text for text in values if "=" in text or text in os.environ)
+    return parse_pairs([text if "=" in text else f"{text}={os.environ[text]}" for text in known], what)
 
 
 def parse_time(text: str) -> int:

@@ -18,8 +18,9 @@ def image_rows(image: ImageSummary, *, no_trunc: bool) -> list[dict[str, str]]:
     rows = []
     tagged = [reference for reference in image.references if "@" not in reference]
     repositories = {reference.rpartition(":")[0] for reference in tagged}
+    digests = dict(reference.partition("@")[::2] for reference in reversed(image.references) if "@" in reference)
     # A digest reference gets a row only if its repository has no tag.
-    by_digest = {reference.partition("@")[0] for reference in image.references if "@" in reference} - repositories
+    by_digest = digests.keys() - repositories
     for reference in [*tagged, *(f"{name}:<none>" for name in sorted(by_digest))] or ["<none>:<none>"]:
         name, tag = split_tag(reference)
         rows.append(
@@ -32,7 +33,7 @@ def image_rows(image: ImageSummary, *, no_trunc: bool) -> list[dict[str, str]]:
                 "Size": format_size(image.size_bytes),
                 "SharedSize": format_size(image.size_bytes - image.unique_bytes),
                 "UniqueSize": format_size(image.unique_bytes),
-                "Digest": image.id,
+                "Digest": digests.get(name, "<none>"),
                 "Node": image.node_hostname or image.node_id,
             }
         )

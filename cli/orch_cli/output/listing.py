@@ -72,7 +72,6 @@ def print_listing(
 
 
 def _templated_lines(style: str, headers: Mapping[str, str], rows: Sequence[Mapping[str, str]]) -> list[str]:
-
     is_table = style.startswith(("table ", "table{"))
     text = style.removeprefix("table").strip() if is_table else style
     template = Template(text.replace(r"\t", "\t").replace(r"\n", "\n"))

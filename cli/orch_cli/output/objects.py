@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 from collections.abc import Callable, Sequence
 from functools import cache
@@ -45,10 +46,20 @@ def to_json(message: Message) -> dict[str, object]:
     return MessageToDict(message, preserving_proto_field_name=True)
 
 
+def add_json_option(parser: argparse.ArgumentParser) -> None:
+    """Adds ``--format text|json``."""
+    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format (default: text)")
+
+
+def print_json(value: object) -> None:
+    """Prints a protobuf message, or plain values, as indented JSON."""
+    print(json.dumps(to_json(value) if isinstance(value, Message) else value, indent=4, ensure_ascii=False))
+
+
 def print_values(values: Sequence[dict[str, object]], *, pretty: bool) -> None:
     """Prints dictionaries as a JSON array, or as indented text if ``pretty`` is set."""
     if not pretty:
-        print(json.dumps(values, indent=4, ensure_ascii=False))
+        print_json(values)
         return
     for index, value in enumerate(values):
         if index:

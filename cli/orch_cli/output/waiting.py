@@ -70,7 +70,7 @@ class Waiter:
         self._arguments = arguments
         self._started_s, self._started_unix_ms = time.monotonic(), now_unix_ms()
         self._display: DeployProgress | None = None
-        self._is_interrupted = False
+        self._is_interrupted, self._uncounted_s = False, 0.0
         text = arguments.timeout
         try:
             self.timeout_s = (parse_duration_ms(text) if text else defaults.DEPLOY_TIMEOUT_MS) / 1000
@@ -85,7 +85,11 @@ class Waiter:
     @property
     def left_s(self) -> float:
         """The time until ``--timeout``."""
-        return self.timeout_s - self.elapsed_s
+        return self.timeout_s + self._uncounted_s - self.elapsed_s
+
+    def restart_timeout(self) -> None:
+        """Lets ``--timeout`` count from now, after work that may take any time, such as a build."""
+        self._uncounted_s = self.elapsed_s
 
     def confirm(self, question: str) -> bool:
         """Asks a question on the terminal. The time until the answer does not count."""
@@ -169,6 +173,8 @@ class Waiter:
         self, cluster: orch.Client, services: Sequence[Service], *, rolling_back: bool = False
     ) -> int:
         """Waits for convergence unless detached, and returns a deploy's exit status."""
+        if not services:
+            return EXIT_OK
         updates = cluster.services.wait(
             *services, timeout_s=self.left_s, since_unix_ms=self._started_unix_ms, rolling_back=rolling_back
         )

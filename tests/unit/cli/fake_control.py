@@ -17,7 +17,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from orch_cli import main
-from orch_cli.dispatch import dispatch
+from orch_cli.dispatch import Invocation, dispatch
 from orch_model.builds import session as build_session
 from orch_model.builds.session import BuildSession
 from orch_model.services.task_counts import count_tasks
@@ -273,13 +273,14 @@ class CliResult:
 async def orch(*arguments: str) -> CliResult:
     """Runs a command on the current event loop."""
     out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8", write_through=True) for _ in range(2))
+    found: int | Invocation = 1
     with redirect_stdout(out), redirect_stderr(err):
         try:
             found = dispatch(arguments)
             result = found if isinstance(found, int) else found.handler.run(found.arguments)
             status = result if isinstance(result, int) else await result
         except Exception as error:
-            status = main.report(error)
+            status = main.report(error, found)
     return CliResult(status, out.buffer.getvalue().decode(), err.buffer.getvalue().decode())
 
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,6 +19,7 @@ from orch_cli.commands import service_edit
 from orch_cli.dispatch import parse
 from orch_proto import control_pb2 as control
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, TaskState, UpdateState
+from orch_rpc.errors import NotFound
 from unit.cli.fake_control import CliResult, FakeControl, orch, serving, spec_of
 
 STACK = "name: shop\nservices:\n  web: {image: 'web:1', deploy: {replicas: 2}}\n  db: {image: 'db:1'}\n"
@@ -163,6 +166,28 @@ def test_images_are_built_when_no_node_has_them(tmp_path: Path) -> None:
     assert spec_of(fake).services[0].task.container.image == "shop_a:latest"
 
 
+def test_a_build_does_not_use_up_the_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A deploy whose build took an hour still waits for its tasks, instead of timing out at once."""
+    fake = FakeControl(on_apply=all_run)
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 3600 * len(fake.built))
+    monkeypatch.setattr("orch_cli.output.waiting.time", clock)
+    (tmp_path / "Dockerfile").write_text("FROM scratch\n")
+    result = run(tmp_path, fake, "deploy", "FILE", "--monitor", "10ms", text="name: shop\nservices: {web: {build: .}}")
+    assert (len(fake.built), result.status) == (1, 0), result.err
+
+
+@pytest.mark.parametrize("verb", ["restart", "rollback", "resume", "promote"])
+def test_a_missing_service_does_not_hide_the_next(tmp_path: Path, verb: str) -> None:
+    """A command with several services tries them all."""
+
+    class Refusing(FakeControl):
+        async def Update(self, request: Any, _context: Any) -> Any:  # noqa: N802
+            raise NotFound(f"cannot find {request.id}")
+
+    result = run(tmp_path, Refusing(), "service", verb, "first", "second")
+    assert (result.status, "first" in result.err, "second" in result.err) == (1, True, True)
+
+
 def test_build_writes_the_image_id(tmp_path: Path) -> None:
     """``--iidfile`` receives the image ID, and a file that cannot be written is an error."""
     (tmp_path / "Dockerfile").write_text("FROM scratch\n")
@@ -221,6 +246,12 @@ def test_plan_exit_status(tmp_path: Path) -> None:
     assert "image: web:1 -> web:2  (restarts tasks)" in result.out
     assert "insufficient memory on 1 node" in result.out
     assert run(tmp_path, FakeControl(), "plan", "FILE", text="services: {a: {}}").status == 255
+
+
+@pytest.mark.parametrize(("command", "status"), [("plan", 255), ("status", 3), ("doctor", 1)])
+def test_a_usage_error_is_not_mistaken_for_an_answer(command: str, status: int) -> None:
+    """Status 1 means changes for a plan and a warning for the status, so their errors have another."""
+    assert asyncio.run(orch(command, "--format", "xml")).status == status
 
 
 def test_logs_carry_their_source(tmp_path: Path) -> None:

@@ -54,7 +54,7 @@ def test_partitioned_nodes_are_identified() -> None:
     for source, target in (("a", "b"), ("b", "a")):
         probe(examination, source, target).CopyFrom(PeerProbe(node_id=target))
     finding = only(examination)
-    assert (finding.subject, finding.nodes) == ("way", ("a", "b"))
+    assert (finding.subject, finding.nodes) == ("path", ("a", "b"))
     assert "between a and b" in finding.what
 
 

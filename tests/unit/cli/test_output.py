@@ -9,7 +9,9 @@ import pytest
 
 from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
 from orch_cli.errors import UsageError
+from orch_cli.options.values import parse_variables
 from orch_cli.output.convergence import JsonProgress, PlainProgress, TerminalProgress
+from orch_cli.output.images import image_rows
 from orch_cli.output.listing import Listing, natural_key, print_listing
 from orch_cli.output.objects import print_values
 from orch_cli.output.services import replicas_text
@@ -17,6 +19,7 @@ from orch_cli.output.tasks import format_ports, task_rows
 from orch_cli.output.units import format_ago, format_size
 from orch_docker.service_to_docker import service_document
 from orch_proto.control_pb2 import TaskCounts
+from orch_proto.node_pb2 import ImageSummary
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_INGRESS, PortConfig, TaskState, UpdateState
 from orch_support.text import format_duration
@@ -74,6 +77,7 @@ def test_durations_are_in_words(seconds: float, text: str) -> None:
 def test_sizes_and_order() -> None:
     """Sizes have three significant digits, and names sort naturally."""
     assert [format_size(size) for size in (0, 999, 1_982_737, 2_500_000_000)] == ["0B", "999B", "1.98MB", "2.5GB"]
+    assert format_size(999_600) == "1MB"
     assert sorted(["a10", "a2", "b"], key=natural_key) == ["a2", "a10", "b"]
 
 
@@ -222,3 +226,16 @@ def test_pretty_resources_are_in_cpus_and_rounded(capsys: pytest.CaptureFixture[
     resources = {"nano_cpus": "2000000000", "memory_bytes": str(24681188 * 1024), "shm_bytes": str(1500 << 20)}
     print_values([{**resources}], pretty=True)
     assert capsys.readouterr().out.split() == ["cpus:", "2", "memory:", "23.54GiB", "shm:", "1500M"]
+
+
+def test_an_image_shows_the_digest_that_pulls_it() -> None:
+    """The digest is the registry's, not the image's ID. A built image has none."""
+    image = ImageSummary(id="sha256:1", references=["web:1", "web@sha256:2", "web@sha256:3", "local:1"])
+    assert [row["Digest"] for row in image_rows(image, no_trunc=False)] == ["sha256:2", "<none>"]
+
+
+def test_a_bare_variable_that_is_not_set_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    """``orch exec -e NAME`` does not blank the container's own value."""
+    monkeypatch.setenv("PRESENT", "1")
+    monkeypatch.delenv("ABSENT", raising=False)
+    assert parse_variables(["PRESENT", "ABSENT", "EMPTY="], "variable") == {"PRESENT": "1", "EMPTY": ""}

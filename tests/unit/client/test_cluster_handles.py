@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from orch_proto.specs_pb2 import ClusterSpec, ConfigSpec, NetworkSpec, NodeSpec,
 from orch_proto.types_pb2 import Annotations
 from orch_rpc.backups import read_backup
 from orch_support.clock import now_unix_ms
+from unit.cli.fake_control import orch as command
 from unit.trust.real_manager import RealManager, with_manager
 
 
@@ -127,3 +129,17 @@ def test_following_events_and_the_audit_log_ends_at_the_time_limit(tmp_path: Pat
         assert actions == ["create config motd"]
 
     with_client(tmp_path, scenario)
+
+
+def test_a_backup_can_go_into_a_pipe(tmp_path: Path) -> None:
+    """The command writes into a named pipe instead of replacing it, so that a backup can be encrypted on the way."""
+    os.mkfifo(pipe := tmp_path / "pipe")
+    reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
+
+    async def scenario(manager: RealManager) -> None:
+        assert (await command("--host", f"unix://{manager.socket}", "cluster", "backup", str(pipe))).status == 0
+
+    with os.fdopen(reader, "rb") as stream:
+        with_manager(tmp_path, scenario)
+        assert pipe.is_fifo()
+        assert read_backup(io.BytesIO(stream.read())).data

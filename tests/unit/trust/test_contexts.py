@@ -44,6 +44,8 @@ def test_an_admin_hands_out_a_certificate_that_works_elsewhere(tmp_path: Path) -
     async def scenario(manager: RealManager) -> None:
         host = f"unix://{manager.socket}"
         file = tmp_path / "rita.orch-context"
+        refused = await orch("--host", host, "cluster", "user", "add", "default", "--role", "read", "-o", str(file))
+        assert (refused.status, (await orch("--host", host, "cluster", "user", "ls", "-q")).out) == (1, "")
         created = await orch("--host", host, "cluster", "user", "add", "rita", "--role", "read", "-o", str(file))
         assert created.status == 0, created.err
         assert file.stat().st_mode & 0o777 == 0o600
@@ -81,6 +83,7 @@ def test_a_host_may_be_an_address_or_the_name_of_a_context(tmp_path: Path, monke
             assert (await orch("node", "ls", "-q")).out == "manager1\n"
         monkeypatch.delenv("ORCH_HOST")
         monkeypatch.setenv("ORCH_CONTEXT", "prod")
+        assert (await orch("context", "inspect", "-f", "{{.Name}}")).out == "prod\n"
         shown = await orch("cluster", "token", "manager", "-q")
         root = manager.trust.root_ca
         assert shown.out == f"{JoinToken(root.certificate_digest, root.join_tokens.manager).to_text()}\n", shown.err

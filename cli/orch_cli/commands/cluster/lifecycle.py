@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import sys
 from collections.abc import Mapping
@@ -17,7 +16,7 @@ from orch_cli.options.datastore import add_client_certificate, add_datastore, da
 from orch_cli.options.nodes import add_addresses, add_availability, addresses, parse_availability
 from orch_cli.output.datastore import endpoint_lines, members_summary
 from orch_cli.output.inspection import chosen_template
-from orch_cli.output.objects import to_json
+from orch_cli.output.objects import print_json
 from orch_docker.info import info_document, manager_fields
 from orch_docker.nodes import engine_version
 from orch_proto.control_pb2 import ClusterInfoResponse, RaftMemberStatus
@@ -130,7 +129,7 @@ async def _run_info(arguments: argparse.Namespace) -> int:
         return EXIT_OK
     info = await _cluster_info(arguments)
     if arguments.format == "json":
-        print(json.dumps(to_json(info), indent=4, ensure_ascii=False))
+        print_json(info)
         return EXIT_OK
     print("\n".join(f"{label + ':':<14} {value}" for label, value in _info_lines(info)))
     if len(info.members) > 1:

@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import Final
 
 import orch
+from orch_cli.archives import archive_output
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, CliError, UsageError, warn
+from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.datastore import add_datastore, datastore
 from orch_cli.options.nodes import add_addresses, addresses
 from orch_proto import defaults
 from orch_rpc.identity import FORMER_MANAGER_ADVICE
-from orch_support.state_files import replacing
 
 _UNLOCK_VARIABLE: Final = "ORCH_UNLOCK_KEY"
 _FORGOTTEN: Final = (
@@ -83,24 +83,19 @@ async def _run_recover(arguments: argparse.Namespace) -> int:
 
 
 def _configure_backup(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "file", type=Path, metavar="FILE", help="file to create or overwrite, readable only by its owner"
-    )
+    parser.add_argument("file", metavar="FILE", help="file to write, readable only by its owner, or - for stdout")
 
 
 async def _run_backup(arguments: argparse.Namespace) -> int:
-    path: Path = arguments.file
-    try:
-        with replacing(path) as stream:
-            async with connect(arguments) as cluster:
-                await cluster.cluster.backup(stream)
-            size = stream.tell()
-    except OSError as error:
-        raise CliError(
-            "cannot write the backup", f"{path}: {error.strerror or error}", "choose another file"
-        ) from error
-    print(f"Saved the cluster state to {path} ({size} bytes).")
-    print("The backup contains all secrets and cluster keys unencrypted. Store it securely.")
+    if not arguments.file:
+        raise UsageError("cannot create a backup", "the file name is empty", "name a file, or - for standard output")
+    with archive_output(arguments.file, durable=True) as stream:
+        async with connect(arguments) as cluster:
+            await cluster.cluster.backup(stream)
+        size = f" ({stream.tell()} bytes)" if stream.seekable() else ""
+    say = note if arguments.file in ("-", "/dev/stdout") else print
+    say(f"Saved the cluster state to {arguments.file}{size}.")
+    say("The backup contains all secrets and cluster keys unencrypted. Store it securely.")
     return EXIT_OK
 
 

@@ -10,11 +10,7 @@ from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, note
 from orch_cli.handler import CommandHandler
 from orch_cli.output.units import format_time
-from orch_proto.ca_pb2 import (
-    ROOT_PHASE_DROPPING,
-    ROOT_PHASE_RENEWING,
-    RootStatusResponse,
-)
+from orch_proto.ca_pb2 import ROOT_PHASE_DROPPING, ROOT_PHASE_RENEWING, RootStatusResponse
 
 _AFTER_ROTATION: Final = """\
 Root CA {state}:

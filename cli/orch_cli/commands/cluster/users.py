@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import re
+from dataclasses import replace
 from typing import Final
 
 from orch import Context, UserRole
@@ -58,7 +60,8 @@ async def _run_add(arguments: argparse.Namespace) -> int:
         lifetime_ms = parse_duration_ms(arguments.lifetime)
     except ValueError as error:
         raise UsageError(f"invalid lifetime {arguments.lifetime!r}", str(error), "use 30d or 12h") from error
-    name = "".join(each if each.isalnum() or each in "_.-" else "-" for each in arguments.name)
+    name = re.sub(r"[^\w.-]", "-", arguments.name, flags=re.ASCII)
+    unsigned = Context(name, ())  # refuses an unusable name before anything changes
     path, key = arguments.output or f"{name}.orch-context", new_key()
     check_destination(path)
     async with connect(arguments) as cluster:
@@ -75,8 +78,8 @@ async def _run_add(arguments: argparse.Namespace) -> int:
             stack_prefix=arguments.stack_prefix,
             lifetime_ms=lifetime_ms,
         )
-    context = Context(
-        name=name,
+    context = replace(
+        unsigned,
         endpoints=endpoints,
         certificate=issued.certificate_pem.decode(),
         key=key.decode(),

@@ -16,7 +16,7 @@ from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, UsageError, path_errors
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_target_node
-from orch_cli.options.values import parse_pairs
+from orch_cli.options.values import parse_pairs, parse_variables
 from orch_cli.output.builds import build_display
 from orch_compose.syntax.short_forms import parse_extra_host
 from orch_model.builds.session import DOCKERFILE_BYTES_MAX
@@ -117,7 +117,7 @@ def build_spec(arguments: argparse.Namespace) -> orch.Build:
         named={
             name: _named(name, value) for name, value in parse_pairs(arguments.build_context, "build context").items()
         },
-        build_args=_build_args(arguments.build_arg),
+        build_args=parse_variables([_EPOCH] * bool(os.environ.get(_EPOCH)) + arguments.build_arg, "build argument"),
         labels=parse_pairs(arguments.label, "label"),
         target=arguments.target,
         network=arguments.network,
@@ -187,16 +187,6 @@ def _standard_input() -> str:
         return decode_dockerfile(data)
     except ValueError as error:
         raise CliError("cannot build with standard input", *error.args) from error
-
-
-def _build_args(values: list[str]) -> dict[str, str]:
-    result = {_EPOCH: os.environ[_EPOCH]} if os.environ.get(_EPOCH) else {}
-    for text in values:
-        name, equals, value = text.partition("=")
-        known = value if equals else os.environ.get(name)
-        if known is not None:
-            result[name] = known
-    return result
 
 
 def _secrets(values: list[str]) -> dict[str, bytes]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import sys
 from collections.abc import Sequence
@@ -30,7 +29,7 @@ from orch_cli.options.values import set_default_monitor
 from orch_cli.output.builds import StackBuildDisplay
 from orch_cli.output.convergence import STYLES
 from orch_cli.output.listing import table_lines
-from orch_cli.output.objects import to_json
+from orch_cli.output.objects import add_json_option, print_json
 from orch_cli.output.plan import change_lines, format_plan, grant_lines
 from orch_cli.output.publishing import address_note, publishing_lines
 from orch_cli.output.releases import mixed_stack_lines, rollback_advice
@@ -85,7 +84,7 @@ def _configure_plan(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--prune", action="store_true", help="as if deployed with --prune")
     parser.add_argument("--build", action="store_true", help="as if deployed with --build")
     parser.add_argument("--grant", action="store_true", help="has no effect, because a plan never asks")
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
+    add_json_option(parser)
 
 
 def _load(arguments: argparse.Namespace) -> orch.LoadedStack:
@@ -123,6 +122,8 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
         deployment = await cluster.stacks.deploy(
             stack, timeout_s=waiter.left_s, on_build=on_build, confirm=confirm, **_options(arguments)
         )
+        if stack.builds:
+            waiter.restart_timeout()
         status = await _follow(cluster, deployment, waiter, arguments, prune=arguments.prune)
         if status == EXIT_OK:  # a rollback would bring no certificate, so --atomic does not apply
             return await waiter.wait_for_routes(cluster, name)
@@ -244,15 +245,12 @@ def _explain(progress: orch.Progress, stack: str, timeout_s: float) -> None:
 
 async def run_plan(arguments: argparse.Namespace) -> int:
     """Shows what a deploy would change. The exit status is 0 for no changes, 1 for changes and 255 for an error."""
-    try:
-        stack = _load(arguments)
-        async with connect(arguments) as cluster:
-            response = await cluster.stacks.plan(stack, **_options(arguments))
-    except (CliError, orch.OrchError) as error:
-        raise CliError(error.what, error.why, error.advice, status=EXIT_PLAN_ERROR) from error
+    stack = _load(arguments)
+    async with connect(arguments) as cluster:
+        response = await cluster.stacks.plan(stack, **_options(arguments))
     warn(*response.warnings)
     if arguments.format == "json":
-        print(json.dumps(to_json(response), indent=4, ensure_ascii=False))
+        print_json(response)
     else:
         print("\n".join(format_plan(stack.spec.name, response)))
     return 1 if any(change.change != CHANGE_KIND_NONE for change in response.changes) else EXIT_OK
@@ -260,4 +258,4 @@ async def run_plan(arguments: argparse.Namespace) -> int:
 
 DEPLOY: Final = CommandHandler(_configure_deploy, run_deploy)
 ROLLBACK: Final = CommandHandler(_configure_rollback, run_rollback)
-PLAN: Final = CommandHandler(_configure_plan, run_plan)
+PLAN: Final = CommandHandler(_configure_plan, run_plan, error_status=EXIT_PLAN_ERROR)

@@ -85,7 +85,7 @@ def _configure_services(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_services(arguments: argparse.Namespace) -> int:
-    filters = parse_filters(arguments.filter, SERVICE_FILTERS)
+    filters = parse_filters(arguments.filter, set(SERVICE_FILTERS) - {"stack"})  # it would add another stack
     async with connect(arguments) as cluster:
         stack = await _find(cluster, arguments.stack)
         if stack is None:

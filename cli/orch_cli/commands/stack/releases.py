@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import argparse
-import json
 from typing import Final
 
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import add_list_options, print_listing
-from orch_cli.output.objects import to_json
+from orch_cli.output.objects import add_json_option, print_json
 from orch_cli.output.plan import format_changes
 from orch_cli.output.releases import HISTORY as HISTORY_COLUMNS
 from orch_cli.output.releases import history_rows
@@ -42,14 +41,14 @@ def _configure_diff(parser: argparse.ArgumentParser) -> None:
         parser.add_argument(
             name, metavar=name.upper(), type=version_number, nargs="?", default=0, help=f"a version (default: {text})"
         )
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
+    add_json_option(parser)
 
 
 async def _run_diff(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         response = await cluster.stacks.diff(arguments.stack, arguments.old, arguments.new)
     if arguments.format == "json":
-        print(json.dumps(to_json(response), indent=4, ensure_ascii=False))
+        print_json(response)
         return EXIT_OK
     span = f"from version {response.from_version} to " + (f"version {arguments.new}" if arguments.new else "what runs")
     lines = format_changes(response.changes)

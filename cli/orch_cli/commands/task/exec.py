@@ -15,6 +15,7 @@ from orch_cli.containers.keys import add_detach_keys, detach_keys_of
 from orch_cli.containers.session import forward_streams
 from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
+from orch_cli.options.values import parse_variables
 from orch_cli.terminal import forwarding_signals, terminal_size, write_output
 
 #: The client gives up on a command that has ignored this many Ctrl-C presses.
@@ -56,7 +57,7 @@ async def _run_exec(arguments: argparse.Namespace) -> int:
         )
 
     keys = detach_keys_of(arguments)
-    env = dict(map(_variable, arguments.env))
+    env = parse_variables(arguments.env, "variable")
     if arguments.tty and os.environ.get("TERM"):
         env.setdefault("TERM", os.environ["TERM"])
     async with (
@@ -78,14 +79,6 @@ async def _run_exec(arguments: argparse.Namespace) -> int:
             return await process.wait() or EXIT_OK
         with nullcontext() if arguments.tty and on_terminal else forwarding_signals(_SignalForwarder(process).forward):
             return await forward_streams(process, keys) or EXIT_OK
-
-
-def _variable(text: str) -> tuple[str, str]:
-    """Parses ``NAME=value``. As in Docker, a bare name takes its value from the client's environment."""
-    name, equals, value = text.partition("=")
-    if not name:
-        raise UsageError(f"invalid variable {text!r}", "its name is missing", "use -e NAME=value")
-    return name, value if equals else os.environ.get(name, "")
 
 
 class _SignalForwarder:

@@ -1,4 +1,4 @@
-"""``orch run``, ``start``, ``stop``, ``rename`` and ``rm``: containers outside any service."""
+"""``orch run``, ``start``, ``stop``, ``restart``, ``rename`` and ``rm``: containers outside any service."""
 
 from __future__ import annotations
 
@@ -102,6 +102,10 @@ def _configure_stop(parser: argparse.ArgumentParser) -> None:
     _configure_containers(parser)
 
 
+def _grace_ms(arguments: argparse.Namespace) -> int | None:
+    return None if arguments.timeout is None else int(arguments.timeout) * 1000
+
+
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-f", "--force", action="store_true", help="kill the container if it is running")
     parser.add_argument("-v", "--volumes", action="store_true", help="also remove its anonymous volumes")
@@ -134,8 +138,10 @@ RUN: Final = CommandHandler(_configure_run, _run, options_first=True)
 RENAME: Final = CommandHandler(_configure_rename, _rename)
 START: Final = CommandHandler(_configure_containers, partial(_for_each_container, lambda item, _: item.start()))
 STOP: Final = CommandHandler(
-    _configure_stop,
-    partial(_for_each_container, lambda item, given: item.stop(grace_ms=given.timeout and given.timeout * 1000)),
+    _configure_stop, partial(_for_each_container, lambda item, given: item.stop(grace_ms=_grace_ms(given)))
+)
+RESTART: Final = CommandHandler(
+    _configure_stop, partial(_for_each_container, lambda item, given: item.restart(grace_ms=_grace_ms(given)))
 )
 RM: Final = CommandHandler(
     _configure_rm,
