@@ -27,6 +27,7 @@ class Nodes:
     def __init__(self, *images: ImageSummary) -> None:
         self._images = images
         self.inspected: list[str] = []
+        self.down: list[Node] = []
 
     def ready_nodes(self) -> list[Node]:
         roles = [NODE_ROLE_WORKER if each.unconfirmed else NODE_ROLE_MANAGER for each in self._images]
@@ -34,6 +35,9 @@ class Nodes:
 
     def unattached_nodes(self) -> list[Node]:
         return []
+
+    def down_nodes(self) -> list[Node]:
+        return self.down
 
     async def ask(self, _node_id: str, _call: NodeCall, **_options: float) -> NodeCallResult:
         result = NodeCallResult()
@@ -170,3 +174,14 @@ def test_a_worker_confirms_no_image_by_a_malformed_id(claimed: str) -> None:
     running = {"r.example/web:1": Pin(claimed)} if claimed else {}
     facts = asyncio.run(resolve_images(nodes, {"r.example/web:1": ""}, what="deploy", existing={}, running=running))
     assert facts.pins == {"r.example/web:1": Pin(INDEX)}
+
+
+@pytest.mark.parametrize(
+    ("name", "source", "is_warned"), [("web:1", "web", True), ("web:1", "other", False), (IMAGE_ID, "*", False)]
+)
+def test_a_source_that_is_down_causes_a_warning(name: str, source: str, *, is_warned: bool) -> None:
+    """It may have a newer build under that name. An ID means the same image everywhere."""
+    calls: Any = Nodes(image(IMAGE_ID))
+    calls.down = [Node(image_sources=[source], description={"hostname": "builder"})]
+    facts = asyncio.run(resolve_images(calls, {name: ""}, what="cannot deploy", existing={}))
+    assert ["(builder)" in warning for warning in facts.warnings] == [True] * is_warned

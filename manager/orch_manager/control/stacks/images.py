@@ -158,9 +158,22 @@ async def resolve_images(
             if not found[reference]:
                 raise failures[reference]
             _pin_latest(facts, reference, found[reference], may_pull=policies[reference] != "never")
+    built = [key for key in desired if found[key] and "@" not in facts.pins[key].digest and not _known_id(key, {})]
+    facts.warnings += _skipped_sources(calls.down_nodes(), built)
     if not all_attached and len(requested) < len(desired):
         facts.warnings.append("some nodes are not connected, so newer images on them were not considered")
     return facts
+
+
+def _skipped_sources(down: Iterable[Node], references: Sequence[str]) -> list[str]:
+    """Returns a warning if a node that is down may have a newer image under one of the names."""
+    sources = (node for node in down if may_be_source(node))
+    hosts = sorted(node.description.hostname for node in sources if any(is_trusted(node, key) for key in references))
+    if not hosts:
+        return []
+    return [
+        f"images on nodes that are down were not considered ({', '.join(hosts[:5])}); build again if they are newer"
+    ]
 
 
 async def check_restorable(
@@ -206,7 +219,8 @@ def _pin_latest(facts: ResolvedImages, reference: str, images: list[ImageSummary
     if any(image.id != latest.id and _pin(reference, image) != pin for image in images):
         facts.warnings.append(
             f"image {reference} differs between nodes: using {latest.id[:19]} from {latest.node_hostname}, "
-            "which was built, pulled or tagged last"
+            "which was built, pulled or tagged last according to the nodes' clocks; to choose another, run: "
+            f"orch push --to-cluster --node NODE {reference}"
         )
     if latest.unconfirmed:
         facts.warnings.append(
