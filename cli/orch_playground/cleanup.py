@@ -53,16 +53,16 @@ def cgroup_directories(cgroup: str) -> list[Path]:
     return directories
 
 
-def processes_in_cgroups(cgroup: str, *, thaw: bool = True) -> Iterator[ProcessId]:
-    """Yields every process in a cgroup subtree. ``thaw`` unfreezes them so that they can be killed."""
+def processes_in_cgroups(cgroup: str) -> Iterator[ProcessId]:
+    """Yields every process in a cgroup subtree, and thaws them so that they can be killed."""
     for root in cgroup_directories(cgroup):
         for directory, _, files in os.walk(root):
-            for name in _THAWING.keys() & set(files) if thaw else ():
+            for name in _THAWING.keys() & set(files):
                 with contextlib.suppress(OSError):
                     Path(directory, name).write_text(_THAWING[name], encoding="ascii")
             try:
                 pids = Path(directory, "cgroup.procs").read_text(encoding="ascii").split()
-            except (FileNotFoundError, OSError):
+            except OSError:
                 continue
             yield from (identity for pid in pids if (identity := identify(int(pid))) is not None)
 

@@ -26,7 +26,7 @@ _RELEASE_TIMEOUT_S: Final = 2.0
 # include/uapi/linux/ext4.h
 _EXT4_IOC_SHUTDOWN: Final = 0x8004587D
 _EXT4_GOING_FLAGS_NOLOGFLUSH: Final = 2
-# A sparse file reads as zeros, so nothing needs to be initialized.
+# A sparse file reads as zeros, so nothing needs to be initialised.
 _MKFS_OPTIONS: Final = (
     *("-q", "-m", "0", "-J", "size=32", "-O", "sparse_super2,^resize_inode"),
     *("-E", "lazy_itable_init=1,lazy_journal_init=1,nodiscard,num_backup_sb=0,packed_meta_blocks=1"),

@@ -43,8 +43,8 @@ async def _relay(addresses: list[str], reader: asyncio.StreamReader, writer: asy
         stack.callback(writer.close)
         for address in list(addresses):
             try:
-                connecting = asyncio.open_connection(address, writer.get_extra_info("sockname")[1])
-                from_node, to_node = await asyncio.wait_for(connecting, _CONNECT_TIMEOUT_S)
+                async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+                    from_node, to_node = await asyncio.open_connection(address, writer.get_extra_info("sockname")[1])
             except OSError:  # the next connection tries this node last
                 addresses.remove(address)
                 addresses.append(address)
