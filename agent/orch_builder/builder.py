@@ -4,8 +4,8 @@ A step's cache key is a digest of its parent's chain ID and its inputs:
 
 - RUN: the arguments, environment (ENV and declared build arguments), user, working directory, the content of bind
   mounts, and the targets (but not the content) of cache and secret mounts.
-- COPY and ADD: the destination, the requested owner and mode, and the sources' names, types, modes, owners and content.
-  Timestamps are ignored.
+- COPY and ADD: the destination, the requested owner and mode, and the sources' names, types, modes, owners, extended
+  attributes and content. Timestamps are ignored.
 - WORKDIR, if it creates a directory: the path and owner.
 
 Changing a copied file therefore reruns only that COPY and the steps after it. Instructions that only change the
@@ -72,7 +72,6 @@ class Builder:
         dockerfile: str,
         *,
         file: str = "Dockerfile",
-        tag: str | None = None,
         tags: Sequence[str] = (),
         build_args: Mapping[str, str] | None = None,
         labels: Mapping[str, str] | None = None,
@@ -95,8 +94,7 @@ class Builder:
             context: the directory that COPY and ADD read from.
             dockerfile: the text of the Dockerfile.
             file: the Dockerfile's name, for error messages.
-            tag: the image's name, if any.
-            tags: additional names.
+            tags: the image's names.
             build_args: values for ARG. SOURCE_DATE_EPOCH makes the image reproducible.
             labels: image labels, which override those in the Dockerfile.
             target: the stage to build; the last one by default.
@@ -118,7 +116,7 @@ class Builder:
             StepFailed: a RUN command failed.
             BuildError: the build failed for another reason, such as a missing base image.
         """
-        names = tuple(reference.parse(name) for name in (*((tag,) if tag else ()), *tags))
+        names = tuple(map(reference.parse, tags))
         self._store.permitted(names)
         if problem := stages.platform_problem(platform):
             raise BuildError(f"--platform: {problem}")

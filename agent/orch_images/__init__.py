@@ -1,4 +1,4 @@
-"""Image storage, registry access and builds for one node.
+"""Image storage and registry access for one node.
 
 Content is addressed by digest. Layers are unpacked once and shared between images. Start with `store.ImageStore`;
 `layers.snapshots.Snapshots` gives each task its writable layer.

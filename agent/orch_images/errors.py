@@ -10,6 +10,7 @@
     │   ├── DigestMismatch  its content does not match its digest
     │   └── LimitExceeded   it is larger than this node accepts
     └── StoreCorrupt        the store's own files are missing or damaged
+        └── ImageDamaged    those of one image; it is also an ImageNotFound
 
 Each message says what failed, why, and what to do.
 """

@@ -7,34 +7,24 @@ from __future__ import annotations
 
 import hashlib
 import json
-import tarfile
 import tempfile
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
 from typing import BinaryIO
 
 from orch_images import digests, reference
 from orch_images.archive import ORIGIN_DOCUMENTS_MAX, ORIGIN_MEMBER
 from orch_images.digests import CHUNK_BYTES
 from orch_images.errors import InvalidReference, changed_layer_error
-from orch_images.layers.store import Layer
+from orch_images.manifests import OCI_CONFIG, OCI_INDEX, OCI_MANIFEST
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore
+from orch_images.tar.reader import TarEntry, TarEntryKind
+from orch_images.tar.sparse import Extent
+from orch_images.tar.writer import END_OF_ARCHIVE, encode_header, padding
 
-_MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
-_INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
-_CONFIG_TYPE = "application/vnd.oci.image.config.v1+json"
 _LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar"
-_END_BYTES = 2 * tarfile.BLOCKSIZE
 
 Write = Callable[[bytes], object]
-
-
-@dataclass(frozen=True, slots=True)
-class _SelectedImage:
-    image: ImageInfo
-    #: The name in the archive; empty if the image was selected by ID.
-    tag: str
 
 
 class ArchiveWriter:
@@ -59,7 +49,8 @@ class ArchiveWriter:
         self._write = write
         self._leave_out = frozenset(leave_out)
         self._with_origins = with_origins
-        self._written: set[str] = set()
+        #: The size of each blob in the archive, by digest.
+        self._written: dict[str, int] = {}
 
     def save(self, names: Sequence[str]) -> list[ImageInfo]:
         """Writes an archive of the named images. Shared layers are written once.
@@ -69,40 +60,41 @@ class ArchiveWriter:
             DigestMismatch: a layer cannot be reproduced.
         """
         with self._store.ingesting():
-            found = [_SelectedImage(image := self._store.resolve(name), _tag(name, image)) for name in names]
+            by_id: dict[str, ImageInfo] = {}
             images: dict[str, list[str]] = {}
-            for saved in found:
-                tags = images.setdefault(saved.image.id, [])
-                if saved.tag and saved.tag not in tags:
-                    tags.append(saved.tag)
-            by_id = {saved.image.id: saved.image for saved in found}
+            for name in names:
+                image = self._store.resolve(name)
+                by_id[image.id] = image
+                tags = images.setdefault(image.id, [])
+                if (tag := _tag(name, image)) and tag not in tags:
+                    tags.append(tag)
             documents = [self._image(by_id[image_id], tags) for image_id, tags in images.items()]
             if self._with_origins:
                 origins = [digest for image in by_id.values() for digest in self._origins(image)]
                 self._document(ORIGIN_MEMBER, _json(origins))
         manifests = [descriptor for _, descriptors in documents for descriptor in descriptors]
-        index = {"schemaVersion": 2, "mediaType": _INDEX_TYPE, "manifests": manifests}
+        index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": manifests}
         self._document("index.json", _json(index))
         self._document("oci-layout", _json({"imageLayoutVersion": "1.0.0"}))
         self._document("manifest.json", _json([entry for entry, _ in documents]))
-        self._write(bytes(_END_BYTES))
+        self._write(END_OF_ARCHIVE)
         return list(by_id.values())
 
     def _origins(self, image: ImageInfo) -> list[str]:
         """Writes the image's original manifest and indexes for the receiving node, and returns their digests."""
         raws = self._store.origins_raw(image)[:ORIGIN_DOCUMENTS_MAX]
-        return [str(self._blob(digests.of_bytes(raw), raw, _MANIFEST_TYPE)["digest"]) for raw in raws]
+        return [str(self._blob(digests.of_bytes(raw), raw, OCI_MANIFEST)["digest"]) for raw in raws]
 
     def _image(self, image: ImageInfo, tags: list[str]) -> tuple[dict[str, object], list[dict[str, object]]]:
         """Writes an image's files and returns its entries in manifest.json and in index.json."""
         config_raw = self._store.config_raw(image)
-        config = self._blob(image.id, config_raw, _CONFIG_TYPE)
+        config = self._blob(image.id, config_raw, OCI_CONFIG)
         layers = [
             self._write_layer(chain_id, diff_id)
             for chain_id, diff_id in zip(image.chain_ids, image.diff_ids, strict=True)
         ]
-        raw = _json({"schemaVersion": 2, "mediaType": _MANIFEST_TYPE, "config": config, "layers": layers})
-        manifest = self._blob(digests.of_bytes(raw), raw, _MANIFEST_TYPE)
+        raw = _json({"schemaVersion": 2, "mediaType": OCI_MANIFEST, "config": config, "layers": layers})
+        manifest = self._blob(digests.of_bytes(raw), raw, OCI_MANIFEST)
         entry: dict[str, object] = {
             "Config": _blob_name(image.id),
             "RepoTags": tags,
@@ -112,17 +104,10 @@ class ArchiveWriter:
         named = [{**manifest, "annotations": {"io.containerd.image.name": name}} for name in full]
         return entry, named or [manifest]
 
-    def _layer(self, chain_id: str) -> Layer:
-        self._store.lower_dirs_of((chain_id,))  # raises a helpful error if the layer is missing
-        layer = self._store.layers.get(chain_id)
-        assert layer is not None
-        return layer
-
     def _write_layer(self, chain_id: str, diff_id: str) -> dict[str, object]:
         """Writes a layer unless it is omitted or already in the archive, and returns its descriptor."""
-        layer = self._layer(chain_id)
-        if chain_id in self._leave_out or diff_id in self._written:
-            return {"mediaType": _LAYER_TYPE, "digest": diff_id, "size": layer.size_bytes}
+        if chain_id in self._leave_out or diff_id in self._written:  # nodes do not read the size of an omitted layer
+            return {"mediaType": _LAYER_TYPE, "digest": diff_id, "size": self._written.get(diff_id, 0)}
         with tempfile.TemporaryFile(dir=self._store.root / "staging") as file:
             digest = hashlib.sha256()
 
@@ -136,25 +121,25 @@ class ArchiveWriter:
             size_bytes = file.tell()
             file.seek(0)
             self._file(_blob_name(diff_id), file, size_bytes)
-        self._written.add(diff_id)
+        self._written[diff_id] = size_bytes
         return {"mediaType": _LAYER_TYPE, "digest": diff_id, "size": size_bytes}
 
     # ---- the tar -----------------------------------------------------------------------------------
 
     def _blob(self, digest: str, raw: bytes, media_type: str) -> dict[str, object]:
         if digest not in self._written:
-            self._written.add(digest)
+            self._written[digest] = len(raw)
             self._document(_blob_name(digest), raw)
         return {"mediaType": media_type, "digest": digest, "size": len(raw)}
 
     def _document(self, name: str, raw: bytes) -> None:
-        self._write(_header(name, len(raw)) + raw + bytes(-len(raw) % tarfile.BLOCKSIZE))
+        self._write(_header(name, len(raw)) + raw + padding(len(raw)))
 
     def _file(self, name: str, file: BinaryIO, size_bytes: int) -> None:
         self._write(_header(name, size_bytes))
         while data := file.read(CHUNK_BYTES):
             self._write(data)
-        self._write(bytes(-size_bytes % tarfile.BLOCKSIZE))
+        self._write(padding(size_bytes))
 
 
 def _tag(name: str, image: ImageInfo) -> str:
@@ -171,9 +156,7 @@ def _blob_name(digest: str) -> str:
 
 
 def _header(name: str, size_bytes: int) -> bytes:
-    info = tarfile.TarInfo(name)
-    info.size = size_bytes
-    return info.tobuf(tarfile.PAX_FORMAT, "utf-8")
+    return encode_header(TarEntry(name, TarEntryKind.FILE, size=size_bytes, extents=(Extent(0, size_bytes),)))
 
 
 def _json(value: object) -> bytes:

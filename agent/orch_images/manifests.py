@@ -13,23 +13,16 @@ from orch_images.errors import ArchiveRefused, LimitExceeded
 from orch_images.limits import DEFAULT_ARCHIVE_LIMITS, DEFAULT_UNPACK_LIMITS
 from orch_model.images.platforms import ImagePlatform
 
-INDEX_TYPES = (
-    "application/vnd.oci.image.index.v1+json",
-    "application/vnd.docker.distribution.manifest.list.v2+json",
-)
-MANIFEST_TYPES = (
-    "application/vnd.oci.image.manifest.v1+json",
-    "application/vnd.docker.distribution.manifest.v2+json",
-)
+OCI_INDEX = "application/vnd.oci.image.index.v1+json"
+OCI_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
+OCI_CONFIG = "application/vnd.oci.image.config.v1+json"
+INDEX_TYPES = (OCI_INDEX, "application/vnd.docker.distribution.manifest.list.v2+json")
+MANIFEST_TYPES = (OCI_MANIFEST, "application/vnd.docker.distribution.manifest.v2+json")
 #: The Accept header of a request for a manifest or index.
 ACCEPT = ", ".join((*INDEX_TYPES, *MANIFEST_TYPES))
 #: Types that say nothing about the content. Old Docker versions and static file servers use them.
 _GENERIC_TYPES = ("", "application/octet-stream", "binary/octet-stream", "application/json", "text/plain", "text/html")
-_CONFIG_TYPES = (
-    *_GENERIC_TYPES,
-    "application/vnd.oci.image.config.v1+json",
-    "application/vnd.docker.container.image.v1+json",
-)
+_CONFIG_TYPES = (*_GENERIC_TYPES, OCI_CONFIG, "application/vnd.docker.container.image.v1+json")
 _SCHEMA_1 = "application/vnd.docker.distribution.manifest.v1"
 _SCHEMA_VERSION = 2
 _INDEX_ENTRIES = 1000
@@ -160,7 +153,7 @@ def _kind_by_shape(document: Mapping[str, Any]) -> str:
     """Infers the media type from a document's fields, because OCI makes mediaType optional."""
     if document.get("schemaVersion", _SCHEMA_VERSION) != _SCHEMA_VERSION:
         return ""
-    return INDEX_TYPES[0] if "manifests" in document else MANIFEST_TYPES[0] if "config" in document else ""
+    return OCI_INDEX if "manifests" in document else OCI_MANIFEST if "config" in document else ""
 
 
 def _index(document: Mapping[str, Any]) -> ImageIndex:

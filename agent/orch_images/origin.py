@@ -50,20 +50,19 @@ def names(name: Reference, documents: Collection[bytes]) -> tuple[Reference, ...
     return (replace(name, tag=None),) if name.digest else ()
 
 
-def nested_indexes(roots: Collection[str], find_blob: Callable[[str], bytes | None]) -> set[str]:
-    """Returns the digests of the stored indexes among `roots` and below them."""
+def stored_below(roots: Collection[str], image_ids: Collection[str], find: Callable[[str], bytes | None]) -> set[str]:
+    """Returns the digests of the stored indexes among `roots` and below them, and of the manifests of `image_ids`."""
     found: set[str] = set()
     pending = list(roots)
     while pending:
         digest = pending.pop()
-        if digest not in found and (raw := find_blob(digest)) and (listed := _listed(raw)):
-            found.add(digest)
-            pending += listed
+        if digest in found or not (raw := find(digest)):
+            continue
+        with contextlib.suppress(ArchiveRefused):
+            document = manifests.read(raw, "")
+            if not isinstance(document, Manifest):
+                found.add(digest)
+                pending += [entry.digest for entry in document.entries]
+            elif document.config.digest in image_ids:
+                found.add(digest)
     return found
-
-
-def _listed(raw: bytes) -> list[str]:
-    with contextlib.suppress(ArchiveRefused):
-        if isinstance(index := manifests.read(raw, ""), manifests.ImageIndex):
-            return [entry.digest for entry in index.entries]
-    return []

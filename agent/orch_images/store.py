@@ -20,6 +20,7 @@ because deleting them can take minutes. A crash leaves files only in `staging/` 
 import contextlib
 import os
 import secrets
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -53,14 +54,6 @@ class RemovalResult:
     untagged: tuple[str, ...]
     deleted_id: str | None
     freed_bytes: int
-
-
-@dataclass(frozen=True, slots=True)
-class DiskUsage:
-    """An image's size, split into layers shared with other images and layers unique to it."""
-
-    shared_bytes: int
-    unique_bytes: int
 
 
 class ImageStore:
@@ -162,7 +155,7 @@ class ImageStore:
 
     def document(self, image: ImageInfo) -> ConfigDocument:
         """Returns the image's whole config document, with its history."""
-        return read_config(self.blobs.read(image.id))
+        return read_config(self.config_raw(image))
 
     def config_raw(self, image: ImageInfo) -> bytes:
         """Returns the exact bytes of the image's config."""
@@ -175,7 +168,7 @@ class ImageStore:
     def origins_raw(self, image: ImageInfo) -> tuple[bytes, ...]:
         """Returns the image's stored manifest and the indexes that refer to it."""
         known = {image.manifest_digest, *(name.partition("@")[2] for name in image.references)} - {""}
-        known |= origin.nested_indexes(known, self.blobs.find)
+        known |= origin.stored_below(known, (image.id,), self.blobs.find)
         return tuple(filter(None, map(self.blobs.find, sorted(known))))
 
     def mark_used(self, image_id: str) -> None:
@@ -190,21 +183,12 @@ class ImageStore:
         except FileNotFoundError:
             return 0.0
 
-    def disk_usage(self) -> Mapping[str, DiskUsage]:
-        """Returns the shared and unique size of each image, by ID."""
-        table = self._read_table()
-        users: dict[str, int] = {}
-        for entry in table.images.values():
-            for chain_id in entry.chain_ids:
-                users[chain_id] = users.get(chain_id, 0) + 1
-        sizes = {chain_id: layer.size_bytes for chain_id in users if (layer := self.layers.get(chain_id))}
-        return {
-            entry.id: DiskUsage(
-                shared_bytes=sum(sizes.get(chain, 0) for chain in entry.chain_ids if users[chain] > 1),
-                unique_bytes=sum(sizes.get(chain, 0) for chain in entry.chain_ids if users[chain] == 1),
-            )
-            for entry in table.images.values()
-        }
+    def unique_bytes(self) -> Mapping[str, int]:
+        """Returns the size of the layers that each image shares with no other, by ID."""
+        images = self._read_table().images.values()
+        users = Counter(chain for entry in images for chain in entry.chain_ids)
+        sizes = {chain: layer.size_bytes for chain in users if users[chain] == 1 and (layer := self.layers.get(chain))}
+        return {entry.id: sum(sizes.get(chain, 0) for chain in entry.chain_ids) for entry in images}
 
     def step_layers(self) -> Mapping[str, int]:
         """Returns the size in bytes of each layer that only the build cache uses, by chain ID."""
@@ -354,7 +338,7 @@ class ImageStore:
         entry = IndexEntry(image_id, chains, size_bytes, manifest_digest)
         with files.locked(self.root / "lock"):
             table = self._read_table()
-            if self.scope.prefix:  # other users rely on the image's existing manifest
+            if self.scope.prefix or not manifest_raw:  # other users and names rely on the existing manifest
                 entry = table.images.get(image_id, entry)
             names = tuple(ref.canonical for ref in references)
             at_ms = table.next_tag_time(names) if tagged_at_unix_ms is None else tagged_at_unix_ms
@@ -451,7 +435,7 @@ class ImageStore:
             digest for entry in table.images.values() for digest in (entry.id, entry.manifest_digest) if digest
         }
         pinned = {name.partition("@")[2] for name in table.references if "@sha256:" in name}
-        self.blobs.remove_unreferenced(documents | pinned | origin.nested_indexes(pinned, self.blobs.find))
+        self.blobs.remove_unreferenced(documents | pinned | origin.stored_below(pinned, table.images, self.blobs.find))
         needed = {chain_id for entry in table.images.values() for chain_id in entry.chain_ids}
         needed |= {step.chain_id for step in self.steps.records() if step.chain_id}
         return self.layers.discard_unreferenced(needed, self._trash)

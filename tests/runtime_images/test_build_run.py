@@ -161,7 +161,7 @@ def report(event):
 
 
 directory = pathlib.Path(sys.argv[3])
-builder.build(BuildContext(directory), (directory / "Dockerfile").read_text(), tag="t", progress=report)
+builder.build(BuildContext(directory), (directory / "Dockerfile").read_text(), tags=["t"], progress=report)
 """
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import yaml
 
-from building import DirectoryBuilder
+from building import DirectoryBuilder, wait_for_trash
 from orch_builder.inputs.contexts import BuildContext
 from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore
@@ -67,5 +67,5 @@ def test_hello_example(tmp_path: Path, store: ImageStore, builder: DirectoryBuil
         finally:
             client.delete("hello", force=True)
     snapshots.remove("hello")
-    assert snapshots.wait_deleted(20)
+    wait_for_trash(tmp_path / "snapshots")
     snapshots.close()

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from building import DirectoryBuilder
+from building import DirectoryBuilder, wait_for_trash
 from orch_builder.cache.build_cache import BuildCache
 from orch_builder.containers import step_containers
 from orch_builder.containers.runtime_runner import RuntimeStepRunner
@@ -90,7 +90,7 @@ def run_cleanup(root: Path, socket: str) -> None:
         assert client.list() == []
     snapshots = Snapshots(root / "snapshots")
     snapshots.sweep(())
-    assert snapshots.wait_deleted(DEADLINE_S)
+    wait_for_trash(root / "snapshots")
     snapshots.close()
     assert snapshots.directories() == ()
     store = ImageStore(root / "images", durable=False, sweep=False)

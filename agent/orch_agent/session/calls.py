@@ -161,10 +161,9 @@ class NodeCallHandler:
             case "usage":
                 result.usage.CopyFrom(self._usage.answer(call.usage))
             case "image_list":
-                usage = self._images.disk_usage()
+                usage = self._images.unique_bytes()
                 result.image_list.images.extend(
-                    image_summary(image, self._node(), usage[image.id].unique_bytes if image.id in usage else 0)
-                    for image in self._images.list()
+                    image_summary(image, self._node(), usage.get(image.id, 0)) for image in self._images.list()
                 )
                 result.image_list.SetInParent()
             case "image_inspect":

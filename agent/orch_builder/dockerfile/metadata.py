@@ -7,7 +7,7 @@ from dataclasses import replace
 from orch_builder.dockerfile.parser import Instruction, json_list
 from orch_builder.errors import DockerfileError
 from orch_images.model import HealthCheck, ImageConfig
-from orch_model.builds.expand import ExpansionError, expand
+from orch_model.builds.expand import ExpansionError, expand, expand_text
 from orch_model.services.container_settings import signal_number
 from orch_support.text import is_decimal
 from orch_support.units import parse_duration_ms
@@ -37,7 +37,7 @@ def apply(
 
     def word(text: str) -> str:
         try:
-            return expand(text, variables, escape=escape)
+            return (expand_text if instruction.json_form else expand)(text, variables, escape=escape)
         except ExpansionError as error:
             raise fail(f"{instruction.keyword}: {error}") from error
 
@@ -101,7 +101,7 @@ def _expose(config: ImageConfig, instruction: Instruction, word: _Word, fail: Fa
 
 
 def _volume(config: ImageConfig, instruction: Instruction, word: _Word, fail: Fail) -> ImageConfig:
-    paths = {arg if instruction.json_form else word(arg) for arg in instruction.args}
+    paths = set(map(word, instruction.args))
     if not all(paths):
         raise fail("VOLUME: a path is empty; specify a directory")
     return replace(config, volumes=tuple(sorted({*config.volumes, *paths})))

@@ -42,7 +42,7 @@ _NEVER_JSON = frozenset({*_SINGLE, *_PAIRS, "FROM", "ARG", "EXPOSE", "HEALTHCHEC
 
 @dataclass(frozen=True, slots=True)
 class Instruction:
-    """A parsed instruction. Variables and quotes are left unprocessed, except in the JSON form."""
+    """A parsed instruction. Variables are not expanded yet, and only the JSON form has lost its quotes."""
 
     keyword: str
     line: int

@@ -62,7 +62,7 @@ def open_context(directory: Path, url: str, dockerfile: str, run: RunSettings) -
         return _with_dockerfile(Path(node.source), dockerfile)
     if url and not fetching.is_remote(url):
         raise BuildError("the remote context is not an HTTP or git URL; write it as https://HOST/PATH")
-    archive = download(lambda: fetching.fetch(url, directory, checksum=""))[0] if url else directory / _UPLOAD
+    archive = download(lambda: fetching.fetch(url, directory, checksum="")) if url else directory / _UPLOAD
     (root := directory / "tree").mkdir(mode=0o755)
     with archive.open("rb") as file:
         is_tar = file.peek(262)[257:262] == b"ustar"

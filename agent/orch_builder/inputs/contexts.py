@@ -163,6 +163,7 @@ class ReceivedContext:
 
         Raises:
             BuildError: the content exceeds the size limit for a context.
+            DiskFull: there is not enough space.
         """
         if self._changed or needed:
             (self.directory / _INDEX).unlink(missing_ok=True)
@@ -285,13 +286,15 @@ def _write(root: SafeRoot, entry: Entry, parts: Iterator[bytes], remaining_bytes
     total = hashlib.sha256()
     size = 0
     descriptor = os.open(name, NEW_FILE, 0o600, dir_fd=parent)
-    with os.fdopen(descriptor, "wb", buffering=0) as file:
+    with os.fdopen(descriptor, "wb") as file:
         for part in parts:
             size += len(part)
             if size > remaining_bytes:
                 raise BuildError(TOO_LARGE)
             total.update(part)
+            files.require_space(descriptor, len(part))
             file.write(part)
+        file.flush()
         _set_metadata(descriptor, entry)
     return total.hexdigest(), size
 

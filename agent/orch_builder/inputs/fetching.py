@@ -53,8 +53,8 @@ def file_name(url: str) -> str:
     return "" if name in (".", "..") or "/" in name or "\0" in name else name
 
 
-def fetch(url: str, directory: Path, *, checksum: str) -> tuple[Path, str]:
-    """Downloads `url` to a new file in `directory` and returns its path and digest.
+def fetch(url: str, directory: Path, *, checksum: str) -> Path:
+    """Downloads `url` to a new file in `directory` and returns its path.
 
     Raises:
         BuildError: the download failed, is too large, or does not match a non-empty `checksum`.
@@ -89,7 +89,7 @@ def fetch(url: str, directory: Path, *, checksum: str) -> tuple[Path, str]:
     target.chmod(0o600)
     mtime_s = _seconds(modified)
     os.utime(target, (mtime_s, mtime_s))
-    return target, digest
+    return target
 
 
 def _seconds(modified: str) -> int:

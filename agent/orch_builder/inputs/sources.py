@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from orch_builder.errors import ContextError
 from orch_builder.inputs.contexts import BuildContext
+from orch_images.layers import xattrs
 from orch_images.layers.merged import Attributes, MergedTree, Node, PathProblem
 from orch_model.builds.file_patterns import IgnoreRules, PatternError, component_regex, has_wildcard
 
@@ -118,12 +119,8 @@ class SourceTree:
 
     def _at_any_depth(self, directory: Node) -> Iterator[Node]:
         """Yields a directory and its descendants without following links."""
-        pending = [directory]
-        while pending:
-            node = pending.pop()
-            yield node
-            if node.is_directory:
-                pending += reversed(self._tree.children(node))
+        yield directory
+        yield from self._tree.walk(directory)
 
     def _matches(self, parts: list[str], *, deep: bool) -> tuple[Source, ...]:
         nodes = [self._tree.root()]
@@ -164,7 +161,7 @@ def context_tree(context: BuildContext) -> SourceTree:
 
 
 def digest(tree: SourceTree, sources: Iterable[Source], attributes: Attributes) -> str:
-    """Hashes the names, types, modes, owners and content of the sources. Timestamps are ignored."""
+    """Hashes the names, types, modes, owners, attributes and content of the sources. Timestamps are ignored."""
     total = hashlib.sha256()
     for source in sources:
         total.update(_record(tree, source.name, source.node, attributes))
@@ -187,6 +184,7 @@ def _record(tree: SourceTree, name: str, node: Node, attributes: Attributes) -> 
         attributes.mode_of(status.st_mode),
         *attributes.owner_of(status),
         content,
+        *((key, value.hex()) for key, value in xattrs.kept(node.source).items()),
     )
     return json.dumps(fields).encode("utf-8", "surrogateescape") + b"\n"
 

@@ -20,7 +20,6 @@ from orch_builder.steps.job import Job, PreparedStep
 from orch_builder.steps.state import StageState
 from orch_images.layers.merged import Attributes, LayerWriter, MergedTree
 from orch_images.limits import DEFAULT_UNPACK_LIMITS
-from orch_model.builds.expand import ExpansionError, expand_text
 
 
 def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> PreparedStep:
@@ -31,12 +30,11 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
         ContextError: a source is missing.
         BuildError: a download failed.
     """
-    words = item.args if item.json_form else tuple(job.expanded(state, item, word) for word in item.args)
+    words = tuple(job.expanded(state, item, word, is_text=item.json_form) for word in item.args)
     origin = job.origin(job.expanded(state, item, item.flags.get("from", "")), stage)
     tree = origin.tree.excluding(item.repeated["exclude"]) if "exclude" in item.repeated else origin.tree
     attributes = _attributes(job, state, item)
     found: list[Source] = []
-    checksums: list[str] = []
     heredocs = {f"<<{doc.name}": doc for doc in item.heredocs}
     for original, word in zip(item.args[:-1], words[:-1], strict=True):
         document = heredocs.get(original.replace("<<-", "<<").replace('"', "").replace("'", ""))
@@ -45,9 +43,7 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
         elif item.keyword == "ADD" and git_source.is_git(word):
             found.append(_git_source(job, item, word))
         elif item.keyword == "ADD" and fetching.is_remote(word):
-            source, checksum = _url_source(job, item, word, words[-1])
-            found.append(source)
-            checksums.append(checksum)
+            found.append(_url_source(job, item, word, words[-1]))
         else:
             found += _local(tree, word, item)
     if not found:
@@ -55,7 +51,7 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
             reason = f"{item.keyword}: --exclude leaves nothing to copy; remove the line"
             raise job.plan.dockerfile.error(item.line, reason)
         job.log.emit_warning(f"{job.plan.dockerfile.file}:{item.line}: {item.keyword} finds nothing to copy")
-    if checksums == [] and item.flags.get("checksum"):
+    if "checksum" in item.flags and all(git_source.is_git(word) or not fetching.is_remote(word) for word in words[:-1]):
         raise job.plan.dockerfile.error(item.line, "ADD --checksum applies only to HTTP sources; remove it")
     plan = copying.CopyPlan(
         tree,
@@ -90,12 +86,7 @@ def _local(tree: SourceTree, word: str, item: Instruction) -> tuple[Source, ...]
 
 
 def _heredoc(job: Job, state: StageState, item: Instruction, document: Heredoc) -> Source:
-    body = document.body
-    if document.expand:
-        try:
-            body = expand_text(body, state.variables, escape=job.plan.dockerfile.escape)
-        except ExpansionError as error:
-            raise job.plan.dockerfile.error(item.line, f"{item.keyword} <<{document.name}: {error}") from error
+    body = job.expanded(state, item, document.body, is_text=True) if document.expand else document.body
     directory = job.scratch / secrets.token_hex(8)
     directory.mkdir()
     path = directory / "heredoc"
@@ -122,7 +113,7 @@ def _git_source(job: Job, item: Instruction, word: str) -> Source:
     return Source(node, "", "")
 
 
-def _url_source(job: Job, item: Instruction, url: str, destination: str) -> tuple[Source, str]:
+def _url_source(job: Job, item: Instruction, url: str, destination: str) -> Source:
     checksum = item.flags.get("checksum", "")
     if checksum and not fetching.is_checksum(checksum):
         raise job.plan.dockerfile.error(
@@ -133,8 +124,8 @@ def _url_source(job: Job, item: Instruction, url: str, destination: str) -> tupl
         raise job.plan.dockerfile.error(
             item.line, f"ADD {url}: the URL has no file name; add a file name to the destination"
         )
-    path, digest = job.run.download(lambda: fetching.fetch(url, job.scratch, checksum=checksum))
-    return replace(_file_source(path, name or path.name), unpack=bool(item.flags.get("unpack"))), digest
+    path = job.run.download(lambda: fetching.fetch(url, job.scratch, checksum=checksum))
+    return replace(_file_source(path, name or path.name), unpack=bool(item.flags.get("unpack")))
 
 
 def _file_source(path: Path, name: str) -> Source:

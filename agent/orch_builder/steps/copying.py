@@ -71,10 +71,9 @@ def owner(text: str, tree: MergedTree) -> tuple[int, int]:
 
 def is_archive(node: Node) -> bool:
     """Returns whether a file is a non-empty, possibly compressed tar archive, judging by its first header."""
-    limits = UnpackLimits(entries=1_000_000)
     try:
         with node.open() as file:
-            return next(iter(TarStream(open_decompressed(file)[1], limits)), None) is not None
+            return next(iter(TarStream(open_decompressed(file)[1], UnpackLimits())), None) is not None
     except (ArchiveRefused, PathProblem):
         return False
 
@@ -96,8 +95,15 @@ def _destination_is_directory(plan: CopyPlan, writer: LayerWriter) -> bool:
 def _copy_directory(plan: CopyPlan, source: Source, writer: LayerWriter) -> None:
     destination = f"{plan.destination.rstrip('/')}/{source.name}" if plan.parents else plan.destination
     target = writer.make_directory(destination, plan.attributes)
+    copies: dict[tuple[int, int], Node | None] = {}
     for relative, node in plan.tree.below(source.node):
-        writer.copy(node, f"{target.rstrip('/')}/{relative}", plan.attributes)
+        path, inode = f"{target.rstrip('/')}/{relative}", (node.status.st_dev, node.status.st_ino)
+        if first := copies.get(inode):
+            writer.hard_link(first, path)
+            continue
+        writer.copy(node, path, plan.attributes)
+        if node.status.st_nlink > 1 and stat.S_ISREG(node.status.st_mode):
+            copies[inode] = writer.tree.lookup(path, follow=False)
 
 
 def _unpack(plan: CopyPlan, source: Source, writer: LayerWriter, limits: UnpackLimits) -> None:

@@ -26,7 +26,7 @@ from orch_images.model import ImageInfo
 from orch_images.selection import select
 from orch_images.step_cache import CachedStep
 from orch_images.store import ImageStore
-from orch_model.builds.expand import ExpansionError, expand
+from orch_model.builds.expand import ExpansionError, expand, expand_text
 from orch_model.images.references import unambiguous
 
 #: Pulls an image by name and platform, or raises ImageError. May return a different local name.
@@ -94,14 +94,14 @@ class Job:
     _fetching: threading.Lock = field(default_factory=threading.Lock)
     _pulled: dict[tuple[str, str], str] = field(default_factory=dict)
 
-    def expanded(self, state: StageState, item: Instruction, word: str) -> str:
-        """Expands the variables in a word.
+    def expanded(self, state: StageState, item: Instruction, word: str, *, is_text: bool = False) -> str:
+        """Expands the variables in a word. With `is_text`, for heredocs and the JSON form, quotes are kept.
 
         Raises:
             DockerfileError: the word is malformed.
         """
         try:
-            return expand(word, state.variables, escape=self.plan.dockerfile.escape)
+            return (expand_text if is_text else expand)(word, state.variables, escape=self.plan.dockerfile.escape)
         except ExpansionError as error:
             raise self.plan.dockerfile.error(item.line, f"{item.keyword}: {error}") from error
 

@@ -117,11 +117,11 @@ def _is_insecure(job: Job, item: Instruction, fail: mount_specs.Fail) -> bool:
 
 
 def _environment(job: Job, state: StageState, specs: Sequence[MountSpec]) -> tuple[tuple[str, ...], list[str]]:
-    """Returns the command's environment, and a copy for the cache key without proxies and secrets."""
-    predefined = {name: value for name, value in job.build_args.items() if name in stages.PREDEFINED_ARGS}
-    env = {**predefined, **state.variables}
+    """Returns the command's environment, and a copy for the cache key without undeclared proxies and secrets."""
+    env = dict(state.variables)
     env.setdefault("PATH", DEFAULT_PATH.partition("=")[2])
-    key_environment = sorted(f"{name}={value}" for name, value in env.items() if name not in stages.PREDEFINED_ARGS)
+    key_environment = sorted(f"{name}={value}" for name, value in env.items())
+    env = {name: value for name, value in job.build_args.items() if name in stages.PREDEFINED_ARGS} | env
     for spec in specs:
         content = job.secrets.content(spec.id) if spec.kind == "secret" and spec.env else None
         if content is not None:
@@ -239,13 +239,11 @@ def _bind_source(origin: SourceLocation, source: Source, directory: Path, *, rea
     if read_only and len(node.sources) == 1:
         return node.sources[0]
     copy = directory / f"bind-{secrets.token_hex(4)}"
-    if node.is_directory:
-        copy.mkdir()
-        _copy_tree(origin, source, copy, link=read_only)
-    else:
-        copy.mkdir()
+    copy.mkdir()
+    if not node.is_directory:
         LayerWriter(str(copy), ()).copy(node, "/file", Attributes())
         return str(copy / "file")
+    _copy_tree(origin, source, copy, link=read_only)
     return str(copy)
 
 

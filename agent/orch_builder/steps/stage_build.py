@@ -60,13 +60,11 @@ def build_stages(job: Job, needed: Sequence[Stage]) -> StageState:
         try:
             for stage in needed:
                 futures[stage.index] = pool.submit(build_stage, stage)
-            done, _ = concurrent.futures.wait(futures.values(), return_when=concurrent.futures.FIRST_EXCEPTION)
-            failed = [error for future in done if (error := future.exception())]
             concurrent.futures.wait(futures.values())
         except BaseException:
             job.stop.set()
             raise
-    if failed:
+    if failed := [error for future in futures.values() if (error := future.exception())]:
         raise min(failed, key=lambda error: isinstance(error, StageStopped))
     return futures[needed[-1].index].result()
 

@@ -274,13 +274,20 @@ class LayerWriter:
                     copy_attributes(descriptor, node, attributes)
 
     def hard_link(self, node: Node, path: str) -> None:
-        """Makes `path` another name of a file, or a copy if that is impossible. Neither may be modified afterwards."""
-        try:
-            with node.layer() as source, self._cleared(self._place(path, Attributes())[0]) as (parent, name):
+        """Makes `path` another name of a file, or a copy if that is impossible. Neither may be modified afterwards.
+
+        Raises:
+            PathProblem: it would replace a directory.
+        """
+        path, present = self._place(path, Attributes())
+        if node.source == self._upper + path:  # a link in the destination leads back to the file
+            return
+        if not (present and present.is_directory):
+            with contextlib.suppress(OSError), node.layer() as source, self._cleared(path) as (parent, name):
                 source_parent, source_name = source.parent(node.path)
                 os.link(source_name, name, src_dir_fd=source_parent, dst_dir_fd=parent, follow_symlinks=False)
-        except OSError:  # another file system, or too many links
-            self.copy(node, path, Attributes())
+                return
+        self.copy(node, path, Attributes())  # another file system, or too many links
 
     def symlink(self, path: str, target: str) -> None:
         """Creates a symbolic link, or raises FileExistsError if the upper directory already has `path`."""
@@ -390,9 +397,8 @@ def copy_attributes(target: int | str, node: Node, attributes: Attributes) -> No
     os.chown(target, *attributes.owner_of(node.status))
     if not node.is_symlink:
         os.chmod(target, attributes.mode_of(node.status.st_mode))  # noqa: PTH101
-    for name in os.listxattr(node.source, follow_symlinks=False):
-        if xattrs.is_kept(name):
-            os.setxattr(target, name, os.getxattr(node.source, name, follow_symlinks=False))
+    for name, value in xattrs.kept(node.source).items():
+        os.setxattr(target, name, value)
     os.utime(target, ns=_times_ns(node))
 
 

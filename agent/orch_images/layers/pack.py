@@ -1,24 +1,33 @@
 """Packs a layer directory into a deterministic tar, converting overlayfs whiteouts to OCI whiteouts.
 
 Entries are sorted, timestamps are whole seconds, and user names are omitted. The tar's digest is the layer's diff ID,
-so pushing or saving the image must produce the same bytes.
+and a built or imported layer is packed anew for each save, push and transfer. These bytes must therefore never change,
+not even between releases.
 """
 
 import os
 import stat
-import tarfile
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from pathlib import Path
+from dataclasses import dataclass, replace
 
 from orch_images.digests import CHUNK_BYTES
 from orch_images.errors import StoreCorrupt
 from orch_images.layers.safe_path import OPAQUE_XATTR, OVERLAY_PREFIX, SafeRoot, is_whiteout, opened_entry
 from orch_images.layers.unpack import OPAQUE_NAME, WHITEOUT_PREFIX
+from orch_images.tar.reader import BLOCK_BYTES, TarEntry, TarEntryKind
+from orch_images.tar.sparse import Extent
+from orch_images.tar.writer import END_OF_ARCHIVE, encode_header, padding
 
 MEANINGFUL_OVERLAY = (f"{OVERLAY_PREFIX}redirect", f"{OVERLAY_PREFIX}metacopy")
 _OMITTED_XATTRS = ("trusted.", "user.overlay.", "security.selinux")
-_END_BYTES = 1024
+_KINDS = {
+    stat.S_IFREG: TarEntryKind.FILE,
+    stat.S_IFDIR: TarEntryKind.DIRECTORY,
+    stat.S_IFLNK: TarEntryKind.SYMLINK,
+    stat.S_IFIFO: TarEntryKind.FIFO,
+    stat.S_IFCHR: TarEntryKind.CHARACTER_DEVICE,
+    stat.S_IFBLK: TarEntryKind.BLOCK_DEVICE,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,25 +57,23 @@ def _write_entries(root: str, files: SafeRoot, write: Callable[[bytes], object])
         entries += 1
         if is_whiteout(status):
             directory, _, leaf = name.rpartition("/")
-            write(_header(_whiteout(f"{directory}/{WHITEOUT_PREFIX}{leaf}".lstrip("/")), {}))
+            write(_whiteout(f"{directory}/{WHITEOUT_PREFIX}{leaf}".lstrip("/")))
             continue
-        info = _describe(path, name, status)
-        identity = (status.st_dev, status.st_ino)
-        if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
-            if identity in links:
-                info.type, info.linkname, info.size = tarfile.LNKTYPE, links[identity], 0
-                write(_header(info, {}))
+        entry = _describe(path, name, status)
+        if status.st_nlink > 1 and entry.kind is not TarEntryKind.DIRECTORY:
+            first = links.setdefault((status.st_dev, status.st_ino), name)
+            if first != name:
+                write(encode_header(replace(entry, kind=TarEntryKind.HARD_LINK, target=first, size=0, extents=())))
                 continue
-            links[identity] = name
         xattrs = _xattrs(path)
         opaque = xattrs.pop(OPAQUE_XATTR, b"") == b"y"
-        write(_header(info, xattrs))
-        if info.type == tarfile.REGTYPE:
-            _content(files, name, info.size, write)
-            size_bytes += info.size
-        if opaque and name:
-            write(_header(_whiteout(f"{name}/{OPAQUE_NAME}"), {}))
-    write(bytes(_END_BYTES))
+        write(encode_header(replace(entry, xattrs=xattrs), escapes_xattrs=False))
+        if entry.size:
+            _content(files, name, entry.size, write)
+            size_bytes += entry.size
+        if opaque:
+            write(_whiteout(f"{name}/{OPAQUE_NAME}"))
+    write(END_OF_ARCHIVE)
     return PackResult(entries, size_bytes)
 
 
@@ -86,29 +93,25 @@ def _walk(root: str) -> Iterator[tuple[str, str, os.stat_result]]:
             pending += [(f"{name}/{child}" if name else child, f"{path}/{child}") for child in names]
 
 
-def _describe(path: str, name: str, status: os.stat_result) -> tarfile.TarInfo:
-    info = tarfile.TarInfo(name)
-    info.mode = stat.S_IMODE(status.st_mode)
-    info.uid, info.gid = status.st_uid, status.st_gid
-    info.mtime = int(status.st_mtime)
-    if stat.S_ISREG(status.st_mode):
-        info.size = status.st_size
-    elif stat.S_ISDIR(status.st_mode):
-        info.type = tarfile.DIRTYPE
-    elif stat.S_ISLNK(status.st_mode):
-        info.type, info.linkname = tarfile.SYMTYPE, str(Path(path).readlink())
-    elif stat.S_ISFIFO(status.st_mode):
-        info.type = tarfile.FIFOTYPE
-    else:
-        info.type = tarfile.CHRTYPE if stat.S_ISCHR(status.st_mode) else tarfile.BLKTYPE
-        info.devmajor, info.devminor = os.major(status.st_rdev), os.minor(status.st_rdev)
-    return info
+def _describe(path: str, name: str, status: os.stat_result) -> TarEntry:
+    kind = _KINDS[stat.S_IFMT(status.st_mode)]
+    size = status.st_size if kind is TarEntryKind.FILE else 0
+    return TarEntry(
+        name,
+        kind,
+        mode=stat.S_IMODE(status.st_mode),
+        uid=status.st_uid,
+        gid=status.st_gid,
+        size=size,
+        mtime_ns=status.st_mtime_ns // 10**9 * 10**9,
+        target=os.readlink(path) if kind is TarEntryKind.SYMLINK else "",  # noqa: PTH115 - Path would normalise it
+        device=(os.major(status.st_rdev), os.minor(status.st_rdev)),
+        extents=(Extent(0, size),),  # holes are written as zeros, because they depend on the file system
+    )
 
 
-def _whiteout(name: str) -> tarfile.TarInfo:
-    info = tarfile.TarInfo(name)
-    info.mode = 0o600
-    return info
+def _whiteout(name: str) -> bytes:
+    return encode_header(TarEntry(name, TarEntryKind.FILE, mode=0o600))
 
 
 def _xattrs(path: str) -> dict[str, bytes]:
@@ -123,13 +126,6 @@ def _xattrs(path: str) -> dict[str, bytes]:
     return {name: os.getxattr(path, name, follow_symlinks=False) for name in sorted(retained)}
 
 
-def _header(info: tarfile.TarInfo, xattrs: dict[str, bytes]) -> bytes:
-    info.pax_headers = {
-        f"SCHILY.xattr.{name}": value.decode("utf-8", "surrogateescape") for name, value in xattrs.items()
-    }
-    return info.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape")
-
-
 def _content(root: SafeRoot, path: str, size: int, write: Callable[[bytes], object]) -> None:
     left = size
     with opened_entry(*root.parent(path)) as descriptor:
@@ -141,5 +137,5 @@ def _content(root: SafeRoot, path: str, size: int, write: Callable[[bytes], obje
                 )
             write(data)
             left -= len(data)
-    if size % tarfile.BLOCKSIZE:
-        write(bytes(-size % tarfile.BLOCKSIZE))
+    if size % BLOCK_BYTES:
+        write(padding(size))

@@ -15,6 +15,9 @@ from pathlib import Path
 
 from orch_images import files
 from orch_model.access.paths import is_task_id
+from orch_support import loggers
+
+log = loggers.get("images")
 
 
 class Snapshots:
@@ -26,9 +29,9 @@ class Snapshots:
         self._trash = root / "trash"
         for directory in (self._tasks, self._trash):
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        self._wake = threading.Condition()
-        self._closing = False
-        self._pending = True  # a previous process may have left trash
+        self._closing = threading.Event()
+        self._wake = threading.Event()
+        self._wake.set()  # a previous process may have left trash
         self._worker = threading.Thread(target=self._empty_trash, name="snapshot-trash", daemon=True)
         self._worker.start()
 
@@ -61,9 +64,7 @@ class Snapshots:
         """Removes a task's writable layer if it exists. The layer must not be mounted."""
         with contextlib.suppress(FileNotFoundError):
             self._directory(task_id).rename(self._trash / f"{task_id}.{secrets.token_hex(4)}")
-        with self._wake:
-            self._pending = True
-            self._wake.notify_all()
+        self._wake.set()
 
     def sweep(self, live: Collection[str]) -> tuple[str, ...]:
         """Removes the layers of all tasks that are not in `live` and returns their IDs."""
@@ -77,16 +78,10 @@ class Snapshots:
         """Returns the directory of every task. Each is named after the task's ID."""
         return tuple(self._tasks.iterdir())
 
-    def wait_deleted(self, timeout_s: float) -> bool:
-        """Waits until the trash is empty. Returns False on timeout."""
-        with self._wake:
-            return self._wake.wait_for(lambda: not self._pending, timeout_s)
-
     def close(self) -> None:
         """Stops the background deletion. Any remaining trash is deleted after the next start."""
-        with self._wake:
-            self._closing = True
-            self._wake.notify_all()
+        self._closing.set()
+        self._wake.set()
         self._worker.join()
 
     def _directory(self, task_id: str) -> Path:
@@ -96,23 +91,14 @@ class Snapshots:
             )
         return self._tasks / task_id
 
-    def _is_closing(self) -> bool:
-        with self._wake:
-            return self._closing
-
     def _empty_trash(self) -> None:
-        while True:
-            with self._wake:
-                self._wake.wait_for(lambda: self._pending or self._closing)
-                if self._closing:
+        while not self._closing.is_set():
+            self._wake.wait()
+            self._wake.clear()
+            for path in self._trash.glob("*"):
+                if self._closing.is_set():
                     return
-                self._pending = False
-                names = list(self._trash.iterdir())
-                if not names:
-                    self._wake.notify_all()
-                    continue
-                self._pending = True
-            for path in names:
-                if self._is_closing():
-                    return
-                files.remove_tree(path)
+                try:
+                    files.remove_tree(path)
+                except OSError as error:  # for example an immutable file; the next removal tries again
+                    log.warning("snapshot.removal_failed", path=str(path), reason=str(error))

@@ -47,6 +47,9 @@ class Layer:
     origin_bytes: int = 0
     #: The media type of that blob.
     origin_type: str = ""
+    #: The digest and size of the blob that a push compressed it into; empty if there was none.
+    gzip_digest: str = ""
+    gzip_bytes: int = 0
 
 
 class LayerStore:
@@ -151,9 +154,10 @@ class LayerStore:
         finally:
             files.remove_tree(stage)
 
-    def is_recorded(self, chain_id: str) -> bool:
-        """Returns whether the layer has a record from which its original tar can be reproduced."""
-        return is_recorded(self._directory(chain_id))
+    def update(self, layer: Layer) -> None:
+        """Replaces the description of a stored layer."""
+        path = self._directory(layer.chain_id) / _DESCRIPTION
+        write_file(path, json.dumps(asdict(layer)).encode(), durable=self._durable)
 
     def write(self, chain_id: str, write: Callable[[bytes], object]) -> None:
         """Streams a layer's tar to `write`: the original if it was recorded, and a newly packed one otherwise.
@@ -161,7 +165,7 @@ class LayerStore:
         Raises:
             StoreCorrupt: the stored layer is damaged.
         """
-        if self.is_recorded(chain_id):
+        if is_recorded(self._directory(chain_id)):
             write_recorded(self._directory(chain_id), self.tree(chain_id), write)
         else:
             write_layer(str(self.tree(chain_id)), write)
@@ -175,9 +179,8 @@ class LayerStore:
         stage = self.stage()
         try:
             tree = _new_tree(stage)
-            hashing = HashingReader(open_decompressed(source)[1])
-            unpacked = Extractor(str(tree), limits, whiteouts=False).extract(TarStream(hashing, limits))
-            hashing.drain()
+            entries = TarStream(open_decompressed(source)[1], limits)
+            unpacked = Extractor(str(tree), limits, whiteouts=False).extract(entries)
             if not unpacked.entries:
                 raise ArchiveRefused(
                     "the root file system archive is empty; create it again, e.g. with tar -C DIR -c ."
@@ -234,10 +237,8 @@ class LayerStore:
         with os.scandir(self._root) as entries:
             directories = [Path(entry.path) for entry in entries if entry.name not in retained]
         for directory in directories:
-            try:
+            with contextlib.suppress(OSError, ValueError, TypeError):  # the size is unknown without metadata
                 freed_bytes += Layer(**json.loads((directory / _DESCRIPTION).read_bytes())).size_bytes
-            except (OSError, ValueError, TypeError):
-                freed_bytes += 0  # the size is unknown without metadata
             directory.rename(trash / secrets.token_hex(8))
         return freed_bytes
 
@@ -258,7 +259,7 @@ class LayerStore:
                 raise
             if self.get(layer.chain_id) is None:
                 # Repair only the metadata, because running containers may be using the tree.
-                write_file(directory / _DESCRIPTION, (stage / _DESCRIPTION).read_bytes(), durable=self._durable)
+                self.update(layer)
         if self._durable:
             sync_directory(self._root)
         return layer

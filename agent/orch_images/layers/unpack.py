@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from orch_images import files
+from orch_images.digests import CHUNK_BYTES
 from orch_images.errors import ArchiveRefused
 from orch_images.layers import xattrs
 from orch_images.layers.merged import Attributes, LayerWriter, MergedTree, Node, PathProblem, copy_attributes
@@ -30,6 +31,8 @@ _AUFS_PREFIX = ".wh..wh."
 _LINK_BYTES_MAX = 4095  # PATH_MAX without its NUL
 #: Errors caused by the entry rather than by the node.
 _INVALID_ENTRY = (errno.ENAMETOOLONG, errno.EINVAL, errno.ERANGE, errno.E2BIG, errno.EMLINK)
+_ZEROS = bytes(CHUNK_BYTES)
+_HOLE_BYTES_MIN = 4096
 
 _Parts = tuple[str, ...]
 
@@ -199,6 +202,8 @@ class Extractor:
                 if self._unchecked_bytes >= files.SPACE_CHECK_BYTES:
                     files.require_space(descriptor)
                     self._unchecked_bytes = 0
+                if len(data) >= _HOLE_BYTES_MIN and _ZEROS.startswith(data):
+                    continue  # packing a layer turns holes into zeros
                 end = offset
                 while end < offset + len(data):
                     end += os.pwrite(descriptor, data[end - offset :], end)

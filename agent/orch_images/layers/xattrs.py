@@ -23,3 +23,9 @@ def apply(descriptor: int, attributes: Mapping[str, bytes]) -> None:
             except OSError as error:
                 if error.errno not in _UNSUPPORTED:
                     raise
+
+
+def kept(path: str) -> dict[str, bytes]:
+    """Returns the attributes that a copy of a file gets, sorted by name. A link is not followed."""
+    names = sorted(filter(is_kept, os.listxattr(path, follow_symlinks=False)))
+    return {name: os.getxattr(path, name, follow_symlinks=False) for name in names}

@@ -9,6 +9,7 @@ import contextlib
 import fcntl
 import hashlib
 import os
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -80,9 +81,8 @@ class Downloads:
             RegistryError: the download failed. The partial file is kept for the next attempt.
             DigestMismatch: the content does not match its digest. The file is removed.
         """
-        path = self._path(blob)
-        with self._locked(path) as file:
-            is_resumed = path.stat().st_size > 0
+        with self._opened(self._path(blob)) as (file, remove):
+            is_resumed = os.fstat(file.fileno()).st_size > 0
             digest = self._complete(client, blob, file, progress)
             if digest != blob.digest and is_resumed:
                 # The partial file may have been damaged locally, for example by a power failure. Start over once.
@@ -90,28 +90,28 @@ class Downloads:
                 progress(-blob.size_bytes)
                 digest = self._complete(client, blob, file, progress)
             if digest != blob.digest:
-                path.unlink(missing_ok=True)
+                remove()
                 raise DigestMismatch(
                     f"the blob {blob.digest} from the registry has the digest {digest}; it was discarded; "
                     "check the registry and its mirrors"
                 )
             file.seek(0)
             yield file
-            path.unlink(missing_ok=True)
+            remove()
 
     @contextlib.contextmanager
-    def _locked(self, path: Path) -> Iterator[BinaryIO]:
-        """Opens and locks a partial file. Retries if another pull holds it or has just removed it."""
-        while not self._stop.is_set():
-            with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+b") as file:
-                if not _try_lock(file):
-                    self._stop.wait(0.1)
-                    continue
-                with contextlib.suppress(FileNotFoundError):
-                    if path.stat().st_ino == os.fstat(file.fileno()).st_ino:
-                        yield file
-                        return
-        raise PullStopped("the pull was stopped")
+    def _opened(self, path: Path) -> Iterator[tuple[BinaryIO, Callable[[], None]]]:
+        """Yields a locked partial file and the function that removes it.
+
+        If another pull has that file, a temporary one is used. Waiting would save nothing, because the other pull
+        removes its file, and two images with the same blobs in a different order would wait for each other.
+        """
+        with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+b") as file:
+            if _try_lock(file) and os.fstat(file.fileno()).st_nlink:
+                yield file, lambda: path.unlink(missing_ok=True)
+                return
+        with tempfile.TemporaryFile(dir=self._directory) as temporary:
+            yield temporary, lambda: None
 
     def _complete(
         self,

@@ -43,11 +43,8 @@ def resolve(name: str, settings: Settings | None = None, login: Login | None = N
         RegistryError: the request failed.
     """
     requested = reference.parse(name)
-    client = RegistryClient(requested, settings or read_settings(), credentials.preferring(login))
-    try:
+    with closing(RegistryClient(requested, settings or read_settings(), credentials.preferring(login))) as client:
         found = client.manifest(requested.digest or requested.tag or DEFAULT_TAG)
-    finally:
-        client.close()
     return replace(requested, tag=None, digest=found.digest).canonical
 
 
@@ -86,11 +83,8 @@ def check_login(login: Login, settings: Settings | None = None) -> None:
         RegistryError: the registry rejected them or is unreachable.
     """
     name = reference.of_registry(login.registry)
-    client = RegistryClient(name, settings or read_settings(), credentials.preferring(login))
-    try:
+    with closing(RegistryClient(name, settings or read_settings(), credentials.preferring(login))) as client:
         client.check()
-    finally:
-        client.close()
 
 
 def pull(

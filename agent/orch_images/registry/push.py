@@ -10,14 +10,13 @@ import tempfile
 import threading
 import zlib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import replace
 from typing import BinaryIO
 
 from orch_images import digests, manifests, reference
-from orch_images.digests import CHUNK_BYTES
 from orch_images.errors import InvalidReference, changed_layer_error
 from orch_images.layers.store import Layer
-from orch_images.manifests import MANIFEST_TYPES, Descriptor, Manifest
+from orch_images.manifests import OCI_CONFIG, OCI_MANIFEST, Descriptor, Manifest
 from orch_images.model import ImageInfo
 from orch_images.registry import credentials
 from orch_images.registry.client import RegistryClient
@@ -30,7 +29,6 @@ from orch_images.registry.pull import Progress
 from orch_images.registry.settings import Settings, read_settings
 from orch_images.store import ImageStore
 
-_CONFIG_TYPE = "application/vnd.oci.image.config.v1+json"
 _LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar+gzip"
 _GZIP_WINDOW = 31  # zlib: a 15-bit window and a gzip header without a timestamp
 _LEVEL = 6
@@ -76,16 +74,6 @@ def push(
     return image
 
 
-@dataclass(frozen=True, slots=True)
-class _Packed:
-    """A compressed layer in a temporary file."""
-
-    file: BinaryIO
-    digest: str
-    diff_id: str
-    size_bytes: int
-
-
 class _BlobPusher:
     def __init__(
         self,
@@ -117,16 +105,16 @@ class _BlobPusher:
             for chain_id, diff_id, original_blob in zip(image.chain_ids, image.diff_ids, known, strict=True)
         ]
         if original and layers == list(original[1].layers):
-            kind = str(json.loads(original[0]).get("mediaType") or MANIFEST_TYPES[0])
+            kind = str(json.loads(original[0]).get("mediaType") or OCI_MANIFEST)
             return original[0], kind
-        config = Descriptor(image.id, len(config_raw), _CONFIG_TYPE)
+        config = Descriptor(image.id, len(config_raw), OCI_CONFIG)
         manifest = {
             "schemaVersion": 2,
-            "mediaType": MANIFEST_TYPES[0],
+            "mediaType": OCI_MANIFEST,
             "config": _descriptor_json(config),
             "layers": [_descriptor_json(layer) for layer in layers],
         }
-        return json.dumps(manifest, separators=(",", ":")).encode(), MANIFEST_TYPES[0]
+        return json.dumps(manifest, separators=(",", ":")).encode(), OCI_MANIFEST
 
     def _original(self, image: ImageInfo) -> tuple[bytes, Manifest] | None:
         """Returns the image's original manifest, raw and parsed, or None if it has none."""
@@ -140,17 +128,20 @@ class _BlobPusher:
             self._progress(f"{short}: Layer already exists")
             return original_blob
         layer = self._store.layers.get(chain_id)
-        if layer is not None and layer.origin and (reused := self._from_origin(layer, short)) is not None:
+        if layer is None:
+            raise changed_layer_error(diff_id)
+        if layer.gzip_digest and self._client.has_blob(layer.gzip_digest):
+            self._progress(f"{short}: Layer already exists")
+            return Descriptor(layer.gzip_digest, layer.gzip_bytes, _LAYER_TYPE)
+        if layer.origin and (reused := self._from_origin(layer, short)) is not None:
             return reused
         with tempfile.TemporaryFile(dir=self._store.root / "staging") as file:
-            packed = self._pack(chain_id, file, self._meter(Phase.COMPRESSING, short, layer.size_bytes if layer else 0))
-            if packed.diff_id != diff_id:
-                raise changed_layer_error(diff_id)
-            descriptor = Descriptor(packed.digest, packed.size_bytes, _LAYER_TYPE)
-            if self._client.has_blob(packed.digest):
+            descriptor = self._compress(layer, file, self._meter(Phase.COMPRESSING, short, layer.size_bytes))
+            self._store.layers.update(replace(layer, gzip_digest=descriptor.digest, gzip_bytes=descriptor.size_bytes))
+            if self._client.has_blob(descriptor.digest):
                 self._progress(f"{short}: Layer already exists")
             else:
-                self._upload(descriptor, packed.file, short)
+                self._upload(descriptor, file, short)
                 self._progress(f"{short}: Pushed")
         return descriptor
 
@@ -185,27 +176,24 @@ class _BlobPusher:
         with MeteredReader(file, self._meter(Phase.PUSHING, layer, blob.size_bytes)) as reader:
             self._client.push_blob(blob.digest, reader, blob.size_bytes)
 
-    def _pack(self, chain_id: str, file: BinaryIO, meter: Meter) -> _Packed:
+    def _compress(self, layer: Layer, file: BinaryIO, meter: Meter) -> Descriptor:
         plain, compressed = hashlib.sha256(), hashlib.sha256()
         compressor = zlib.compressobj(_LEVEL, zlib.DEFLATED, _GZIP_WINDOW)
-        size_bytes = 0
 
         def write(data: bytes) -> None:
-            nonlocal size_bytes
             compressed.update(data)
             file.write(data)
-            size_bytes += len(data)
 
         def take(data: bytes) -> None:
             plain.update(data)
             meter.add(len(data))
-            view = memoryview(data)
-            for start in range(0, len(view), CHUNK_BYTES):
-                write(compressor.compress(view[start : start + CHUNK_BYTES]))
+            write(compressor.compress(data))
 
-        self._store.layers.write(chain_id, take)
+        self._store.layers.write(layer.chain_id, take)
         write(compressor.flush())
-        return _Packed(file, f"sha256:{compressed.hexdigest()}", f"sha256:{plain.hexdigest()}", size_bytes)
+        if f"sha256:{plain.hexdigest()}" != layer.diff_id:
+            raise changed_layer_error(layer.diff_id)
+        return Descriptor(f"sha256:{compressed.hexdigest()}", file.tell(), _LAYER_TYPE)
 
 
 def _descriptor_json(descriptor: Descriptor) -> dict[str, object]:

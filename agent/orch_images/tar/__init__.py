@@ -1,1 +1,1 @@
-"""Streaming readers for tar archives and their compression formats."""
+"""Reads and writes tar archives as streams, and decompresses them."""

@@ -2,13 +2,15 @@
 
 import bz2
 import gzip
-import importlib
+import importlib.util
 import io
 import lzma
 import re
 import zlib
 from collections.abc import Callable
 from typing import Any, Protocol
+
+import zstandard
 
 from orch_images.digests import CHUNK_BYTES, ByteSource
 from orch_images.errors import ArchiveRefused, LimitExceeded
@@ -21,17 +23,12 @@ _BZIP2 = re.compile(rb"BZh[1-9](1AY&SY|\x17rE8P\x90)")
 #: A data frame or a skippable frame (RFC 8878, section 3.1).
 _ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
 _MAGIC_BYTES = 10
-
-
-def _optional(name: str) -> Any:
-    try:
-        return importlib.import_module(name)
-    except ImportError:
-        return None
-
-
-_igzip = _optional("isal.igzip")
-_zstandard = _optional("zstandard")
+#: A faster gzip, from the optional `fast` extra.
+_igzip: Any = importlib.import_module("isal.igzip") if importlib.util.find_spec("isal") else None
+_FAILURES: tuple[type[BaseException], ...] = (
+    *(EOFError, gzip.BadGzipFile, lzma.LZMAError, zlib.error, zstandard.ZstdError),
+    *(() if _igzip is None else (_igzip.isal_zlib.error,)),
+)
 
 
 class _Decoder(Protocol):
@@ -78,11 +75,6 @@ class _Guarded:
         self._output_bytes = 0
         self._source = source
         self._kind = kind
-        self._failures: tuple[type[BaseException], ...] = (EOFError, gzip.BadGzipFile, lzma.LZMAError, zlib.error)
-        if _igzip is not None:
-            self._failures += (_igzip.isal_zlib.error,)
-        if _zstandard is not None:
-            self._failures += (_zstandard.ZstdError,)
 
     def read(self, size: int, /) -> bytes:
         data = self._decompress(size)
@@ -97,7 +89,7 @@ class _Guarded:
     def _decompress(self, size: int) -> bytes:
         try:
             return self._source.read(size)
-        except self._failures as error:
+        except _FAILURES as error:
             raise self._refusal(error) from error
         except OSError as error:
             if error.errno is not None:
@@ -138,9 +130,6 @@ def open_decompressed(source: ByteSource) -> tuple[str, ByteSource]:
     """Detects the compression format and returns its name and the decompressed stream.
 
     The name is `none`, `gzip`, `xz`, `bzip2` or `zstd`. Reading damaged data raises `ArchiveRefused`.
-
-    Raises:
-        ArchiveRefused: the data uses zstd, and the zstandard module is not installed.
     """
     magic = b""
     while len(magic) < _MAGIC_BYTES:
@@ -150,21 +139,15 @@ def open_decompressed(source: ByteSource) -> tuple[str, ByteSource]:
         magic += more
     whole = _Prefixed(magic, source)
     if magic.startswith(_GZIP):
-        if _igzip is not None:
-            return "gzip", _Guarded(_igzip.IGzipFile(fileobj=io.BufferedReader(whole, CHUNK_BYTES)), "gzip", whole)
-        return "gzip", _Guarded(gzip.GzipFile(fileobj=io.BufferedReader(whole, CHUNK_BYTES)), "gzip", whole)
+        opener = gzip.GzipFile if _igzip is None else _igzip.IGzipFile
+        return "gzip", _Guarded(opener(fileobj=io.BufferedReader(whole, CHUNK_BYTES)), "gzip", whole)
     if magic.startswith(_XZ):
         make_xz = lambda: lzma.LZMADecompressor(lzma.FORMAT_XZ, memlimit=XZ_MEMORY_BYTES)  # noqa: E731
         return "xz", _Guarded(_DecoderReader(whole, make_xz), "xz", whole)
     if _BZIP2.match(magic):
         return "bzip2", _Guarded(_DecoderReader(whole, bz2.BZ2Decompressor), "bzip2", whole)
     if _ZSTD.match(magic):
-        if _zstandard is None:
-            raise ArchiveRefused(
-                "the archive is compressed with zstd, and Python's zstandard module is not installed; "
-                "install it (pip install zstandard) or compress the archive with gzip"
-            )
-        reader = _zstandard.ZstdDecompressor(max_window_size=ZSTD_WINDOW_BYTES).stream_reader(
+        reader = zstandard.ZstdDecompressor(max_window_size=ZSTD_WINDOW_BYTES).stream_reader(
             whole, read_across_frames=True
         )
         return "zstd", _Guarded(reader, "zstd", whole)

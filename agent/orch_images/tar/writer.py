@@ -1,6 +1,7 @@
 """Encodes entries in the pax format, with sparse files in GNU's format 1.0.
 
-`tarfile` cannot write sparse files, and marks binary attributes with a keyword that GNU tar warns about.
+`tarfile` cannot write sparse files, marks binary attributes with a keyword that GNU tar warns about, and may change its
+output with Python's version. The digests of built layers depend on these bytes.
 """
 
 import os
@@ -26,8 +27,11 @@ def padding(size_bytes: int) -> bytes:
     return bytes(-size_bytes % BLOCK_BYTES)
 
 
-def encode_header(entry: TarEntry) -> bytes:
-    """Returns what precedes an entry's content. The data of its extents and `padding` must follow."""
+def encode_header(entry: TarEntry, *, escapes_xattrs: bool = True) -> bytes:
+    """Returns what precedes an entry's content. The data of its extents and `padding` must follow.
+
+    With `escapes_xattrs`, `%` and `=` in the names of attributes are escaped as in GNU tar. Layers have no such rule.
+    """
     name, target = os.fsencode(entry.name), os.fsencode(entry.target)
     name += b"/" if entry.kind is TarEntryKind.DIRECTORY else b""
     records: dict[str, bytes] = {}
@@ -53,8 +57,8 @@ def encode_header(entry: TarEntry) -> bytes:
             records[key] = b"%d" % value
     if entry.mtime_ns % 10**9:
         records["mtime"] = b"%s%d.%09d" % (b"-" * (entry.mtime_ns < 0), *divmod(abs(entry.mtime_ns), 10**9))
-    # As in GNU tar, the characters that would end the key are escaped.
-    records |= {XATTR_PREFIX + key.replace("%", "%25").replace("=", "%3D"): item for key, item in entry.xattrs.items()}
+    for key, item in entry.xattrs.items():
+        records[XATTR_PREFIX + (key.replace("%", "%25").replace("=", "%3D") if escapes_xattrs else key)] = item
     header = _block(name, _FLAGS[entry.kind], (entry.mode, *numbers), target, entry.device)
     return _extended_header(records) + header + sparse_map
 
@@ -74,6 +78,7 @@ def _block(
 ) -> bytes:
     """Returns a ustar header. `numbers` are the mode, owner, group, size and time."""
     start = name[:_NAME_BYTES].ljust(_NAME_BYTES, b"\0") + b"%07o\0%07o\0%07o\0%011o\0%011o\0" % numbers
-    end = flag + target[:_NAME_BYTES].ljust(_NAME_BYTES, b"\0") + b"ustar\x0000" + bytes(64) + b"%07o\0%07o\0" % device
+    end = flag + target[:_NAME_BYTES].ljust(_NAME_BYTES, b"\0") + b"ustar\x0000" + bytes(64)
+    end += b"%07o\0%07o\0" % device if flag in b"34" else b""
     checksum = sum((start + b" " * 8 + end).replace(b"\0", b""))
     return (start + b"%06o\0 " % checksum + end).ljust(BLOCK_BYTES, b"\0")

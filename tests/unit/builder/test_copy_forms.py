@@ -386,7 +386,7 @@ def test_source_date_epoch_makes_builds_reproducible(tmp_path: Path) -> None:
 
 def test_labels_names_and_platform_of_the_caller(project: Project) -> None:
     """The caller's labels override the Dockerfile's, all tags are assigned, and a Windows target is rejected."""
-    info = project.build("FROM scratch\nLABEL a=1 b=2\n", tag="x:1", tags=["y:2"], labels={"a": "9"})
+    info = project.build("FROM scratch\nLABEL a=1 b=2\n", tags=["x:1", "y:2"], labels={"a": "9"})
     assert dict(info.config.labels) == {"a": "9", "b": "2"}
     assert info.references == ("x:1", "y:2")
     with pytest.raises(BuildError, match=r"--platform: 'windows/amd64' is not a valid Linux platform"):
@@ -410,3 +410,46 @@ def test_absent_base_image_is_fetched_once(project: Project, tmp_path: Path) -> 
     info = DirectoryBuilder(project.store, NoRunner(), fetch_image=fetch).build_directory(project.directory)
     assert requested == ["far:1"]
     assert project.paths(info) == ["/again", "/made"]
+
+
+def test_json_forms_expand_variables(project: Project) -> None:
+    """COPY, ADD and VOLUME expand them in either form, as in Docker."""
+    project.write("it's a")
+    info = project.build("""FROM scratch\nENV A=a D=/data\nCOPY ["it's $A", "${D}/"]\nVOLUME ["$D", "/\\\\$D"]\n""")
+    assert (project.paths(info), info.config.volumes) == (["/data/it's a"], ("/$D", "/data"))
+
+
+def test_changed_attributes_are_copied_again(project: Project) -> None:
+    """A file that has only gained an attribute, as after setcap, does not come from the cache."""
+    project.write("a")
+    project.build("FROM scratch\nCOPY a /\n")
+    os.setxattr(project.directory / "a", "user.a", b"b")
+    assert os.getxattr(project.node(project.build("FROM scratch\nCOPY a /\n"), "/a").source, "user.a") == b"b"
+
+
+def test_hard_links_stay_linked(project: Project) -> None:
+    """A copy of a directory holds each file once, and shares no inode with its source."""
+    project.write("bin/a")
+    os.link(project.directory / "bin/a", project.directory / "bin/b")
+    info = project.build("FROM scratch AS one\nCOPY bin /bin\nFROM scratch\nCOPY --from=one --chown=7:7 / /x\n")
+    first, second = (project.node(info, f"/x/bin/{name}").status for name in "ab")
+    assert (second.st_ino, second.st_nlink, second.st_uid) == (first.st_ino, 2, 7)
+
+
+def test_a_declared_proxy_is_part_of_the_cache_key(project: Project) -> None:
+    """A step runs again if ARG or ENV changes the variable, but not if only the predefined argument does."""
+    runs: list[StepCommand] = []
+
+    class Recorder:
+        def run(self, command: StepCommand, output: Output) -> int:  # noqa: ARG002
+            runs.append(command)
+            return 0
+
+    for line, total in (("", 1), ("ARG NO_PROXY", 3)):
+        (project.directory / "Dockerfile").write_text(f"FROM scratch\n{line}\nRUN true\n")
+        for value in "ab":
+            DirectoryBuilder(project.store, Recorder()).build_directory(
+                project.directory, build_args={"NO_PROXY": value}
+            )
+        assert len(runs) == total
+    assert "NO_PROXY=a" in runs[0].env

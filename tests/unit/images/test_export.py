@@ -208,3 +208,34 @@ def test_missing_image_writes_nothing(store: ImageStore) -> None:
     with pytest.raises(ImageNotFound):
         ArchiveWriter(store, written.write).save(["web:1", "web:2"])
     assert written.getvalue() == b""
+
+
+def test_every_descriptor_has_the_size_of_its_blob(store: ImageStore) -> None:
+    """OCI tools check it, also for a layer that two images share."""
+    built(store, "web:1", b"base", b"one")
+    built(store, "web:2", b"base", b"two")
+    with tarfile.open(fileobj=io.BytesIO(saved(store, "web:1", "web:2"))) as archive:
+        content = {item.name[-64:]: file.read() for item in archive if (file := archive.extractfile(item))}
+    for listed in json.loads(content["index.json"])["manifests"]:
+        for layer in json.loads(content[listed["digest"][-64:]])["layers"]:
+            assert layer["size"] == len(content[layer["digest"][-64:]])
+
+
+def test_a_built_layer_keeps_its_links_and_holes(store: ImageStore, tmp_path: Path) -> None:
+    """The node that receives it has the same link text, and needs no space for the holes."""
+    (tree := store.layers.stage() / "tree").mkdir()
+    os.symlink("./a//b/", tree / "link")  # noqa: PTH211
+    with (tree / "sparse").open("wb") as file:
+        file.write(b"start")
+        file.seek(16 << 20)
+        file.write(b"middle")
+        file.truncate(32 << 20)
+    content = (tree / "sparse").read_bytes()
+    layer = store.layers.adopt(tree, None)
+    info = store.register(write_config(ConfigDocument(ImageConfig(), (layer.diff_id,), (), "")))
+    other = other_store(tmp_path)
+    other.load(io.BytesIO(saved(store, info.id)))
+    received = other.layers.tree(layer.chain_id)
+    assert os.readlink(received / "link") == "./a//b/"  # noqa: PTH115
+    assert digests.of_bytes((received / "sparse").read_bytes()) == digests.of_bytes(content)
+    assert (received / "sparse").stat().st_blocks * 512 < 4 << 20

@@ -78,9 +78,8 @@ def test_archive_of_several_images_shares_their_layers(store: ImageStore) -> Non
     item, two = store.load(io.BytesIO(docker_save(([BASE], ["one"]), ([BASE, TOP], ["two"]))))
     assert [info.references for info in store.list()] == [("one:latest",), ("two:latest",)]
     assert len(list((store.root / "layers").iterdir())) == 2
-    usage = store.disk_usage()
-    assert (usage[item.id].shared_bytes, usage[item.id].unique_bytes) == (4, 0)
-    assert (usage[two.id].shared_bytes, usage[two.id].unique_bytes) == (4, 4)
+    assert store.unique_bytes() == {item.id: 0, two.id: 4}
+    assert (store.resolve(item.id).size_bytes, store.resolve(two.id).size_bytes) == (4, 8)
 
 
 def test_loading_again_changes_nothing(store: ImageStore) -> None:

@@ -5,8 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from building import wait_for_trash
 from orch_builder.dockerfile.changes import apply_changes
 from orch_builder.errors import DockerfileError
+from orch_images import files
 from orch_images.errors import ArchiveRefused, ImageInUse, ImageNotFound, InvalidReference, StoreCorrupt
 from orch_images.layers.snapshots import Snapshots
 from orch_images.model import HealthCheck, read_config, write_config
@@ -168,7 +170,7 @@ def test_snapshot_life_cycle(tmp_path: Path) -> None:
     snapshots.remove("t1")
     assert not Path(upper).exists()
     snapshots.remove("t1")
-    assert snapshots.wait_deleted(30)
+    wait_for_trash(tmp_path)
     assert list((tmp_path / "trash").iterdir()) == []
     assert Path("/etc/passwd").exists()
     assert list(Path(snapshots.prepare("t1")[0]).iterdir()) == []
@@ -184,7 +186,7 @@ def test_snapshots_of_dead_tasks_are_swept(tmp_path: Path) -> None:
     (tmp_path / "trash" / "old.1").mkdir()
     second = Snapshots(tmp_path)
     assert second.sweep({"b"}) == ("a", "c")
-    assert second.wait_deleted(30)
+    wait_for_trash(tmp_path)
     assert [path.name for path in (tmp_path / "tasks").iterdir()] == ["b"]
     assert list((tmp_path / "trash").iterdir()) == []
     second.close()
@@ -203,3 +205,22 @@ def test_import_for_another_platform(store: ImageStore) -> None:
     """The config records the requested platform."""
     config = store.document(store.import_rootfs(io.BytesIO(ROOTFS), "a", platform="linux/arm/v6")).config
     assert (config.os, config.architecture, config.variant) == ("linux", "arm", "v6")
+
+
+def test_a_layer_that_cannot_be_deleted_does_not_block_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An immutable file stays in the trash, and later layers are still deleted."""
+    remove_tree = files.remove_tree
+
+    def remove(path: Path) -> None:
+        if path.name == "immutable":
+            raise PermissionError(path)
+        remove_tree(path)
+
+    monkeypatch.setattr(files, "remove_tree", remove)
+    (tmp_path / "trash" / "immutable").mkdir(parents=True)
+    snapshots = Snapshots(tmp_path)
+    for name in ("a", "b"):
+        snapshots.prepare(name)
+        snapshots.remove(name)
+        wait_for_trash(tmp_path, "immutable")
+    snapshots.close()

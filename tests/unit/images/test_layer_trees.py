@@ -1,3 +1,4 @@
+import hashlib
 import io
 import os
 import random
@@ -215,3 +216,17 @@ def test_impossible_names_are_refused(tmp_path: Path, name: str) -> None:
     """A name that no file can have gives an error that names it."""
     with pytest.raises(PathProblem, match="is not a valid file name"):
         LayerWriter(str(tmp_path), ()).write_file(f"/{name}", b"", Attributes())
+
+
+def test_packed_bytes_never_change(tmp_path: Path) -> None:
+    """Nodes keep built layers unpacked, so a later release must pack them into the bytes that have their digest."""
+    make_tree(tmp_path, 1)
+    os.mknod(tmp_path / "null", stat.S_IFCHR, os.makedev(1, 3))
+    os.utime(tmp_path / "null", (7, 7))
+    for path in tmp_path.rglob("*"):
+        if not path.is_symlink():
+            path.chmod(0o750)
+    assert (
+        hashlib.sha256(written(tmp_path)).hexdigest()
+        == "bad652bfb7c55dfab825e6c63220d26268c39bf5743c4d576c97a0163176bcf8"
+    )

@@ -3,13 +3,14 @@
 import io
 import json
 import os
+import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from orch_images import host_platform
+from orch_images import files, host_platform
 from orch_images.errors import ArchiveRefused, ImageNotFound
 from orch_images.export import ArchiveWriter
 from orch_images.model import ImageInfo
@@ -145,3 +146,27 @@ def test_a_peer_adds_no_index_to_a_name(
     name = f"victim@{sent.manifest_digest}" if by_digest else "victim:1"
     peer = ImageStore(tmp_path / "peer", durable=False)
     assert peer.accept(tmp_path / "archive", name if by_digest else sent.id, name).references == (name,)
+
+
+@pytest.mark.parametrize("keep", ["manifest.json", "index.json"])
+def test_a_pulled_image_stays_usable_after_it_is_loaded(store: ImageStore, registry: FaultyRegistry, keep: str) -> None:
+    """An archive of the same image has no manifest or another one. The index still leads to the image."""
+    pin = f"{registry.host}/app@{publish(registry, ['amd64', '386'])['digest']}"
+    info, saved = pulled(store, registry), io.BytesIO()
+    ArchiveWriter(store, saved.write).save([info.id])
+    with tarfile.open(fileobj=io.BytesIO(saved.getvalue())) as archive:
+        names = [name for name in archive.getnames() if name == keep or name.startswith("blobs/")]
+        store.load(
+            io.BytesIO(tar(*(entry(name, file.read()) for name in names if (file := archive.extractfile(name)))))
+        )
+    assert select(store, pin, best_only=True).id == info.id
+
+
+def test_a_pull_does_not_wait_for_another_download(store: ImageStore, registry: FaultyRegistry) -> None:
+    """The other pull may in turn need a blob that this one holds. Its file is left alone."""
+    manifest = json.loads(registry.manifests[publish(registry, "amd64")["digest"]][0])
+    (store.root / "downloads").mkdir()
+    part = store.root / "downloads" / f"{manifest['layers'][0]['digest'][7:]}.part"
+    with files.locked(part):
+        assert pulled(store, registry).id == manifest["config"]["digest"]
+    assert list(part.parent.iterdir()) == [part]

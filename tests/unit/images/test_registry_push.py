@@ -50,13 +50,16 @@ def create_local_image(store: ImageStore, name: str) -> str:
 
 @needs_registry
 def test_local_image_round_trips(store: ImageStore, tmp_path: Path) -> None:
-    """The pulled image has the same ID. Pushing it again, under any tag, uploads no layers."""
+    """The pulled image has the same ID. Pushing it again, under any tag, compresses and uploads no layers."""
     with RealRegistry(tmp_path) as registry:
         name = f"{registry.host}/team/made:1"
         created = create_local_image(store, name)
         messages = run_push(store, name)
         assert any(line.endswith(": Pushed") for line in messages)
-        again = run_push(store, name)
+        again: list[str] = []
+        transfers: list[Transfer] = []
+        push(store, name, again.append, NONE, on_transfer=transfers.append)
+        assert transfers == []
         assert any(line.endswith(": Layer already exists") for line in again)
         assert again[-1] == messages[-1], "the same bytes give the same digest"
         other = ImageStore(tmp_path / "other", durable=False)
