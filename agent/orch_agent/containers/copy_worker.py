@@ -104,7 +104,7 @@ class Packer:
             if stat.S_ISDIR(status.st_mode):
                 info.type = tarfile.DIRTYPE
                 self._tar.addfile(info)
-                if not (depth and _is_kernel_filesystem(descriptor)):
+                if not _is_kernel_filesystem(descriptor):
                     self.add_entries(descriptor, name, depth)
             elif stat.S_ISLNK(status.st_mode):
                 info.type, info.linkname = tarfile.SYMTYPE, os.readlink("", dir_fd=descriptor)
@@ -155,11 +155,14 @@ def copy_out(root: int, request: dict[str, Any], output: BinaryIO) -> None:
     """Writes a file or directory to `output` as a tar archive.
 
     Raises:
-        CopyFailedError: the path does not exist.
+        CopyFailedError: the path does not exist, or is in a kernel file system.
     """
     path = str(request["path"])
     follow = request["follow_link"] or path.endswith(("/", "/."))
     descriptor = _resolve(root, path, os.O_PATH | (0 if follow else os.O_NOFOLLOW))
+    if _is_kernel_filesystem(descriptor):  # This process has the host's capabilities, and would see more there.
+        os.close(descriptor)
+        raise CopyFailedError("PERMISSION_DENIED", f"{path}: cannot copy out of a kernel file system; use orch exec")
     with open_archive(output) as tar:
         Packer(tar, id_shift(root)).add(descriptor, "." if request.get("contents_only") else base_name(path))
 

@@ -268,3 +268,12 @@ def test_a_tree_that_is_too_deep_is_not_cut_off_silently(
     (root[0] / "data/a/b/c/d").mkdir(parents=True)
     with pytest.raises(CopyFailedError, match="more than 2 directories deep"):
         names_out(root[1], "/data")
+
+
+@pytest.mark.parametrize("path", ["/proc/self/map_files", "/proc/self/exe", "/proc/self/maps", "/sys/kernel"])
+def test_nothing_is_copied_out_of_a_kernel_file_system(path: str) -> None:
+    """The helper has the host's capabilities, so the kernel would tell it what it hides from the container."""
+    descriptor = os.open("/", os.O_PATH)
+    with pytest.raises(CopyFailedError, match="kernel file system"):
+        copy_out(descriptor, {"path": path, "follow_link": False}, io.BytesIO())
+    os.close(descriptor)
