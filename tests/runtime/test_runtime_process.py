@@ -90,6 +90,8 @@ def test_the_log_is_reachable_through_init(node: RuntimeNode, client: RuntimeCli
     result = client.exec(plan["id"], ["sh", "-c", "echo out >/proc/1/fd/1 && echo err >/proc/1/fd/2"])
     assert (result.exit_code, result.output) == (0, "")
     assert "denied" in client.exec(plan["id"], ["cat", "/proc/1/environ"]).output
+    script = "cd /proc/1/fd && echo '#!/bin/sh' >program && chmod +x program && ./program"
+    assert "./program: Permission denied" in client.exec(plan["id"], ["sh", "-c", script]).output
     client.delete(plan["id"], force=True)
     assert (node.output(plan["id"], "stdout"), node.output(plan["id"], "stderr")) == ("out\n", "err\n")
 

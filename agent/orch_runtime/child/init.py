@@ -35,7 +35,8 @@ def cover_descriptors(plan: Plan, uid: int, warnings: list[str]) -> None:
     try:
         root = os.open("/", os.O_PATH)
         target = mounts.open_in_root(root, _DESCRIPTORS, os.O_PATH)
-        tree = mounts.detached_filesystem("tmpfs", options, mounts.MOUNT_ATTR_NOSUID | mounts.MOUNT_ATTR_NODEV)
+        attributes = mounts.MOUNT_ATTR_NOSUID | mounts.MOUNT_ATTR_NODEV | mounts.MOUNT_ATTR_NOEXEC
+        tree = mounts.detached_filesystem("tmpfs", options, attributes)
         mounts.move_mount_fd(tree, target, _DESCRIPTORS)
         for fd in (root, target, tree):
             os.close(fd)
