@@ -10,9 +10,11 @@ import pytest
 
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
-from orch_proto.control_pb2 import ApplyStackRequest, CreateRequest, UpdateRequest
+from orch_proto.control_pb2 import ApplyStackRequest, CreateRequest, RemoveRequest, UpdateRequest
 from orch_proto.objects_pb2 import Node, Secret, Service, Stack
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
+from orch_rpc.authorization import calling_as
+from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import run
@@ -166,6 +168,17 @@ def test_a_rollback_is_admitted_like_an_update() -> None:
 def test_a_removed_stack_keeps_the_secret_that_another_one_uses() -> None:
     """The other stack's next task could not start without it. The secret goes with its last user."""
 
+    async def as_limited_user(cluster: SimulatedCluster, owner: StackSpec) -> None:
+        dave = Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY, stack_prefix="shop")
+        calling_as(dave, "Control/ApplyStack")
+        with pytest.raises(FailedPrecondition, match="but a service outside your stacks still uses"):
+            await cluster.manager.control.ApplyStack(ApplyStackRequest(spec=owner), None)
+        calling_as(dave, "Control/Remove")
+        with pytest.raises(FailedPrecondition, match=r"it is used by a service outside your stacks\b"):
+            await cluster.manager.control.Remove(
+                RemoveRequest(kind=types.OBJECT_KIND_SECRET, reference="shop_key"), None
+            )
+
     async def scenario(cluster: SimulatedCluster) -> None:
         owner, user = stack(service("web", 1)), stack(service("app", 1, stack="blog"), name="blog")
         owner.secrets.add(data=b"x").annotations.name = "shop_key"
@@ -178,6 +191,7 @@ def test_a_removed_stack_keeps_the_secret_that_another_one_uses() -> None:
         assert len(cluster.store.all(Secret)) == 1
         with pytest.raises(FailedPrecondition, match="service blog_app still uses"):
             await cluster.apply(owner)
+        await asyncio.create_task(as_limited_user(cluster, owner))
         await cluster.remove("blog")
         await asyncio.sleep(30)
         assert (cluster.store.all(Secret), cluster.store.all(Stack)) == ([], [])

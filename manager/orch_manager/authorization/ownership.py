@@ -7,6 +7,7 @@ name matters only if it is not part of a stack.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
 
 from orch_manager.state.objects import referenced_ids
 from orch_manager.state.queries import Predicate, name_of, predicate
@@ -21,6 +22,9 @@ from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import Cluster, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial, PermissionDenied
+
+#: How a message refers to a service that the caller may not read.
+HIDDEN_SERVICE: Final = "a service outside your stacks"
 
 
 def out_of_scope(prefix: str, what: str) -> PermissionDenied:

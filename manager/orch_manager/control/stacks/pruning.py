@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import TypeVar
 
+from orch_manager.authorization.ownership import HIDDEN_SERVICE, is_visible
 from orch_manager.state.objects import used_ids
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
@@ -70,7 +71,7 @@ def marked_contents(owned: Collection[Secret | Config], declared: Collection[str
 def outside_users(reader: StoreReader, stack_id: str) -> dict[str, str]:
     """Names a user for each object ID that other stacks or the one-off containers of this one use."""
     return {
-        object_id: mention(service.spec)
+        object_id: mention(service.spec) if is_visible(reader, service) else HIDDEN_SERVICE
         for service in reader.all(Service)
         if (service.stack_id != stack_id or service.spec.task.standalone.like_service_id) and not service.pending_delete
         for object_id in used_ids(service.spec)
