@@ -90,8 +90,11 @@ def joining_refusals(facts: HostFacts, version: str, cluster_id: str, nodes: Seq
         why = f"its clock differs from this machine's by {facts.clock_offset_s:.0f} s"
         yield Refusal(why, "synchronise both clocks: timedatectl set-ntp true")
     for node in nodes:
-        if node.description.hostname.casefold() == facts.hostname.casefold():
-            advice = f"rename it with hostnamectl; if it replaces that node, run: orch node rm --force {node.id}"
+        if node.description.hostname.casefold() == facts.hostname.casefold() and not node.awaits_rejoin:
+            advice = (
+                f"rename it with hostnamectl; if it was that node, run: orch node rm --rejoin {node.id}; "
+                f"if it replaces that node without its data, run: orch node rm --force {node.id}"
+            )
             yield Refusal(f"its host name {facts.hostname} belongs to node {node.id}", advice)
     if not facts.manager:
         addresses = ", ".join(node.manager.address for node in nodes if node.manager.address)

@@ -165,3 +165,10 @@ def test_ssh_keeps_the_users_settings_but_not_the_agent() -> None:
     assert command[-5:] == ["-ladmin", "-p2222", "--", "2001:db8::1", "sh"]
     assert "-a" in command
     assert not [word for word in command if "Host" in word or word.startswith("-F")]
+
+
+def test_a_host_can_take_the_place_that_is_kept_for_it() -> None:
+    """The advice to remove that node by force would lose its volumes."""
+    kept = node("fresh", is_down=True)
+    kept.awaits_rejoin = True
+    assert not list(decisions.joining_refusals(BARE, NEW, "ours", [node("m1"), kept]))
