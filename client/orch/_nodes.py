@@ -205,6 +205,7 @@ class Nodes(Objects[Node]):
         """Removes a node from the cluster, and returns the manager's warnings.
 
         With `rejoin`, the next host that joins under the node's name gets its labels, its policy and its volumes.
+        The join token for workers is then replaced.
 
         Raises:
             FailedPrecondition: the node is not down, is a manager or holds data that is needed, and `force` is not set.

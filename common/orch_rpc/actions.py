@@ -181,6 +181,8 @@ def _create(request: control.CreateRequest, _find: Finder) -> AuditAction:
 def _remove(request: control.RemoveRequest, find: Finder) -> AuditAction:
     verb = "remove the container of" if request.container_only else "remove"
     verb += " the anonymous volumes and" if request.volumes else ""
+    if request.rejoin and request.kind == types.OBJECT_KIND_NODE:
+        verb = "revoke the certificate and keep the place of"
     return _on_object(verb, request.kind, request.reference, find(request.kind, request.reference))
 
 

@@ -66,7 +66,10 @@ def test_nodes_join_after_a_restore_on_another_host(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_a_host_that_joins_again_keeps_its_volumes(tmp_path: Path, busybox: str) -> None:
-    """After `node rm --rejoin`, a task waits for its host, which is a new node with the labels of the old one."""
+    """After `node rm --rejoin`, a task waits for its host, which is a new node with the labels of the old one.
+
+    Labels decide where secrets go, so a join token from before the removal must not get them.
+    """
     playground = Playground(f"again-{os.getpid()}", unique_subnet(7), tmp_path, workers=1)
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
@@ -77,7 +80,9 @@ def test_a_host_that_joins_again_keeps_its_volumes(tmp_path: Path, busybox: str)
         playground.orch("service", "update", "--constraint-rm", "node.hostname==node-2", "db")
         playground.orch("cluster", "leave", "--force", node=2)
         wait_for(lambda: "--rejoin;" in playground.orch("node", "rm", "node-2", ok=False).stderr, "a refused removal")
-        playground.orch("node", "rm", "--rejoin", "node-2")
+        (leaked,) = re.findall(r"orch (cluster join .*)", playground.orch("cluster", "token", "worker").stdout)
+        assert "orch cluster token worker" in playground.orch("node", "rm", "--rejoin", "node-2").stderr
+        assert "token is not valid" in playground.orch(*leaked.split(), node=2, ok=False).stderr
         (join_command,) = re.findall(r"orch (cluster join .*)", playground.orch("cluster", "token", "worker").stdout)
         playground.orch(*join_command.split(), node=2)
         wait_for(lambda: playground.orch("exec", "db", "cat", "/data/file", ok=False).stdout == "kept\n", "the data")

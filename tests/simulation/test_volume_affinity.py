@@ -153,8 +153,12 @@ async def test_a_stopped_service_blocks_the_removal_of_its_node(cluster: Simulat
 
 @simulated
 async def test_a_task_waits_for_a_host_that_will_join_again(cluster: SimulatedCluster) -> None:
-    """The removal needs no force, and the task does not start elsewhere."""
-    assert await remove_node2(cluster, rejoin=True) == []
+    """The removal needs no force, and the task does not start elsewhere. No earlier token can claim the place."""
+    before = cluster.store.all(Cluster)[0].root_ca.join_tokens
+    (warning,) = await remove_node2(cluster, rejoin=True)
+    assert "orch cluster token worker" in warning
+    after = cluster.store.all(Cluster)[0].root_ca.join_tokens
+    assert (after.worker == before.worker, after.manager == before.manager) == (False, True)
     await asyncio.sleep(60)
     assert places(cluster) == [""]
     cluster.agents[2].connected = True  # the simulation has no certificates

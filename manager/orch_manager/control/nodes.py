@@ -7,18 +7,20 @@ from typing import Any
 from orch_consensus.engine import MembershipAction
 from orch_consensus.errors import MembershipError
 from orch_manager.ca.revocation import revoke_node
+from orch_manager.ca.roots import rotate_tokens
 from orch_manager.members.changes import MembershipChanger
 from orch_manager.members.roles import Roles, should_be_manager
 from orch_manager.state import task_states
 from orch_manager.state.node_names import check_node_name, rename_notice
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
-from orch_proto.objects_pb2 import Node
+from orch_proto.objects_pb2 import Cluster, Node
 from orch_proto.specs_pb2 import NodeRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from orch_rpc.identity import FORMER_MANAGER_ADVICE
 
 _QUORUM_ADVICE = "restore the unreachable managers or add new ones first (see orch cluster info)"
+NEW_TOKEN_WARNING = "the join token for workers was replaced; print the new one: orch cluster token worker"  # noqa: S105 -- not a secret
 
 
 class NodeRules:
@@ -91,6 +93,8 @@ class NodeRules:
 def keep_for_rejoin(transaction: Transaction, node: Node, what: str) -> None:
     """Revokes a node's certificate, and lets the next host that joins under its name take its place.
 
+    It also replaces the workers' token. Whoever has the old one could try that name until the labels are theirs.
+
     Raises:
         FailedPrecondition: it is a manager, or is not down.
     """
@@ -98,6 +102,9 @@ def keep_for_rejoin(transaction: Transaction, node: Node, what: str) -> None:
         raise FailedPrecondition(what, problem[0], "--rejoin needs a worker that is down: demote it, and let it leave")
     if not node.awaits_rejoin:
         revoke_node(transaction, node)
+        cluster = transaction.edit(Cluster, cluster_of(transaction).id)
+        rotate_tokens(cluster.root_ca, worker=True, manager=False)
+        transaction.update(cluster)
         edited = transaction.edit(Node, node.id)
         edited.awaits_rejoin, edited.status.message = True, "removed; its place is kept until its host joins again"
         transaction.update(edited)

@@ -20,7 +20,7 @@ from orch_manager.authorization.scope import rechecked
 from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.node_data import apply_availability, check_node_removal
-from orch_manager.control.nodes import NodeRules, keep_for_rejoin, removal_problem
+from orch_manager.control.nodes import NEW_TOKEN_WARNING, NodeRules, keep_for_rejoin, removal_problem
 from orch_manager.control.object_checks import (
     check_credentials,
     check_name_is_free,
@@ -465,6 +465,7 @@ class ObjectApi:
         warnings = []
         if node is not None and not removal_problem(node, force=request.force):
             warnings = check_node_removal(self._store, node, what, force=request.force, rejoin=request.rejoin)
+            warnings += [NEW_TOKEN_WARNING] if request.rejoin else []
         with translate_errors(what):
             if node is not None and not request.rejoin:
                 await self._nodes.remove_from_raft(self._store, node, what, force=request.force)

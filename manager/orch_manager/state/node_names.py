@@ -33,7 +33,7 @@ def check_node_name(reader: StoreReader, node_id: str, name: str, what: str) -> 
             continue
         if folded in (other.description.hostname.casefold(), other.spec.annotations.name.casefold()):
             advice = (
-                f"if this host was that node, run `orch node rm --rejoin {other.id}` on a manager first; "
+                f"if this host was that node, run `orch node rm --rejoin {other.id}` on a manager and get a new token; "
                 f"if it replaces that node without its data, run `orch node rm --force {other.id}`; "
             )
             raise PermissionDenied(
