@@ -6,6 +6,7 @@ A call without an answer is sent again, so every request must be safe to repeat,
 import asyncio
 import contextlib
 import itertools
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -13,11 +14,11 @@ import grpc
 import grpc.aio
 
 from orch_consensus.errors import DatastoreError
-from orch_etcd.endpoints import EtcdEndpoint, TlsFiles
+from orch_etcd.endpoints import STRAY, EtcdEndpoint, TlsFiles
 from orch_etcd.errors import Obsolete, QuotaExceeded
 from orch_proto import etcd_pb2 as etcd
 from orch_proto.datastore_pb2 import DatastoreSpec
-from orch_proto.etcd_pb2_grpc import KVStub, LeaseStub, WatchStub
+from orch_proto.etcd_pb2_grpc import ClusterStub, KVStub, LeaseStub, WatchStub
 
 #: Makes a member without a quorum refuse calls and end watches, instead of leaving them waiting.
 REQUIRE_LEADER = (("hasleader", "true"),)
@@ -30,6 +31,8 @@ _RETRY_FOR_S = 3.0
 #: How long a connection is kept although its calls fail. A new one may lead to another member behind the same URL.
 _RECONNECT_S = 3.0
 _PAUSE_S = 0.05
+CORRUPT = "refuses writes, because it has found a member's data to be corrupt"
+CORRUPT_ADVICE = "replace the member that `etcdctl alarm list` names, then run `etcdctl alarm disarm`"
 _DENIED = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
 
 
@@ -42,6 +45,8 @@ class EtcdClient:
     def __init__(self) -> None:
         self.endpoints: tuple[EtcdEndpoint, ...] = ()
         self.tls_files: TlsFiles | None = None
+        #: The ID of the etcd cluster whose answers count, or 0 before the first.
+        self.cluster_id = 0
         self._current = 0
         #: How long the last answer took.
         self._latency_s = 0.0
@@ -183,6 +188,7 @@ class EtcdClient:
             endpoint, started_s = self.endpoints[self._current], loop.time()
             try:
                 response = await method(endpoint.channel)(request, timeout=attempt_s, metadata=REQUIRE_LEADER)
+                await self._refuse_stray(endpoint, response)
             except grpc.aio.AioRpcError as error:
                 if refusal := refusal_of(error, was_repeated=attempt > 1):
                     raise refusal from None
@@ -202,6 +208,33 @@ class EtcdClient:
                 await asyncio.sleep(_PAUSE_S)
         raise await _explain(failures)
 
+    async def _refuse_stray(self, endpoint: EtcdEndpoint, response: Any) -> None:
+        """Fails an attempt that a member answered from an empty or old state, because it was set up again by itself."""
+        if (cluster_id := _cluster_of(response)) in (0, self.cluster_id):
+            return
+        await self.choose_cluster({endpoint: cluster_id})
+        if cluster_id != self.cluster_id:
+            raise grpc.aio.AioRpcError(grpc.StatusCode.ABORTED, grpc.aio.Metadata(), grpc.aio.Metadata(), STRAY, "")
+
+    async def choose_cluster(self, known: dict[EtcdEndpoint, int]) -> None:
+        """Sets `cluster_id` to that of most endpoints, and asks those that are not known. A tie changes nothing."""
+
+        async def ask(endpoint: EtcdEndpoint) -> int:
+            with contextlib.suppress(grpc.aio.AioRpcError):  # this call needs no quorum
+                return _cluster_of(await ClusterStub(endpoint.channel).MemberList(etcd.Request(), timeout=ATTEMPT_S))
+            return 0
+
+        votes = Counter(known.values())
+        pending = {asyncio.create_task(ask(endpoint)) for endpoint in self.endpoints if endpoint not in known}
+        try:
+            while pending and 2 * max(votes.values()) <= len(self.endpoints):
+                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                votes.update(filter(None, (task.result() for task in done)))
+        finally:
+            for task in pending:
+                task.cancel()
+        self.cluster_id = max(votes, key=lambda each: (votes[each], each == self.cluster_id))
+
     def _use(self, position: int) -> None:
         """Changes the endpoint, also that of the watches."""
         self._current = position
@@ -209,11 +242,22 @@ class EtcdClient:
             self._watches.pop().reschedule(0)
 
 
+def _cluster_of(response: Any) -> int:
+    """Returns the ID of the answering cluster, or 0. Each response has a header, if only as an unknown field."""
+    if isinstance(response, int):
+        return 0
+    if not isinstance(response, etcd.RangeResponse):
+        response = etcd.Response.FromString(response.SerializeToString())
+    return int(response.header.cluster_id)
+
+
 def refusal_of(error: grpc.aio.AioRpcError, *, was_repeated: bool = False) -> DatastoreError | None:
     """Returns the error for a call that every member would refuse, or None if another attempt may succeed."""
     details = error.details() or ""
     if "space exceeded" in details:
         return QuotaExceeded(was_repeated=was_repeated)
+    if "corrupt cluster" in details:
+        return DatastoreError(f"etcd {CORRUPT}", CORRUPT_ADVICE)
     if error.code() in (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.OUT_OF_RANGE):
         return Obsolete(f"etcd reports {details!r}", "try again")
     if error.code() in _DENIED or "user name is empty" in details:

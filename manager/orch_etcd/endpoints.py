@@ -41,6 +41,8 @@ _QUOTA_METRIC = b"etcd_server_quota_backend_bytes "
 #: How gRPC reports that TCP failed, and that the TLS handshake timed out.
 _NO_CONNECTION = ("Failed to connect to remote host", "FD Shutdown")
 CHECK_ETCD = "check etcd with `etcdctl endpoint health`"
+STRAY = "belongs to another etcd cluster than the other endpoints"
+STRAY_ADVICE = "stop that member, delete its data, and add it to the others with `etcdctl member add`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +134,8 @@ class EtcdEndpoint:
 
     def explain(self, failure: grpc.aio.AioRpcError) -> DatastoreError:  # noqa: PLR0911  # one for each cause
         """Returns why a call failed. It connects again, because gRPC reports most causes alike. Blocks."""
+        if failure.details() == STRAY:
+            return DatastoreError(STRAY, STRAY_ADVICE)
         if "no leader" in (failure.details() or ""):
             return DatastoreError("has no quorum", "start or reconnect more than half of etcd's members")
         if "for learner" in (failure.details() or ""):

@@ -8,8 +8,8 @@ from dataclasses import replace
 import grpc.aio
 
 from orch_consensus.engine import DatastoreStatus, EndpointStatus
-from orch_etcd.client import ATTEMPT_S, REQUIRE_LEADER, EtcdClient, refusal_of
-from orch_etcd.endpoints import EtcdEndpoint
+from orch_etcd.client import ATTEMPT_S, CORRUPT, CORRUPT_ADVICE, REQUIRE_LEADER, EtcdClient, refusal_of
+from orch_etcd.endpoints import STRAY, STRAY_ADVICE, EtcdEndpoint
 from orch_etcd.keyspace import Keyspace
 from orch_proto import etcd_pb2 as etcd
 from orch_proto.etcd_pb2_grpc import ClusterStub, KVStub, MaintenanceStub
@@ -38,7 +38,9 @@ class Monitor:
         quotas = {each.url: each.quota_bytes for each in self.status.endpoints if not each.problem}
         if self.status.is_full or time.monotonic() > self._measured_quota_s + _QUOTA_S:
             self._measured_quota_s, quotas = time.monotonic(), {}
-        reports = await asyncio.gather(*(_measure(each, keys, quotas.get(each.url)) for each in client.endpoints))
+        reports = await asyncio.gather(
+            *(_measure(client, each, keys, quotas.get(each.url)) for each in client.endpoints)
+        )
         answered = [report for report in reports if report.voters] or [self.status]
         self.status = DatastoreStatus(
             keys.prefix,
@@ -49,7 +51,9 @@ class Monitor:
         )
 
 
-async def _measure(endpoint: EtcdEndpoint, keys: Keyspace, quota_bytes: int | None) -> DatastoreStatus:
+async def _measure(
+    client: EtcdClient, endpoint: EtcdEndpoint, keys: Keyspace, quota_bytes: int | None
+) -> DatastoreStatus:
     """Returns what one endpoint knows. Its quota is read if none is given."""
     channel = endpoint.channel
     started_s = time.monotonic()
@@ -63,10 +67,16 @@ async def _measure(endpoint: EtcdEndpoint, keys: Keyspace, quota_bytes: int | No
         failed = EndpointStatus(endpoint.url, cause.reason.removeprefix("etcd "), advice=cause.advice)
         return DatastoreStatus(keys.prefix, (failed,))
     own = EndpointStatus(endpoint.url, member_id=response.header.member_id, latency_s=time.monotonic() - started_s)
+    if response.header.cluster_id != client.cluster_id:
+        await client.choose_cluster({endpoint: response.header.cluster_id})
+        if response.header.cluster_id != client.cluster_id:
+            return DatastoreStatus(keys.prefix, (EndpointStatus(endpoint.url, STRAY, advice=STRAY_ADVICE),))
     status, members = etcd.StatusResponse(), etcd.MemberListResponse()
     with contextlib.suppress(grpc.aio.AioRpcError):  # etcd may reserve these calls for its administrators
         members = await ClusterStub(channel).MemberList(etcd.Request(), timeout=ATTEMPT_S)
         status = await MaintenanceStub(channel).Status(etcd.Request(), timeout=ATTEMPT_S)
+    if any("CORRUPT" in error for error in status.errors):
+        own = replace(own, problem=CORRUPT, advice=CORRUPT_ADVICE)
     own = replace(
         own,
         is_leader=status.leader == own.member_id,
