@@ -7,6 +7,7 @@ unless `nocopy` is set. The layout on disk is `NAME/_data` and `NAME/volume.json
 import contextlib
 import json
 import os
+import re
 import secrets
 import stat
 from collections.abc import Callable, Mapping, Sequence
@@ -18,9 +19,11 @@ from orch_images.layers.merged import PathProblem, copy_from_image
 from orch_images.model import timestamp
 from orch_model.events import StoreEventSink
 from orch_model.volumes.drivers import VOLUME_NAME
+from orch_support import loggers
 from orch_support.loggers import report_damage
 from orch_support.state_files import remove_file, sync_directory, write_file
 
+log = loggers.get("volumes")
 _DATA = "_data"
 _METADATA_FILE = "volume.json"
 _POPULATING = "populating"
@@ -74,7 +77,11 @@ class VolumeStore:
         root.chmod(0o700)  # tasks can leave setuid programs and device nodes here
         with files.locked(root / ".lock"):
             for leftover in root.glob(".staging-*"):
-                files.remove_tree(leftover)
+                try:
+                    _refuse_mounts(leftover)
+                    files.remove_tree(leftover)
+                except (OSError, VolumeError) as error:  # such as an immutable file
+                    log.warning("volumes.leftover_kept", path=str(leftover), reason=error)
 
     def ensure(
         self,
@@ -193,7 +200,7 @@ class VolumeStore:
 
         Raises:
             VolumeNotFound: the volume does not exist.
-            VolumeInUse: a task has mounted it.
+            VolumeInUse: a task has mounted it, or a file system is mounted in it.
         """
         directory = self._directory(name)
         trash = self._root / f".staging-{secrets.token_hex(8)}"
@@ -203,6 +210,7 @@ class VolumeStore:
             using = users(name) if users is not None else ()
             if using:
                 raise VolumeInUse(f"volume {name} is in use by {', '.join(using)}; remove its users first")
+            _refuse_mounts(directory)
             directory.rename(trash)
             self.on_event("destroy", name, labels)
         sync_directory(self._root)
@@ -219,6 +227,7 @@ class VolumeStore:
 
     def stage(self, name: str) -> Path:
         """Returns an empty directory for a volume's next data, with its present owner and mode. `discard` it later."""
+        _refuse_mounts(self._directory(name))  # before the transfer, which may be long
         present, data = self._directory(name) / _DATA, self._root / f".staging-{secrets.token_hex(8)}" / _DATA
         data.mkdir(parents=True)
         data.parent.chmod(0o700)
@@ -241,7 +250,7 @@ class VolumeStore:
         """Makes staged and synced data the volume's, in one step. Without `labels`, it keeps its own.
 
         Raises:
-            VolumeInUse: a task has mounted the volume.
+            VolumeInUse: a task has mounted the volume, or a file system is mounted in it.
             VolumeError: it has files, and `replace` is not set.
         """
         directory = self._directory(name)
@@ -250,6 +259,7 @@ class VolumeStore:
                 raise VolumeInUse(f"volume {name} is mounted by {', '.join(using)}; try again")
             if not replace and not self.is_empty(name):
                 raise VolumeError(f"volume {name} is not empty; to replace its data, add --force")
+            _refuse_mounts(directory)
             exists = directory.exists()
             kept = self._read(name, directory).labels if exists else {}
             _write_metadata(staged.parent, labels or kept, durable=True)
@@ -336,6 +346,16 @@ def _undo_interrupted_copy(directory: Path) -> None:
             files.remove_tree(child)
         sync_directory(directory / _DATA)
     remove_file(marker)
+
+
+def _refuse_mounts(directory: Path) -> None:
+    """Raises `VolumeInUse` if deleting a directory would also empty a file system that somebody has mounted in it."""
+    inside = os.fsencode(directory.parent.resolve() / directory.name) + b"/"
+    for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n")[:-1]:
+        point = re.sub(rb"\\([0-7]{3})", lambda escape: bytes([int(escape[1], 8)]), line.split(b" ")[4])
+        if (point + b"/").startswith(inside):
+            where = point.decode(errors="replace")
+            raise VolumeInUse(f"a file system is mounted at {where}, and would lose its files; unmount it first")
 
 
 def _write_metadata(directory: Path, labels: Mapping[str, str], *, durable: bool) -> None:

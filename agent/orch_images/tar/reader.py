@@ -23,6 +23,8 @@ _SPARSE_MAP = "GNU.sparse.map"
 _GNU_NUMBER_BYTES = 12
 XATTR_PREFIX = "SCHILY.xattr."
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
+#: tar fills up its last record, which has 10 KiB by default and a few MiB at most on tapes.
+_MAX_PADDING_BYTES = 2 << 20
 
 
 class TarEntryKind(enum.Enum):
@@ -85,7 +87,7 @@ class TarStream:
         """Reads from `source`, which is already decompressed.
 
         The archive may end after any entry without an end marker, as Docker and containerd allow. With
-        `strict`, it must have the marker, only zeros may follow, and times after the year 2262 are kept.
+        `strict`, it must have the marker, only padding may follow, and times after the year 2262 are kept.
         `rest` receives, in order, every byte that `read` does not return to the caller.
         """
         self._source = source
@@ -223,8 +225,12 @@ class TarStream:
 
     def _drain(self) -> None:
         """Reads the padding after the end marker, so that it is included in the digest."""
+        padding_bytes = 0
         while True:
             self._rest(rest := self._buffer[self._position :])
+            padding_bytes += len(rest)
+            if self._strict and padding_bytes > _MAX_PADDING_BYTES:
+                raise _malformed("it ends in megabytes of zeros, like a copy that was interrupted")
             if self._strict and rest.count(0) < len(rest):
                 raise _malformed("data follows its end marker")
             self._fill()

@@ -10,6 +10,7 @@ import resource
 import stat
 import struct
 import subprocess
+import sys
 import tarfile
 import tracemalloc
 from collections.abc import Callable
@@ -158,12 +159,13 @@ def test_a_file_with_too_many_holes_keeps_its_content(
 
 
 def test_a_truncated_archive_is_refused(tmp_path: Path) -> None:
-    """That includes one that ends between two entries, an empty one, and one with a block of zeros in the middle."""
+    """That includes one that ends between two entries, an empty one, and one with zeros in the middle or at the end."""
     (top := tmp_path / "top").mkdir()
     for name in "ab":
         (top / name).write_bytes(b"x" * 700)
     archive = packed(top)
     cut = [archive[:end] for end in range(0, len(archive) - 1023, 256)]
+    cut.append(archive[: archive.index(b"xxx") + 100] + bytes(3 << 20))  # preallocated, then interrupted
     for number, damaged in enumerate([*cut, gzip.compress(archive)[:-4], bytes(10240), archive + archive]):
         with pytest.raises(ImageError):
             unpacked(damaged, tmp_path / str(number))
@@ -279,3 +281,36 @@ def test_a_commit_replaces_a_volume_only_if_it_may(tmp_path: Path) -> None:
     assert store.inspect("db").labels == {"a": "b"}
     VolumeStore(tmp_path)
     assert {path.name for path in tmp_path.rglob("*")} == {".lock", "db", "volume.json", "_data", "new"}
+
+
+_WITH_A_MOUNT = """
+import pathlib, subprocess, sys, pytest
+from orch_agent.volumes.store import VolumeInUse, VolumeStore
+store = VolumeStore(root := pathlib.Path(sys.argv[1]))
+store.ensure("db")
+store.ensure("d")
+staged = store.stage("db")
+for point in (root / "db" / sys.argv[2], store.stage("other")):
+    point.mkdir(exist_ok=True)
+    subprocess.run(["mount", "--bind", sys.argv[3], point], check=True)
+for change in (
+    lambda: store.remove("db"),
+    lambda: store.stage("db"),
+    lambda: store.commit("db", staged, labels={}, replace=True, users=lambda _: []),
+):
+    with pytest.raises(VolumeInUse, match="unmount it first"):
+        change()
+store.remove("d")
+assert VolumeStore(root).names() == ["db"]
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")
+@pytest.mark.parametrize("point", ["_data", "_data/my share"])
+def test_a_file_system_that_is_mounted_in_a_volume_keeps_its_files(tmp_path: Path, point: str) -> None:
+    """The volume is neither removed nor replaced, and a leftover that cannot go does not prevent a start."""
+    (share := tmp_path / "share").mkdir()
+    (share / "file").touch()
+    command = ["unshare", "--mount", sys.executable, "-c", _WITH_A_MOUNT, str(tmp_path / "volumes"), point, str(share)]
+    subprocess.run(command, check=True)
+    assert (share / "file").exists()
