@@ -44,6 +44,7 @@ class Origins:
                 ipaddress.ip_address(name)
             except ValueError:
                 text = "orch does not serve its page under this name. Use an IP address, or set orchd's --ui-url.\n"
+                text += "A proxy must pass on the browser's Host header.\n"
                 raise web.HTTPMisdirectedRequest(text=text) from None
 
     def check_origin(self, request: web.Request) -> None:
