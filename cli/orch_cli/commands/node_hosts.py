@@ -162,7 +162,7 @@ async def _run_upgrade(arguments: argparse.Namespace) -> int:
             facts, name = await read_facts(shell), node.description.hostname
             if facts.daemon.node_id != node.id:
                 why = f"its daemon does not answer on {shell.name}"
-                raise CliError(f"cannot upgrade {name}", why, "correct its destination with --ssh")
+                raise CliError(f"cannot upgrade {name}", why, "correct its destination with --ssh, or reinstall it")
             refuse(f"cannot upgrade {name}", decisions.installation_refusals(facts, VERSION))
             report(shell, f"{name} ({node_role(node)}) is to go from {node.description.engine.version} to {VERSION}")
 

@@ -38,11 +38,12 @@ root='echo {mark} root; exec sh'; [ "$(id -u)" = 0 ] && exec sh -c "$root"; exec
 ' sh -c "$root"
 """
 #: A script writes to a variable, so it runs to its end if the connection drops. The lock makes the next run wait.
+#: Without the final `exit`, dash would close the lock in the only process that holds it.
 _RUN: Final = """\
 output=$(exec 2>&1 </dev/null 9</root; flock 9 2>/dev/null; cd /; PATH=$PATH:/usr/sbin:/sbin
 (
 {script}
-) 9<&-); printf '%s\\n{mark} %s\\n' "$output" $?
+) 9<&-; exit $?); printf '%s\\n{mark} %s\\n' "$output" $?
 """
 
 
@@ -70,26 +71,32 @@ async def root_shell(destination: str) -> AsyncIterator[RootShell]:
         CliError: the login or sudo failed.
     """
     ours, theirs = socket.socketpair()
-    with theirs:
-        process = _start(destination, theirs.fileno())
     reader, writer = await asyncio.open_connection(sock=ours)
-    try:
-        with closing(writer):
+    with closing(writer):
+        with theirs:
+            process = _start(destination, theirs.fileno())
+        try:
             shell = RootShell(destination or "this host", process, reader, writer)
             await shell.become_root()
             yield shell
-    finally:
-        if destination:
-            process.terminate()
-            process.wait()
+        finally:
+            if destination:
+                process.terminate()
+                process.wait()
 
 
 def _start(destination: str, stream: int) -> subprocess.Popen[bytes]:
-    if destination and shutil.which("ssh") is None:
+    if not destination:  # Ctrl-C must not interrupt the installer while it replaces this program
+        return subprocess.Popen(["sh"], stdin=stream, stdout=stream, stderr=stream, start_new_session=True)
+    if sys.platform == "win32":  # a socket cannot be standard input there
+        raise CliError(
+            f"cannot log in to {destination}", "this needs Linux or macOS", "use WSL, or run it on a manager"
+        )
+    command = [*_as_sudo_caller(), *ssh_command(destination)]
+    if (program := shutil.which(command[0])) is None:
         raise CliError(f"cannot log in to {destination}", "there is no ssh on PATH", "install an OpenSSH client")
-    command = [*_as_sudo_caller(), *ssh_command(destination)] if destination else ["sh"]
-    # On this host, a session of its own keeps Ctrl-C from interrupting the installer while it replaces this program.
-    return subprocess.Popen(command, stdin=stream, stdout=stream, stderr=stream, start_new_session=not destination)
+    # With these options Popen never calls fork, whose handlers in gRPC sometimes abort the child.
+    return subprocess.Popen(command, stdin=stream, stdout=stream, stderr=stream, executable=program, close_fds=False)
 
 
 def _as_sudo_caller() -> list[str]:
@@ -100,7 +107,6 @@ def _as_sudo_caller() -> list[str]:
     with suppress(OSError):  # sudo removes these variables from the command's environment, but not from its own
         entries = os.fsdecode(Path(f"/proc/{os.getppid()}/environ").read_bytes()).split("\0")
     kept = [entry for entry in entries if entry.startswith(("SSH_AUTH_SOCK=", "KRB5CCNAME=", "PATH="))]
-    # With its own option for the user, Popen would fork, and gRPC's handlers for that sometimes abort the child.
     user = [f"--reuid={os.environ['SUDO_UID']}", f"--regid={os.environ['SUDO_GID']}", "--init-groups"]
     return ["setpriv", *user, "--reset-env", "env", *kept]
 
