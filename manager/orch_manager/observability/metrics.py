@@ -366,7 +366,8 @@ class ObjectCollector:
                 for slot_state in SlotState:
                     slots.add_metric([*named, slot_state.value], tasks.job_slots.get(slot_state.value, 0))
                 continue
-            desired.add_metric(named, desired_tasks(service) or 0)
+            at_rest = census[service.id].at_rest if service.id in census else 0
+            desired.add_metric(named, max((desired_tasks(service) or 0) - at_rest, 0))
             running.add_metric(named, tasks.running)
             up_to_date.add_metric(named, tasks.up_to_date)
             if service.update_status.state:

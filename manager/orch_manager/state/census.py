@@ -8,6 +8,9 @@ from typing import NamedTuple
 
 from orch_manager.state import task_states
 from orch_manager.store.store import Store
+from orch_model.services.modes import is_standalone
+from orch_model.services.runs import should_run
+from orch_model.services.slots import not_restarted
 from orch_model.services.task_counts import count_tasks, down_nodes
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -21,6 +24,8 @@ class ServiceCensus(NamedTuple):
     by_state: Counter[str]
     #: When the oldest task that waits for a node was created.
     pending_since_unix_ms: int | None
+    #: Replicas that are not meant to run: a stopped container, or those that have completed and are not restarted.
+    at_rest: int
 
 
 class Census:
@@ -64,4 +69,16 @@ def _count(service: Service, tasks: Sequence[Task], down: Container[str]) -> Ser
         count_tasks(service, tasks, down),
         Counter(task_states.state_name(task.status.state) for task in tasks),
         min((task.meta.created_at_unix_ms for task in pending), default=None),
+        _at_rest(service, tasks),
     )
+
+
+def _at_rest(service: Service, tasks: Sequence[Task]) -> int:
+    if is_standalone(service):
+        return int(not should_run(tasks))
+    completed, _ = not_restarted(
+        service,
+        [task for task in tasks if task_states.should_run(task)],
+        [task for task in tasks if task.desired_state == task_states.SHUTDOWN],
+    )
+    return len(completed)
