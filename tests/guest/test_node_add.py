@@ -106,7 +106,7 @@ def add_after_an_interruption(first: Host, second: Host, third: Host) -> None:
     """A run that loses its connection can be repeated at once. A failed host does not stop the others."""
     with ThreadPoolExecutor() as pool:
         interrupted = pool.submit(sudo_orch, first, f"node add root@{second.address}", ok=False)
-        wait_for(lambda: second.run("pgrep -f 'deploy/[i]nstall.sh'", check=False), "the installer", LIMIT_S)
+        wait_for(lambda: second.run("pgrep -f 'deploy/install[.]sh'", check=False), "the installer", LIMIT_S)
         first.run("pkill -x -u admin ssh")
         assert "the connection was lost" in interrupted.result()
     output = sudo_orch(first, f"node add root@{second.address} {NOBODY} admin@{third.address}", ok=False)

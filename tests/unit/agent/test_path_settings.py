@@ -79,7 +79,7 @@ def test_unsafe_setting_is_refused_twice(settings: dict[str, Any], problem: str)
     [found] = validation.service(spec)
     assert problem in found
     preparer = object.__new__(TaskPreparer)  # it has nothing with which it could write or mount
-    preparer._node = NodeFacts("id", "node-1")
+    preparer.node = lambda: NodeFacts("id", "node-1")
     with pytest.raises(TaskFailure, match=problem):
         asyncio.run(preparer.prepare(Task(spec=spec.task, service_labels=LABELS), None))  # type: ignore[arg-type]
 

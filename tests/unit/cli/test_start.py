@@ -37,3 +37,8 @@ def test_only_the_scripts_import_their_generator() -> None:
     """Looking up names does not import shtab."""
     assert "shtab" in loaded("completion", "bash")
     assert "shtab" not in loaded("completion", "names", "service")
+
+
+def test_the_client_loads_no_cryptography() -> None:
+    """Only the commands that handle keys pay for that import (decision 42)."""
+    subprocess.run([sys.executable, "-c", "import sys, orch; assert 'cryptography' not in sys.modules"], check=True)
