@@ -29,9 +29,9 @@ def replicas(cluster: SimulatedCluster, name: str) -> tuple[float, ...]:
 async def test_a_stopped_container_is_not_missing(cluster: SimulatedCluster) -> None:
     """`docker stop` must not page anyone."""
     task = await run(cluster)
-    assert replicas(cluster, "box") == (1, 1)
+    assert replicas(cluster, "shop_box") == (1, 1)
     await set_state(cluster, task, task_states.SHUTDOWN)
-    assert replicas(cluster, "box") == (0, 0)
+    assert replicas(cluster, "shop_box") == (0, 0)
 
 
 @simulated
