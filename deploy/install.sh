@@ -11,6 +11,8 @@ set -euo pipefail
 # Every user must be able to run the programs, whatever the administrator's umask.
 umask 022
 export PATH="$PATH:/usr/sbin:/sbin"
+# pip.conf may ask for --user, which fails in a virtual environment.
+export PIP_USER=0
 
 if [[ " $* " == *" --uninstall "* ]]; then exec bash "$(dirname "$0")/uninstall.sh" "$@"; fi
 
@@ -32,10 +34,25 @@ if [ -z "$stage" ]; then
   [ -z "$start" ] || [ -d /run/systemd/system ] ||
     fail "this host does not run systemd: install with --no-start and let your init system run /opt/orch/venv/bin/orchd"
 fi
-install -D -m 755 deploy/uninstall.sh "$stage/opt/orch/uninstall.sh"
-deploy/prepare-host.sh --packages-only
+machine="$(getconf LONG_BIT)-bit system on $(uname -m)"
+[[ $machine =~ ^64.*\ (x86_64|aarch64|riscv64)$ ]] ||
+  fail "a node needs a 64-bit system on x86_64, aarch64 or riscv64, but this is a $machine"
+# The last installation kept a copy of the unit that it wrote.
+unit=$stage/etc/systemd/system/orchd.service original=$stage/opt/orch/share/orchd.service
+if [ -e "$unit" ] && [ -e "$original" ] && ! cmp -s "$unit" "$original" && ! cmp -s "$unit" deploy/orchd.service; then
+  fail "$unit was edited, and an upgrade would undo that: repeat the changes with systemctl edit orchd," \
+    "copy $original over it, and run this again"
+fi
+# apt and pip need the host's proxy, which Debian's sudo drops.
+while IFS== read -r name value; do
+  [ -n "${!name:-}" ] || export "$name=${value//[\"\']/}"
+done < <(grep -isoP '^(export )?\K(https?|no)_proxy=\S*' "$stage/etc/environment")
 
-python=$(deploy/prepare-host.sh --print-python)
+install -D -m 755 deploy/uninstall.sh "$stage/opt/orch/uninstall.sh"
+# Through bash, because this tree may be in a /tmp that forbids programs.
+bash deploy/prepare-host.sh --packages-only
+
+python=$(bash deploy/prepare-host.sh --print-python)
 venv=$stage/opt/orch/venv
 install -d "$stage/opt/orch/share" "$stage/usr/local/bin" "$stage/etc/systemd/system"
 # After a distribution upgrade, the environment has lost its interpreter or holds packages for the previous one.
@@ -54,7 +71,8 @@ if [ "$(cat "$venv/orch-stamp" 2>/dev/null)" != "$stamp" ]; then
   sed -n 's/^\([a-z0-9-]*==[^\\]*\).*/\1/p' requirements-dev.lock >"$scratch/constraints"
   "$python" -I -c 'import sys, tomllib; project = tomllib.load(sys.stdin.buffer)
 print(*project["project"]["dependencies"], *project["build-system"]["requires"], sep="\n")' <pyproject.toml >"$scratch/needs"
-  pip install --no-compile --constraint "$scratch/constraints" --requirement "$scratch/needs"
+  pip install --no-compile --constraint "$scratch/constraints" --requirement "$scratch/needs" ||
+    fail "cannot install the dependencies: if PyPI is out of reach, set https_proxy in /etc/environment or a mirror in /etc/pip.conf"
   # pip would compile on one core. Like pip, ignore files that are not valid Python.
   compile() { "$venv/bin/python" -I -W ignore -m compileall -qq -j 0 "$venv/lib" || true; }
   compile
@@ -69,8 +87,10 @@ fi
 rm -rf "$stage"/opt/orch/share/{docs,prometheus,grafana}
 cp -r docs deploy/prometheus deploy/grafana "$stage/opt/orch/share/"
 # Copies keep the modes of the source tree, and an earlier installation may have used a stricter umask.
-chmod -R go+rX "$stage/opt/orch"
-install -m 644 deploy/orchd.service "$stage/etc/systemd/system/orchd.service"
+chmod go+rX "$stage/opt/orch"
+chmod -R go+rX "$venv" "$stage/opt/orch/share"
+install -m 644 deploy/orchd.service "$unit"
+install -m 644 deploy/orchd.service "$original"
 # uninstall.sh keeps the daemon's settings with the data.
 if [ -d "$stage/var/lib/orch/orchd.service.d" ] && [ ! -e "$stage/etc/systemd/system/orchd.service.d" ]; then
   mv "$stage/var/lib/orch/orchd.service.d" "$stage/etc/systemd/system/"

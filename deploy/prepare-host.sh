@@ -14,6 +14,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$PATH:/usr/sbin:/sbin"
+# pip.conf may ask for --user, which fails in a virtual environment.
+export PIP_USER=0
 
 venv=${ORCH_VENV:-.venv}
 
@@ -87,6 +89,15 @@ as_root() {
   fi
 }
 
+# Runs apt-get with its output in a file. apt itself waits only for dpkg's lock, not for those of its lists and downloads.
+apt_get() {
+  local log=$1 deadline=$((SECONDS + 300))
+  until as_root env DEBIAN_FRONTEND=noninteractive LC_ALL=C apt-get "${@:2}" >"$log" 2>&1; do
+    [ "$SECONDS" -lt "$deadline" ] && grep -q '^E: Could not get lock' "$log" || return 1
+    sleep 2
+  done
+}
+
 install_packages() {
   command -v apt-get >/dev/null ||
     fail "cannot install $*: this host has no apt-get; install them with its own package manager and run this again"
@@ -102,9 +113,10 @@ install_packages() {
   local status=0 log
   log=$(mktemp)
   # The package lists may be missing or stale. Update them only if necessary.
-  as_root env DEBIAN_FRONTEND=noninteractive apt-get install "${options[@]}" "$@" >"$log" 2>&1 || {
-    as_root apt-get update -qq >>"$log" 2>&1 || true
-    as_root env DEBIAN_FRONTEND=noninteractive apt-get install "${options[@]}" "$@" >>"$log" 2>&1 || status=$?
+  apt_get "$log" install "${options[@]}" "$@" || {
+    apt_get "$log" update -qq || true
+    cat "$log" >&2
+    apt_get "$log" install "${options[@]}" "$@" || status=$?
   }
   [ -z "$made_policy" ] || as_root rm -f "$policy"
   if [ "$status" != 0 ]; then

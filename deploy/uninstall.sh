@@ -138,8 +138,9 @@ if has_systemd; then
   systemctl daemon-reload
   systemctl reset-failed orchd.service orch-containers.scope 2>/dev/null || true
 fi
-# This goes last, because it holds this script.
-rm -rf "$stage/opt/orch"
+# This script goes last. Anything else in its directory, such as a state directory, is the administrator's.
+rm -rf "$stage"/opt/orch/{venv,share,uninstall.sh}
+rmdir "$stage/opt/orch" 2>/dev/null || true
 
 echo 'orch is uninstalled. The packages of the distribution, such as haproxy, stay installed.'
 if others=$(processes "^$stage/opt/orch/venv/bin/") && [ -n "$others" ]; then

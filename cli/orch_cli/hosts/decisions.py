@@ -18,6 +18,7 @@ from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 #: Where a node's ssh server is. Only administrators can set a node's labels.
 SSH_LABEL: Final = "orch.ssh"
 _OLDEST_RELEASES: Final = {"debian": "12", "ubuntu": "22.04"}
+_PHASES: Final = ("dev", "a", "b", "rc", "", "post")
 _INSTALLATION_BYTES: Final = 10**9
 _CLOCK_OFFSET_S: Final = 60
 
@@ -30,12 +31,13 @@ class Refusal(NamedTuple):
 
 
 def is_newer(version: str, than: str) -> bool:
-    """Compares the leading numbers of two versions, so a release candidate is not newer or older than its release."""
+    """Compares two versions by their leading numbers, and then by a suffix such as ``rc1``."""
 
-    def numbers(text: str) -> list[int]:
-        return [int(part[:9]) for part in re.split(r"[^0-9.]", text)[0].split(".") if part]
+    def rank(text: str) -> tuple[list[int], int, int]:
+        numbers, phase, count = re.findall(r"^([0-9.]*)(dev|a|b|rc|post|)([0-9]{0,9})", text)[0]
+        return [int(part[:9]) for part in numbers.split(".") if part], _PHASES.index(phase), int(count or 0)
 
-    return numbers(version) > numbers(than)
+    return rank(version) > rank(than)
 
 
 def is_manager(node: Node) -> bool:
@@ -75,8 +77,15 @@ def joining_refusals(facts: HostFacts, version: str, cluster_id: str, nodes: Seq
     if daemon.cluster_id:
         if daemon.cluster_id != cluster_id:
             yield Refusal(f"it is in another cluster ({daemon.cluster_id})", "run `orch cluster leave` there")
-        elif all(node.id != daemon.node_id for node in nodes):
+        elif (name := next((node.description.hostname for node in nodes if node.id == daemon.node_id), None)) is None:
             yield Refusal("it was removed from this cluster", "run `orch cluster leave --force` there")
+        elif name.casefold() != facts.hostname.casefold():
+            # Leaving the cluster there would act on the original.
+            advice = (
+                "if it is a clone, run `/opt/orch/uninstall.sh --force` there and delete /var/lib/orch; "
+                f"if you renamed it, run: orch node update --hostname {facts.hostname} {name}"
+            )
+            yield Refusal(f"it is called {facts.hostname}, but has the identity of node {name}", advice)
         return
     if facts.has_membership:
         why = daemon.error or "/var/lib/orch belongs to a node of a cluster, but orchd is not running"

@@ -1,21 +1,25 @@
 """Packs the running code into a source tree that ``deploy/install.sh`` installs on a host.
 
 The wheel also holds this file as ``orch_installer/__main__.py``, so that ``python3 WHEEL/orch_installer`` sets up a
-host. Nothing is installed at that point, so this file imports only the standard library.
+host. Nothing is installed at that point, so this file imports only the standard library, and only what the
+Python 3.10 of Ubuntu 22.04 has.
 """
 
 from __future__ import annotations
 
 import io
+import re
 import subprocess
 import sys
 import tarfile
 import tempfile
-import tomllib
 import zipfile
 from collections.abc import Iterator
-from importlib.resources.abc import Traversable
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from importlib.resources.abc import Traversable
 
 #: What an installation needs from the checkout besides the packages. The wheel keeps it in `WHEEL_DIRECTORY`.
 SUPPORT_FILES = (
@@ -49,8 +53,9 @@ def source_files() -> Iterator[tuple[str, bytes]]:
     support = site / WHEEL_DIRECTORY if from_wheel else home.parent
     for name in SUPPORT_FILES:
         yield from _walk(name, support / name)
-    project = tomllib.loads((support / "pyproject.toml").read_text(encoding="utf-8"))
-    for name in project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]:
+    project = (support / "pyproject.toml").read_text(encoding="utf-8")
+    (packages,) = re.findall(r"targets\.wheel\]\npackages = \[([^]]+)", project)
+    for name in re.findall(r'"(.+?)"', packages):
         yield from _walk(name, site / Path(name).name if from_wheel else support / name)
 
 

@@ -26,7 +26,6 @@ from orch_cli.output.escaping import escape_line, strip_sequences
 from orch_rpc.ssh_addresses import SSH_SCHEME, parse_ssh_url
 
 _TIME_LIMITS: Final = ("-oConnectTimeout=30", "-oServerAliveInterval=15", "-oServerAliveCountMax=8")
-_SSH_FAILED: Final = 255
 _PATIENCE_S: Final = 1.0
 #: Enough for an installation over a slow link.
 _ANSWER_TIMEOUT_S: Final = 1800
@@ -129,16 +128,15 @@ class RootShell:
     async def become_root(self) -> None:
         """Waits for the login, and runs sudo unless the user is root."""
         what = f"cannot log in to {self.name}"
+        if not await self._exchange(f"echo {self._mark} shell\n", what, is_login=True):
+            advice = "check that ssh gives you a shell there; it needs a terminal to ask about a host key or a password"
+            raise CliError(what, self._last_output(), advice)
+        what = f"cannot become root on {self.name}"
         answer = await self._exchange(_BECOME_ROOT.format(mark=self._mark), what, is_login=True)
         while answer == "password":
             answer = await self._exchange(f"{self._ask_password()}\n", what, is_login=True)
-        if answer:
-            return
-        if self._process.poll() != _SSH_FAILED:
-            advice = "log in as root, or as a user who may run any command with sudo"
-            raise CliError(f"cannot become root on {self.name}", self._last_output(), advice)
-        advice = "check that you can log in there with ssh; it needs a terminal to ask about a host key or a password"
-        raise CliError(what, self._last_output(), advice)
+        if not answer:
+            raise CliError(what, self._last_output(), "log in as root, or as a user who may run any command with sudo")
 
     async def run(self, script: str, action: str) -> list[str]:
         """Runs a POSIX shell script, and returns the last lines of its output and errors.

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
+from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,7 +13,7 @@ import pytest
 from orch_cli.errors import CliError
 from orch_cli.hosts import decisions
 from orch_cli.hosts.facts import HostFacts
-from orch_cli.hosts.shell import ssh_command
+from orch_cli.hosts.shell import root_shell, ssh_command
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.daemon_pb2 import NodeInfoResponse
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Node
@@ -85,6 +88,7 @@ def test_suitable_hosts_are_accepted(changes: dict[str, Any]) -> None:
         ({"has_membership": True}, "orchd is not running"),
         ({"daemon": NodeInfoResponse(cluster_id="theirs", node_id="id-w1")}, "another cluster"),
         ({"daemon": NodeInfoResponse(cluster_id="ours", node_id="id-gone")}, "was removed"),
+        ({"daemon": NodeInfoResponse(cluster_id="ours", node_id="id-w1")}, "has the identity of node w1"),
     ],
 )
 def test_an_unsuitable_host_is_refused_with_its_cause(changes: dict[str, Any], cause: str) -> None:
@@ -134,6 +138,37 @@ def test_an_older_command_refuses_a_newer_cluster() -> None:
     """A worker cannot block upgrades by claiming a newer version."""
     assert "newer" in upgrading(node("m1", "1.0.0"), node("w1"))
     assert upgrading(node("m1"), node("w1", "9" * 5000)) == ""
+
+
+def test_versions_are_ordered_as_pip_orders_them() -> None:
+    """A release candidate must not replace its release."""
+    versions = ["0.9.0", "0.10.0.dev3", "0.10.0a2", "0.10.0rc2", "0.10.0rc10", "0.10.0", "0.10.0.post1", "0.10.1rc1"]
+    for older, newer in pairwise(versions):
+        assert decisions.is_newer(newer, older)
+        assert not decisions.is_newer(older, newer)
+
+
+@pytest.mark.parametrize(
+    ("server", "error"),
+    [
+        ("echo Your password has expired.; exit 1", "cannot log in to host"),
+        ("PATH=/nonexistent exec /bin/sh", "cannot become root on host"),
+    ],
+)
+def test_a_failed_login_is_told_from_a_failed_sudo(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, server: str, error: str
+) -> None:
+    """A server may accept the key and still start no shell."""
+    (tmp_path / "ssh").write_text(f"#!/bin/sh\n{server}")
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    async def log_in() -> None:
+        async with root_shell("host"):
+            pass
+
+    with pytest.raises(CliError, match=error):
+        asyncio.run(log_in())
 
 
 def test_only_an_administrator_chooses_where_ssh_goes() -> None:

@@ -47,6 +47,13 @@ def test_the_archive_holds_the_running_code() -> None:
     assert [name for name in files if name.endswith(".pyc")] == []
 
 
+def test_the_wheels_installer_starts_on_an_older_python() -> None:
+    """Ubuntu 22.04's python3 is 3.10. install.sh then finds a newer one, or says that there is none."""
+    without = "import sys; sys.modules['tomllib'] = sys.modules['importlib.resources.abc'] = None"
+    script = f"{without}; import runpy; assert list(runpy.run_path(sys.argv[1])['source_files']())"
+    run(sys.executable, "-S", "-c", script, ROOT / "cli/orch_cli/hosts/installer.py")
+
+
 def test_removal_keeps_the_data_and_the_settings(tmp_path: Path) -> None:
     """It also works on a partial installation, can be repeated, and spares a real docker."""
     kept = {"var/lib/orch/volumes/data", "usr/local/bin/docker"}
