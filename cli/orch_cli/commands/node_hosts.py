@@ -180,6 +180,7 @@ async def _run_upgrade(arguments: argparse.Namespace) -> int:
             await install(shell, await cluster.cluster.unlock_key() if is_manager(node) else "")
             await wait_until_ready(cluster, shell, node.id, version=VERSION, steady_s=_STEADY_S)
             report(shell, f"{node.description.hostname} is ready")
+            refuse("stopped the upgrade", decisions.restart_refusals(node, await cluster.nodes.get(node.id)))
         others = [node for node in await cluster.nodes.list() if node.description.engine.version != VERSION]
     if not others:
         print(f"All nodes run orch {VERSION}.")

@@ -162,3 +162,10 @@ def upgrade_refusals(
     if restarts_manager and not info.tolerates and sum(map(is_manager, nodes)) > 1 and not force:
         why = "the cluster would have no quorum while a manager restarts"
         yield Refusal(why, "repair or add a manager, or accept the interruption with --force")
+
+
+def restart_refusals(before: Node, after: Node) -> Iterator[Refusal]:
+    """Yields a reason to stop if a node counted as down during its upgrade, because the next may be as slow."""
+    if after.status.since_unix_ms != before.status.since_unix_ms:
+        why = f"{after.description.hostname} was down during its restart, so its tasks may have been replaced"
+        yield Refusal(why, "allow more time with `orch cluster update --dispatcher-heartbeat 30s`, then repeat")

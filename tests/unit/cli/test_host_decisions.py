@@ -134,6 +134,14 @@ def test_the_quorum_is_interrupted_only_on_request() -> None:
     assert upgrading(node("m1", NEW), node("m2", NEW), node("w1")) == ""
 
 
+def test_a_restart_that_outlasts_the_heartbeats_stops_the_upgrade() -> None:
+    """The remaining nodes would lose their tasks too."""
+    before, after = node("w1"), node("w1", NEW)
+    assert not list(decisions.restart_refusals(before, after))
+    after.status.since_unix_ms += 60_000
+    assert "w1 was down" in next(decisions.restart_refusals(before, after)).why
+
+
 def test_an_older_command_refuses_a_newer_cluster() -> None:
     """A worker cannot block upgrades by claiming a newer version."""
     assert "newer" in upgrading(node("m1", "1.0.0"), node("w1"))
