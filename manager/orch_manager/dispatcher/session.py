@@ -10,6 +10,7 @@ from typing import Any, Final
 import grpc
 
 from orch_manager.dispatcher.assignments import NodeAssignments
+from orch_manager.dispatcher.clones import Origin
 from orch_proto.dispatcher_pb2 import ManagerMessage, SessionEnd, TrafficDrained
 from orch_proto.node_pb2 import NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import NodeDescription
@@ -38,6 +39,7 @@ class AgentSession:
         self.session_id = session_id
         self.node_id = node_id
         self.assignments = assignments
+        self.origin = Origin()
         self.wake = asyncio.Event()
         self.assignments_dirty = False
         #: The status batch whose acknowledgement waits for the next assignment set, or 0.
