@@ -67,11 +67,8 @@ if [ "$(cat "$venv/orch-stamp" 2>/dev/null)" != "$stamp" ]; then
   rm -f "$venv/orch-stamp"
   scratch=$(mktemp -d)
   trap 'rm -rf "$scratch"' EXIT
-  # The lock file includes development packages. Using it as constraints avoids installing them.
-  sed -n 's/^\([a-z0-9-]*==[^\\]*\).*/\1/p' requirements-dev.lock >"$scratch/constraints"
-  "$python" -I -c 'import sys, tomllib; project = tomllib.load(sys.stdin.buffer)
-print(*project["project"]["dependencies"], *project["build-system"]["requires"], sep="\n")' <pyproject.toml >"$scratch/needs"
-  pip install --no-compile --constraint "$scratch/constraints" --requirement "$scratch/needs" ||
+  # The lock file also has development packages. The list names those that building and running orch needs.
+  PIP_NO_CACHE_DIR=1 bash deploy/install-locked.sh "$venv/bin/python" $(<deploy/node-packages.txt) ||
     fail "cannot install the dependencies: if PyPI is out of reach, set https_proxy in /etc/environment or a mirror in /etc/pip.conf"
   # pip would compile on one core. Like pip, ignore files that are not valid Python.
   compile() { "$venv/bin/python" -I -W ignore -m compileall -qq -j 0 "$venv/lib" || true; }

@@ -167,7 +167,7 @@ if [ "$(cat "$venv/orch-stamp" 2>/dev/null)" != "$stamp" ]; then
   fi
   quiet=(--quiet --quiet --disable-pip-version-check --no-input)
   # Install the hash-checked dependencies first, so that orch is built with the locked backend.
-  "$venv/bin/python" -I -m pip install "${quiet[@]}" --no-compile --require-hashes -r requirements-dev.lock
+  bash deploy/install-locked.sh "$venv/bin/python"
   # pip would compile on one core. Like pip, ignore files that are not valid Python.
   "$venv/bin/python" -I -W ignore -m compileall -qq -j 0 "$venv/lib" || true
   # Before 0.1.0 the distribution was called orch. Both would own the same files.
