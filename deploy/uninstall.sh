@@ -34,11 +34,11 @@ fi
 state=$(realpath -m "${state:-$stage/var/lib/orch}")
 is_daemon_running() { [ -e "$state/orchd.lock" ] && ! flock --nonblock "$state/orchd.lock" true; }
 
-# Prints the IDs of the processes whose command line matches a pattern.
+# Prints the IDs of the processes whose command line matches a pattern, and whose real user ID matches a second, if given.
 processes() {
   local file words
-  for file in /proc/[0-9]*/cmdline; do
-    if mapfile -d '' words 2>/dev/null <"$file" && [[ ${words[*]-} =~ $1 ]]; then echo "${file//[^0-9]/}"; fi
+  for file in $(grep -lsE "^Uid:\s+(${2:-[0-9]+})\s" /proc/[0-9]*/status); do
+    if mapfile -d '' words 2>/dev/null <"${file%/*}/cmdline" && [[ ${words[*]-} =~ $1 ]]; then echo "${file//[^0-9]/}"; fi
   done
 }
 
@@ -71,17 +71,19 @@ stop_daemon() {
 
 # Kills the runtime's processes and any container that is left, and removes their cgroups.
 remove_processes() {
-  local groups=() mount group file pids attempt
+  local groups=() mount group file pids attempt users
+  # Any user can imitate a command line.
+  users=$({ getent passwd root orch-proxy haproxy || true; } | cut -d: -f3 | paste -sd '|')
   for mount in $(findmnt -rn -t cgroup,cgroup2 -o TARGET); do
     for group in "$mount"/{orch,system.slice/{orch-containers.scope,orchd.service}}; do
       if [ -d "$group" ]; then groups+=("$group"); fi
     done
   done
   for attempt in {1..100}; do
-    pids=$(processes '^(/opt/orch/venv/bin/python|[^ ]*haproxy ).* /run/orch/(runtime|network|ingress)')
+    pids=$(processes '^(/opt/orch/venv/bin/python|[^ ]*haproxy ).* /run/orch/(runtime|network|ingress)' "$users")
     for group in "${groups[@]}"; do
       # In cgroup v1, a paused container ignores even SIGKILL.
-      for file in $(find "$group" -name freezer.state 2>/dev/null); do echo THAWED >"$file" || true; done
+      while read -rd '' file; do echo THAWED >"$file" || true; done < <(find "$group" -name freezer.state -print0 2>/dev/null)
       pids+=" $(find "$group" -name cgroup.procs -exec cat {} + 2>/dev/null || true)"
     done
     [[ $pids == *[0-9]* ]] || break

@@ -14,8 +14,16 @@ _URL: Final = re.compile(
     r"(?:/|(?P<path>/[\w./+-]+))?",
     re.ASCII,
 )
-#: These undo settings that are meant for interactive logins. A node has no use for the user's agent.
-_OPTIONS: Final = ("-T", "-a", "-x", "-oClearAllForwardings=yes", "-oRemoteCommand=none", "-oPermitLocalCommand=no")
+#: These undo settings for interactive logins. A node has no use for the user's agent or Kerberos ticket.
+_OPTIONS: Final = (
+    "-T",
+    "-a",
+    "-k",
+    "-x",
+    "-oClearAllForwardings=yes",
+    "-oRemoteCommand=none",
+    "-oPermitLocalCommand=no",
+)
 
 
 def parse_ssh_url(url: str) -> tuple[list[str], str]:

@@ -86,14 +86,15 @@ class _Addition:
         self._role = role
         self._availability = availability
         self._slots = asyncio.Semaphore(_PARALLEL_HOSTS)
-        #: The destination that has claimed each new host name.
+        #: The destination that has claimed each host name.
         self._names: dict[str, str] = {}
 
     async def add(self, shell: RootShell) -> None:
         """Takes a host from whichever state it is in to a node that is ready."""
         try:
             async with self._slots:
-                node = await self._cluster.nodes.get(await self._join(shell))
+                node = await self._join(shell)
+            self._claim(shell, node.description.hostname)
             if decisions.may_record_destination(node, adds_managers=self._role == "manager"):
                 label = {SSH_LABEL: shell.name}
                 await self._cluster.nodes.edit(node.id, lambda spec: spec.annotations.labels.update(label))
@@ -104,8 +105,13 @@ class _Addition:
         if self._role == "manager" and node_role(node) != "manager":
             warn(f"to make it a manager, run: orch node promote {node.description.hostname}")
 
-    async def _join(self, shell: RootShell) -> str:
-        """Returns the ID of the host's node."""
+    def _claim(self, shell: RootShell, hostname: str) -> None:
+        if (other := self._names.setdefault(hostname.casefold(), shell.name)) != shell.name:
+            why = f"{other} has the host name {hostname} too"
+            raise CliError(f"cannot add {shell.name}", why, "rename one with hostnamectl")
+
+    async def _join(self, shell: RootShell) -> Node:
+        """Returns the node that the host says it is."""
         cluster, what = self._cluster, f"cannot add {shell.name}"
         report(shell, "checking")
         facts = await read_facts(shell, self._tokens.manager_addresses)
@@ -113,9 +119,8 @@ class _Addition:
         refuse(what, decisions.joining_refusals(facts, VERSION, cluster_id, nodes))
         if facts.daemon.cluster_id:
             report(shell, "already in this cluster")
-            return facts.daemon.node_id
-        if (other := self._names.setdefault(facts.hostname.casefold(), shell.name)) != shell.name:
-            raise CliError(what, f"{other} has the host name {facts.hostname} too", "rename one with hostnamectl")
+            return await cluster.nodes.get(facts.daemon.node_id)
+        self._claim(shell, facts.hostname)
         if facts.daemon.version != VERSION:
             await install(shell)
         report(shell, f"joining through {facts.manager}")
@@ -127,7 +132,11 @@ class _Addition:
             if not (await read_facts(shell)).daemon.node_id:
                 raise
             report(shell, f"waiting: {error.why}")  # it has joined, and its daemon carries on
-        return (await read_facts(shell)).daemon.node_id
+        node = await cluster.nodes.get((await read_facts(shell)).daemon.node_id)
+        if any(each.id == node.id and not each.awaits_rejoin for each in nodes):
+            why = f"it claims to have become {node.description.hostname}, which was a node before"
+            raise CliError(what, why, f"do not trust this host, and run: orch cluster token --rotate {self._role}")
+        return node
 
 
 # ---- upgrade -----------------------------------------------------------------------------------------

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shlex
 import shutil
 import socket
 import sys
 import tempfile
+from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from typing import Final
@@ -37,6 +39,7 @@ _CHANNEL_OPTIONS: Final = (
 )
 _PATIENCE_S: Final = 1.0
 _COMMAND_NOT_FOUND: Final = 127
+_KEPT_LINES: Final = 50
 
 
 def ssh_arguments(url: str, *, daemon: bool = False) -> list[str]:
@@ -121,11 +124,13 @@ class _Tunnel:
             await self._ssh.wait()
 
     async def _read_report(self, ssh: asyncio.subprocess.Process, messages: asyncio.StreamReader) -> str:
-        lines: list[str] = []
+        lines: deque[str] = deque(maxlen=_KEPT_LINES)
         while not messages.at_eof():
             try:
                 async with asyncio.timeout(_PATIENCE_S):
                     line = (await messages.readline()).decode(errors="replace")
+            except ValueError:  # the line is too long, and the reader has dropped it
+                continue
             except TimeoutError:
                 if ssh.returncode is not None:
                     break
@@ -134,13 +139,16 @@ class _Tunnel:
                     lines.clear()
                 continue
             if text := line.partition(REPORT_MARK)[2]:
-                report = json.loads(text)
-                if "login" in report:
-                    return str(report["login"])
-                error = PermissionDenied if report["is_denied"] else Unavailable
-                raise error(self._what, report["why"], report["advice"])
+                try:
+                    report = json.loads(text)
+                    if "login" in report:
+                        return os.fsdecode(os.fsencode(report["login"]))
+                    error = PermissionDenied if report["is_denied"] else Unavailable
+                    raise error(self._what, str(report["why"]), str(report["advice"]))
+                except (ValueError, LookupError, TypeError, RecursionError) as invalid:
+                    raise Unavailable(self._what, "its answer is not valid", "run `orch version` there") from invalid
             lines += filter(None, [line.strip()])
         if await ssh.wait() == _COMMAND_NOT_FOUND:
             raise Unavailable(self._what, "orch is not installed there, or not on PATH", "run deploy/install.sh on it")
-        why = "; ".join(lines[-5:]) or f"ssh exited with {ssh.returncode}"
+        why = "; ".join(list(lines)[-5:]) or f"ssh exited with {ssh.returncode}"
         raise Unavailable(self._what, why, "check that you can log in there with ssh, and run `orch version`")

@@ -206,7 +206,7 @@ def test_ssh_keeps_the_users_settings_but_not_the_agent() -> None:
     """Host keys are checked as the user has configured it."""
     command = ssh_command("admin@[2001:db8::1]:2222")
     assert command[-5:] == ["-ladmin", "-p2222", "--", "2001:db8::1", "sh"]
-    assert "-a" in command
+    assert {"-a", "-k"} <= set(command)
     assert not [word for word in command if "Host" in word or word.startswith("-F")]
 
 

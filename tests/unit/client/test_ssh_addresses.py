@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from pathlib import Path
+
 import pytest
 
 import orch
@@ -30,3 +33,18 @@ def test_no_address_injects_an_option_or_a_command(rest: str) -> None:
         orch.find_target(f"ssh://{rest}")
     with pytest.raises(orch.InvalidArgument):
         orch.Context("imported", (f"ssh://{rest}",))
+
+
+@pytest.mark.parametrize("report", ["{", "5", "{}", r'{"login": "\ud800"}', pytest.param("x" * 200_000, id="long")])
+def test_a_hostile_answer_is_an_error(report: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Any other exception would also end the task that logs in again."""
+    (tmp_path / "ssh").write_text(f"#!/bin/sh\nprintf '%s\\n' 'orch-dial-stdio: {report}' >&2")
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    async def connect() -> None:
+        async with orch.connect("ssh://node"):
+            pass
+
+    with pytest.raises(orch.Unavailable):
+        asyncio.run(connect())

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tomllib
 import zipfile
+from functools import partial
 from importlib import metadata
 from pathlib import Path
 
@@ -62,3 +63,13 @@ def test_a_forged_build_tool_and_a_strangers_gitignore_have_no_effect(tmp_path: 
     assert not (tmp_path / "ran").exists()
     assert result.returncode == 0, result.stderr
     assert list(tmp_path.glob("stage/opt/orch/venv/lib/*/site-packages/orch_kernel/seccomp.py"))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs a second user")
+def test_removal_ignores_another_users_imitation() -> None:
+    """A user who restarts such a process could keep the removal from ending."""
+    name = f"imitation-{os.getpid()}"
+    function = f"source <(sed -n '/^processes()/,/^}}/p' {ROOT}/deploy/uninstall.sh); processes ^{name} 0"
+    start = partial(subprocess.Popen, [name], executable="/bin/cat", stdin=subprocess.PIPE)
+    with start(user=4711), start() as own:
+        assert subprocess.check_output(["bash", "-c", function], text=True).split() == [str(own.pid)]

@@ -1,0 +1,53 @@
+"""`orch node add` with a host that lies. A script stands in for ssh and for that host."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from cluster.playground_driver import Playground
+from orch_proto.version import VERSION
+
+pytestmark = pytest.mark.long
+
+#: Answers the checks with $FREE and $BEFORE, and with $AFTER once it has been told to join.
+HOST = """
+import os, re, sys, time
+daemon, script = os.environ["BEFORE"], ""
+for line in sys.stdin:
+    script += line
+    if line.startswith("echo orch-"):
+        mark = line.split()[1]
+        print(mark, "shell", flush=True)
+    elif line.startswith("root="):
+        print(mark, "root", flush=True)
+    elif '"$output" $?' in line:
+        if "cluster join" in script:
+            daemon = os.environ["AFTER"]
+        print("distribution=debian", "release=12", "like=", "lacks=", "installed=", "hostname=liar", sep="\\n")
+        print(f"time={time.time():.0f}", f"free={os.environ['FREE']}", f"daemon={daemon}", sep="\\n")
+        print("manager=0" * ("echo manager=" in script), f"{mark} 0", sep="\\n", flush=True)
+        script = ""
+"""
+
+
+def test_a_host_cannot_pose_as_another_node(trio: Playground, tmp_path: Path) -> None:
+    """It would become that node's destination, and get the unlock key after a promotion."""
+    (tmp_path / "ssh").write_text(f"#!{sys.executable}{HOST}")
+    (tmp_path / "ssh").chmod(0o755)
+
+    def add(*hosts: str, before: object, after: object = None, free: str = "") -> str:
+        claims = {"BEFORE": json.dumps(before), "AFTER": json.dumps(after), "FREE": free}
+        env = claims | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+        return trio.orch("node", "add", *hosts, env=env, ok=False).stderr
+
+    assert "was a node before" in add("liar", before={"version": VERSION}, after={"node_id": "node-2"})
+    assert "orch.ssh" not in trio.orch("node", "inspect", "node-2").stdout
+    assert "/opt has only" in add("liar", before={}, free="-" + "9" * 400)
+    member = json.loads(trio.orch("node", "info", "--format=json", node=2).stdout)
+    assert "has the host name node-2 too" in add("honest", "liar", before=member)
+    trio.orch("node", "update", "--label-rm", "orch.ssh", "node-2")
