@@ -51,7 +51,7 @@ def trouble(node: Node, info: ClusterInfoResponse) -> str:
         return ": ".join(filter(None, (f"it is {status}", node_problems(node) or node.status.message)))
     member = next((each for each in info.members if each.node_id == node.id), None)
     if is_manager(node) and (member is None or member.learner or not member.reachable):
-        return "its manager is unreachable or still catching up"
+        return "its manager is unreachable, locked or still catching up"
     return ""
 
 
