@@ -315,7 +315,9 @@ async def test_a_deployer_cannot_restore_or_rerun_a_grant(cluster: GrantCluster)
         await asyncio.sleep(30)
     with pytest.raises(PolicyRefusal, match="bind:/opt/web"):
         await cluster.update(DEPLOYER, "shop_web", rollback=True)
-    assert not (await cluster.deploy(DEPLOYER, stack(mounting("web"), job))).applied_index
+    index = cluster.store.index
+    await cluster.deploy(DEPLOYER, stack(mounting("web"), job))
+    assert cluster.store.index == index
     await cluster.update(LOCAL, "shop_web", rollback=True)
     assert cluster.stored("shop_web").task.grants == ["bind:/opt/web"]
 

@@ -159,7 +159,8 @@ async def test_routes_change_without_new_tasks(world: World) -> None:
         changes = (await world.deploy(web=service)).changes
         assert {change.change for change in changes if change.kind == SERVICE} == {control.CHANGE_KIND_UPDATE}
         await world.settle()
-        assert not (await world.deploy(web=service)).applied_index
+        changes = (await world.deploy(web=service)).changes
+        assert {change.change for change in changes} == {control.CHANGE_KIND_UNCHANGED}
         assert world.tasks() == tasks
 
 
@@ -192,7 +193,8 @@ async def test_the_port_comes_from_the_image(world: World) -> None:
     await world.deploy(web=service)
     await world.create("solo", {"host": "b.test"})
     assert (world.routes(), world.routes("solo")) == ({"a.test": 3000}, {"b.test": 3000})
-    assert not (await world.deploy(web=service)).applied_index
+    changes = (await world.deploy(web=service)).changes
+    assert {change.change for change in changes} == {control.CHANGE_KIND_UNCHANGED}
     assert "routes" not in str(await world.call("PlanStack", request))
 
 
