@@ -160,7 +160,7 @@ async def test_routes_change_without_new_tasks(world: World) -> None:
         assert {change.change for change in changes if change.kind == SERVICE} == {control.CHANGE_KIND_UPDATE}
         await world.settle()
         changes = (await world.deploy(web=service)).changes
-        assert {change.change for change in changes} == {control.CHANGE_KIND_UNCHANGED}
+        assert {change.change for change in changes} == {control.CHANGE_KIND_NONE}
         assert world.tasks() == tasks
 
 
@@ -194,7 +194,7 @@ async def test_the_port_comes_from_the_image(world: World) -> None:
     await world.create("solo", {"host": "b.test"})
     assert (world.routes(), world.routes("solo")) == ({"a.test": 3000}, {"b.test": 3000})
     changes = (await world.deploy(web=service)).changes
-    assert {change.change for change in changes} == {control.CHANGE_KIND_UNCHANGED}
+    assert {change.change for change in changes} == {control.CHANGE_KIND_NONE}
     assert "routes" not in str(await world.call("PlanStack", request))
 
 
