@@ -335,6 +335,7 @@ class Orchd:
         elif self._is_powering_down or await asyncio.to_thread(is_host_shutting_down):
             await member.shut_down()
         else:
+            await member.agent.announce_exit()
             await member.stop()
 
     async def _wait_for_manager(self) -> None:

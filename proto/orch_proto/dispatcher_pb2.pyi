@@ -483,7 +483,9 @@ Global___Applied: _TypeAlias = Applied  # noqa: Y015
 
 @_typing.final
 class Leaving(_message.Message):
-    """The node has stopped its tasks and is leaving or shutting down. The manager marks it DOWN and ends the session."""
+    """The daemon is about to exit, and the manager ends the session. With a reason, the node has stopped its tasks and is
+    marked DOWN. Without one, they keep running, and the manager gives the next daemon time to adopt them.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import signal
+
 import pytest
 
 from cluster.playground_driver import Playground, task_processes, wait_for
@@ -86,3 +88,28 @@ def test_a_node_keeps_its_identity_after_a_power_loss(healthy_cluster: Playgroun
         return len(now) == 5 and len(now.keys() & before.keys()) == 4 and set(now.values()) == set(before.values())
 
     wait_for(replaced, "the fifth task on the fifth node again", 30)
+
+
+@pytest.mark.long
+def test_a_daemon_that_is_stopped_gets_time_to_return(healthy_cluster: Playground) -> None:
+    """A slow restart, as in an upgrade, replaces no task. A daemon that crashes later is declared down first."""
+    healthy_cluster.deploy("slow", EVERYWHERE)
+    node_id = next(
+        each.node.id
+        for each in healthy_cluster.objects(types_pb2.OBJECT_KIND_NODE)
+        if each.node.description.hostname == "node-5"
+    )
+    before = {task.id for task in healthy_cluster.wait_running("slow_web", 5) if task.node_id == node_id}
+    with healthy_cluster.heartbeats(2):
+        daemon = healthy_cluster.process("orchd", 5)
+        daemon.send(signal.SIGTERM)
+        wait_for(lambda: not daemon.is_alive(), "orchd to exit")
+        for _ in range(2):  # the first may still have had the deadline of the default period
+            healthy_cluster.kill("orchd", 4)
+            wait_for(lambda: states(healthy_cluster)["node-4"].state == objects_pb2.NODE_STATE_DOWN, "node-4", 40)
+            assert states(healthy_cluster)["node-5"].state == objects_pb2.NODE_STATE_READY
+            healthy_cluster.restart_daemon(4)
+            wait_for(lambda: states(healthy_cluster)["node-4"].state == objects_pb2.NODE_STATE_READY, "its return", 40)
+        healthy_cluster.restart_daemon(5)
+    assert before
+    assert before <= {task.id for task in healthy_cluster.running("slow_web")}

@@ -149,8 +149,6 @@ def refuse_unsafe_upgrades(first: Host, second: Host, third: Host) -> None:
 def upgrade(first: Host, second: Host, third: Host) -> None:
     """Containers keep their processes, and every request is answered. A repetition has nothing to do."""
     hosts = first, second, third
-    # These slow hosts can take longer than three default heartbeats to restart orchd.
-    first.run("orch cluster update --dispatcher-heartbeat 30s")
     before = [host.run("pgrep -x talker") for host in hosts]
     requests = load.Load(len(hosts), [f"new:{host.address}:{PORT}" for host in hosts], str(first.namespace))
     try:

@@ -394,6 +394,10 @@ class Agent:
             reason, limit_s
         )
 
+    async def announce_exit(self) -> None:
+        """Tells the leader that the daemon exits but the tasks keep running, so that it waits for the next daemon."""
+        await self._session.close()
+
     def kept_container_names(self) -> list[str]:
         """Returns the standalone containers that have files on this node."""
         return sorted(container.name for container in list(self._containers.records.values()))

@@ -149,7 +149,7 @@ class SessionClient:
         return description
 
     async def close(self) -> None:
-        """Notifies the manager that this node is leaving, waits briefly for delivery, and stops reconnecting.
+        """Notifies the manager that this daemon exits, waits briefly for delivery, and stops reconnecting.
 
         Without a session, the manager eventually marks the node down, as it would after a crash.
         """

@@ -87,6 +87,11 @@ class Liveness:
             wait_ms = max(self.configured_ms * defaults.HEARTBEAT_GRACE_PERIODS, self.period_ms + self.configured_ms)
             self._set(node_id, min(self._due_s[node_id], now_s + wait_ms / 1000 + 2 * self.spread_s))
 
+    def expect_restart(self, node_id: str, now_s: float) -> None:
+        """Extends the wait for a node whose daemon has stopped on purpose, and has left its tasks running."""
+        if node_id in self._due_s:
+            self._set(node_id, max(self._due_s[node_id], now_s + defaults.DAEMON_RESTART_GRACE_MS / 1000))
+
     def expect_first_heartbeats(self, node_ids: Iterable[str], now_s: float, *, is_new_term: bool = True) -> None:
         """Sets a longer initial deadline, after a leader change or for nodes that have just joined."""
         new = [node_id for node_id in node_ids if node_id not in self._due_s]

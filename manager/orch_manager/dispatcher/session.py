@@ -40,6 +40,8 @@ class AgentSession:
         self.node_id = node_id
         self.assignments = assignments
         self.origin = Origin()
+        #: Whether the daemon has said that it exits and leaves its tasks running.
+        self.expects_restart = False
         self.wake = asyncio.Event()
         self.assignments_dirty = False
         #: The status batch whose acknowledgement waits for the next assignment set, or 0.

@@ -30,6 +30,9 @@ HEARTBEATS_PER_SECOND: Final = _group.add(
 )
 HEARTBEAT_JITTER_MS: Final = _group.add("heartbeat jitter", 500, "ms", "default", "as in Swarm")
 HEARTBEAT_GRACE_PERIODS: Final = _group.add("heartbeats missed until DOWN", 3, "count", "default", "as in Swarm")
+DAEMON_RESTART_GRACE_MS: Final = _group.add(
+    "wait for a daemon that was stopped", 120_000, "ms", "default", "its tasks keep running, as during an upgrade"
+)
 RESTORED_NODE_GRACE_MS: Final = _group.add(
     "wait for a node after a restore", 600_000, "ms", "default", "time to rejoin it before its tasks are replaced"
 )
