@@ -54,6 +54,7 @@ bash deploy/prepare-host.sh --packages-only
 
 python=$(bash deploy/prepare-host.sh --print-python)
 venv=$stage/opt/orch/venv
+echo "Setting up $venv; this can take some minutes."
 install -d "$stage/opt/orch/share" "$stage/usr/local/bin" "$stage/etc/systemd/system"
 # After a distribution upgrade, the environment has lost its interpreter or holds packages for the previous one.
 if ! "$venv/bin/python" -I -c 'import pip' 2>/dev/null || { [ -n "${PYTHON:-}" ] && [ ! "$venv/bin/python" -ef "$python" ]; }; then
@@ -123,7 +124,7 @@ if [ -n "$start" ]; then
     echo 'orch is upgraded and its containers kept running. Upgrade the other nodes from a manager with: orch node upgrade'
   else
     echo 'orchd is running. Create a cluster with: orch cluster init'
-    echo 'Then install orch on more hosts and add them with: orch node add USER@HOST ...'
+    echo 'Then install orch on more hosts and add them with: orch node add [--role manager] USER@HOST ...'
     echo 'To add this host to an existing cluster instead, run that command on one of its managers.'
   fi
 elif [ -n "$stage" ]; then

@@ -73,7 +73,8 @@ async def _run_init(arguments: argparse.Namespace) -> int:
     print(f"Cluster {response.cluster_id} created; this node ({response.node_id}) is its manager.")
     if response.worker_join_command:
         print("\nTo install orch on more hosts and add them, run:\n\n    orch node add USER@HOST ...")
-        print(f"\nOr, on a host that has orch already:\n\n    {response.worker_join_command}\n")
+        print("\nTo survive the loss of any one host, add the first two with --role manager.")
+        print(f"\nTo add a host that has orch already as a worker, run there:\n\n    {response.worker_join_command}\n")
     return EXIT_OK
 
 
