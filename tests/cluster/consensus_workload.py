@@ -34,7 +34,7 @@ KEYS = ("a", "b", "c", "d")
 _PAUSE_S = (0.002, 0.03)
 _CHANNEL_OPTIONS = [
     ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.min_reconnect_backoff_ms", 100),
+    ("grpc.min_reconnect_backoff_ms", 2000),  # the time limit of a connection attempt, despite its name
     ("grpc.max_reconnect_backoff_ms", 300),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_retries", 0),
