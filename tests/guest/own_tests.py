@@ -11,16 +11,17 @@ from guest import machine
 _REPOSITORY = Path(__file__).resolve().parents[2]
 
 
-def run_tests(scratch: Path, *tests: str) -> None:
+def run_tests(scratch: Path, *tests: str, setup: str = "true") -> None:
     """Runs tests in the virtual machine and asserts that all pass and none is skipped.
 
     Args:
         scratch: a directory for temporary files.
         tests: arguments for pytest.
+        setup: a shell command to run first.
     """
     if not machine.kernel().exists():
         pytest.skip("there is no kernel for it yet: tests/guest/build-kernel.sh makes it, once, in five minutes")
-    command = f"python -m pytest -p no:cacheprovider --color=no {' '.join(tests)}"
+    command = f"{setup} && python -m pytest -p no:cacheprovider --color=no {' '.join(tests)}"
     result = machine.run(command, directory=_REPOSITORY, scratch=scratch, timeout_s=600)
     assert result.status == 0, result.output[-8000:]
     assert "SKIPPED" not in result.output, result.output[-2000:]

@@ -47,12 +47,14 @@ secrets:
 
 
 def test_tasks_get_everything_under_systemd(tmp_path: Path, busybox: str) -> None:
-    """Checks, forwards, devices, the journal, secret variables, schedules and the tunnel of a pod all work."""
+    """Checks, forwards, devices, the journal, secret variables, schedules and a pod's tunnel work under AppArmor."""
     program = tmp_path / "tunnel"
     subprocess.run(["cc", "-O1", "-static", "-o", program, Path(__file__).parents[1] / "cluster/tunnel.c"], check=True)
     with booted(1, tmp_path) as (host,):
         try:
+            host.run("apt-get update -qq && apt-get install -qq -y --no-install-recommends apparmor")
             start_site(host, Path(busybox))
+            check_apparmor(host)
             host.run("mkdir tunnel && cat >tunnel/tunnel && chmod 755 tunnel/tunnel", stdin=program.read_bytes())
             host.write("tunnel/Dockerfile", "FROM box:1\nCOPY tunnel /bin/tunnel\n")
             host.write("shop.yml", STACK)
@@ -63,6 +65,14 @@ def test_tasks_get_everything_under_systemd(tmp_path: Path, busybox: str) -> Non
             check_pod(host)
         finally:
             (tmp_path / "journal").write_text(host.run("journalctl", check=False))
+
+
+def check_apparmor(host: Host) -> None:
+    """The daemon can load its profile. A restart of AppArmor keeps it, and a new task loads it again if it is gone."""
+    label = "cat /proc/self/attr/current"
+    assert host.run(f"systemctl restart apparmor && orch exec site_web {label}") == "orch-default (enforce)\n"
+    assert "orch-default" in host.run("aa-remove-unknown")
+    assert host.run(f"orch run --rm box:1 {label}") == "orch-default (enforce)\n"
 
 
 def check_services(host: Host) -> None:

@@ -89,7 +89,9 @@ def main(run_dir: Path, command: Sequence[str], outside: int) -> None:
     try:
         code = run(run_dir, command, outside)
     except BaseException as error:
-        sys.stderr.write(f"orchd: cannot set up the namespaces: {error}\n")
+        # Ubuntu lets every user create the namespaces, and then denies all capabilities in them.
+        advice = "on Ubuntu, set the sysctl kernel.apparmor_restrict_unprivileged_userns to 0"
+        sys.stderr.write(f"orchd: cannot set up the namespaces: {error}; {advice}\n")
     finally:
         sys.stderr.flush()
         os._exit(code)

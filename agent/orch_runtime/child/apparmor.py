@@ -11,6 +11,9 @@ from orch_runtime.errors import SetupFailed
 def request_profile(name: str | None) -> None:
     """Confines the next program that this process or a fork of it executes. Requires the host's /proc.
 
+    Call this before dropping capabilities. Otherwise newer kernels stack the profile on `unconfined`, and its rules
+    about peers no longer match.
+
     Raises:
         SetupFailed: The kernel has no AppArmor, or no such profile.
     """

@@ -19,7 +19,9 @@ log = loggers.get("task")
 _PARSER_TIMEOUT_S = 60
 
 #: The profile, in apparmor.d(5) syntax. It avoids include files, because they differ between distributions.
+#: Without the ABI, the host decides what needs a rule: Debian 13 would deny user namespaces and parts of io_uring.
 PROFILE_TEXT = f"""
+abi <abi/3.0>,
 profile {APPARMOR_PROFILE} flags=(attach_disconnected, mediate_deleted) {{
   # Namespaces, the capability sets and seccomp limit these.
   capability,
@@ -59,12 +61,20 @@ def _is_enabled() -> bool:
         return False
 
 
+def _is_loaded() -> bool:
+    try:
+        profiles = Path("/sys/kernel/security/apparmor/profiles").read_bytes()
+    except OSError:
+        return False
+    return f"\n{APPARMOR_PROFILE} (".encode() in b"\n" + profiles
+
+
 def _load_default() -> str:
     """Loads or replaces the default profile; returns an error message or an empty string."""
     if in_user_namespace():
         return "a rootless node cannot load profiles"
     if (parser := find_parser()) is None:
-        return "apparmor_parser is missing; install the apparmor package and restart orchd"
+        return "apparmor_parser is missing; install the apparmor package"
     try:
         result = subprocess.run(
             [parser, "--replace", "--skip-cache"],
@@ -80,7 +90,7 @@ def _load_default() -> str:
 
 
 class AppArmor:
-    """Chooses profiles, and loads the default one for the first task that needs it. Thread-safe."""
+    """Chooses profiles, and loads the default one when a task needs it. Thread-safe."""
 
     def __init__(self) -> None:
         self._is_enabled = _is_enabled()
@@ -106,8 +116,11 @@ class AppArmor:
 
     def _ensure_default(self) -> str:
         with self._lock:
-            if self._load_error is None:
-                self._load_error = _load_default()
-                if self._load_error:
-                    log.warning("apparmor.profile_not_loaded", why=self._load_error)
-            return self._load_error
+            # The first task replaces the profile of an earlier version. `aa-remove-unknown` unloads it at any time.
+            if self._load_error == "" and _is_loaded():
+                return ""
+            error = _load_default()
+            if error and error != self._load_error:
+                log.warning("apparmor.profile_not_loaded", why=error)
+            self._load_error = error
+            return error
