@@ -76,7 +76,7 @@ def translate_errors(what: str) -> Iterator[None]:
     except consensus_errors.NotLeader as error:
         raise LeaderRequired(what) from error
     except consensus_errors.ReadUnconfirmed as error:
-        advice = "try again soon; `orch --stale ...` shows what this manager knows, which may be out of date"
+        advice = "try again soon, or see `orch node info`; `orch --stale ...` shows this manager's possibly older state"
         raise errors.Unavailable(what, "no leader confirmed that the state is current", advice) from error
     except consensus_errors.ConsensusError as error:
         raise errors.Unavailable(what, str(error), "check the manager's log") from error

@@ -26,6 +26,7 @@ __all__ = ["NO_LEADER", "ClusterProblem", "Settled", "Severity", "find_problems"
 NO_LEADER: Final = "cluster/leader"
 _KINDS: Final = get_args(ProblemKind)
 _WARNING, _CRITICAL = Severity.WARNING, Severity.CRITICAL
+_ADD_A_MANAGER = "Add a third with `orch node add --role manager` or `orch node promote`, or demote one."
 
 
 @dataclass
@@ -91,7 +92,10 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
         removal = f"`orch node rm {name}`"
         if is_lost_manager:
             removal = f"`orch node demote {name}`, then {removal}"
-        advice = f"Check its power, its network and orchd. If it is gone for good, run {removal}."
+        advice = (
+            f"Check its power, its network and orchd. If it is gone for good, run {removal}, "
+            "which says what to do about its data."
+        )
     elif is_lost_manager:
         summary, cause = "is unreachable as a manager", f"its manager does not answer at {node.manager.address}"
         advice, command = "Check its power, its network and orchd.", "orch cluster info"
@@ -131,7 +135,7 @@ def _managers(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterat
             "cluster",
             f"cannot tolerate the loss of {'another' if lost else 'a'} manager",
             f"{available}, and a quorum needs {info.managers_needed}",
-            "Bring the others back." if lost else "Add a third with `orch node promote`, or demote one.",
+            "Bring the others back." if lost else _ADD_A_MANAGER,
             "orch cluster info" if lost else "orch node ls",
             caused_by=next((nodes[each].key for each in lost if each in nodes), ""),
         )

@@ -19,7 +19,7 @@ from orch_proto.defaults import HEARTBEAT_GRACE_PERIODS, HEARTBEAT_PERIOD_MAX_MS
 from orch_proto.dispatcher_pb2 import SessionEnd
 from orch_proto.objects_pb2 import (
     NODE_STATE_DOWN,
-    NODE_STOP_REASON_NONE,
+    NODE_STOP_REASON_SHUTDOWN,
     Cluster,
     Network,
     Node,
@@ -126,7 +126,7 @@ def test_lost_events_do_not_keep_a_departing_node_up(tmp_path: Path) -> None:
 
     async def scenario(registry: SessionRegistry) -> None:
         session = registry.sessions["a"]
-        leaving = asyncio.create_task(registry.left(session, NODE_STOP_REASON_NONE))
+        leaving = asyncio.create_task(registry.left(session, NODE_STOP_REASON_SHUTDOWN))
         await asyncio.sleep(0)
         registry._resync()
         await leaving
