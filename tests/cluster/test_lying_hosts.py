@@ -40,14 +40,18 @@ def test_a_host_cannot_pose_as_another_node(trio: Playground, tmp_path: Path) ->
     (tmp_path / "ssh").write_text(f"#!{sys.executable}{HOST}")
     (tmp_path / "ssh").chmod(0o755)
 
-    def add(*hosts: str, before: object, after: object = None, free: str = "") -> str:
+    def add(*hosts: str, before: object, after: object = None, free: str = "", ok: bool = False) -> str:
         claims = {"BEFORE": json.dumps(before), "AFTER": json.dumps(after), "FREE": free}
         env = claims | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
-        return trio.orch("node", "add", *hosts, env=env, ok=False).stderr
+        return trio.orch("node", "add", *hosts, env=env, ok=ok).stderr
 
     assert "was a node before" in add("liar", before={"version": VERSION}, after={"node_id": "node-2"})
     assert "orch.ssh" not in trio.orch("node", "inspect", "node-2").stdout
     assert "/opt has only" in add("liar", before={}, free="-" + "9" * 400)
     member = json.loads(trio.orch("node", "info", "--format=json", node=2).stdout)
     assert "has the host name node-2 too" in add("honest", "liar", before=member)
+    assert "--label-add orch.ssh=liar node-2" in add("liar", before=member, ok=True)
+    assert "orch.ssh" not in trio.orch("node", "inspect", "node-2").stdout
+    add("admin@node-2", before=member, ok=True)
+    assert "admin@node-2" in trio.orch("node", "inspect", "node-2").stdout
     trio.orch("node", "update", "--label-rm", "orch.ssh", "node-2")

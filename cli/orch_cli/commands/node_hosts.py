@@ -16,7 +16,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.hosts import decisions
 from orch_cli.hosts.decisions import SSH_LABEL, is_manager
 from orch_cli.hosts.facts import ORCH, SYSTEM_HOST, read_facts
-from orch_cli.hosts.shell import RootShell, piped, root_shell, ssh_command
+from orch_cli.hosts.shell import RootShell, piped, root_shell, ssh_command, ssh_host
 from orch_cli.hosts.steps import install, refuse, report, wait_until_ready
 from orch_cli.options.nodes import add_availability
 from orch_cli.options.values import parse_pairs
@@ -93,11 +93,10 @@ class _Addition:
         """Takes a host from whichever state it is in to a node that is ready."""
         try:
             async with self._slots:
-                node = await self._join(shell)
+                node, is_new = await self._join(shell)
             self._claim(shell, node.description.hostname)
             if decisions.may_record_destination(node, adds_managers=self._role == "manager"):
-                label = {SSH_LABEL: shell.name}
-                await self._cluster.nodes.edit(node.id, lambda spec: spec.annotations.labels.update(label))
+                await self._record_destination(shell.name, node, is_new=is_new)
             await wait_until_ready(self._cluster, shell, node.id)
         except orch.OrchError as error:
             raise CliError(f"{shell.name}: {error.what}", error.why, error.advice) from error
@@ -105,13 +104,23 @@ class _Addition:
         if self._role == "manager" and node_role(node) != "manager":
             warn(f"to make it a manager, run: orch node promote {node.description.hostname}")
 
+    async def _record_destination(self, destination: str, node: Node, *, is_new: bool) -> None:
+        """A host that has not just joined could claim to be any node, so its destination must name that node."""
+        name = node.description.hostname
+        if is_new or ssh_host(destination).casefold() in (name.casefold(), node.status.address):
+            label = {SSH_LABEL: destination}
+            await self._cluster.nodes.edit(node.id, lambda spec: spec.annotations.labels.update(label))
+        else:
+            command = f"orch node update --label-add {SSH_LABEL}={shlex.quote(destination)} {name}"
+            warn(f"{destination} says that it is {name}; if that is right, record it for upgrades: {command}")
+
     def _claim(self, shell: RootShell, hostname: str) -> None:
         if (other := self._names.setdefault(hostname.casefold(), shell.name)) != shell.name:
             why = f"{other} has the host name {hostname} too"
             raise CliError(f"cannot add {shell.name}", why, "rename one with hostnamectl")
 
-    async def _join(self, shell: RootShell) -> Node:
-        """Returns the node that the host says it is."""
+    async def _join(self, shell: RootShell) -> tuple[Node, bool]:
+        """Returns the node that the host says it is, and whether that node has just joined."""
         cluster, what = self._cluster, f"cannot add {shell.name}"
         report(shell, "checking")
         facts = await read_facts(shell, self._tokens.manager_addresses)
@@ -119,7 +128,7 @@ class _Addition:
         refuse(what, decisions.joining_refusals(facts, VERSION, cluster_id, nodes))
         if facts.daemon.cluster_id:
             report(shell, "already in this cluster")
-            return await cluster.nodes.get(facts.daemon.node_id)
+            return await cluster.nodes.get(facts.daemon.node_id), False
         self._claim(shell, facts.hostname)
         if facts.daemon.version != VERSION:
             await install(shell)
@@ -136,7 +145,7 @@ class _Addition:
         if any(each.id == node.id and not each.awaits_rejoin for each in nodes):
             why = f"it claims to have become {node.description.hostname}, which was a node before"
             raise CliError(what, why, f"do not trust this host, and run: orch cluster token --rotate {self._role}")
-        return node
+        return node, True
 
 
 # ---- upgrade -----------------------------------------------------------------------------------------

@@ -54,6 +54,12 @@ def ssh_command(destination: str) -> list[str]:
     return ["ssh", *_TIME_LIMITS, *login, "sh"]
 
 
+def ssh_host(destination: str) -> str:
+    """Returns the ``HOST`` of a destination."""
+    *_, host, _shell = ssh_command(destination)
+    return host
+
+
 def piped(text: str, command: str) -> str:
     """Returns a script that gives text to a command. ``printf`` is built into the shell, so no process shows it."""
     return f"printf '%s\\n' {shlex.quote(text)} | {command}"
