@@ -219,6 +219,14 @@ class EtcdServer:
             self.ctl("snapshot", "restore", str(snapshot), *self._identity(member))
         self.start()
 
+    def split_off(self, member: int) -> None:
+        """Restarts a member as a cluster of its own, where the others cannot reach it. Otherwise they would exit."""
+        self.kill(member)
+        self._peers[member] += "0"
+        self.flags.append("--force-new-cluster")
+        self.start(member)
+        self.flags.pop()
+
     def _identity(self, member: int) -> list[str]:
         return [
             f"--name=etcd{member}",

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 
 import grpc.aio
@@ -17,6 +18,8 @@ from orch_proto.etcd_pb2_grpc import ClusterStub, KVStub, MaintenanceStub
 #: How long a quota is believed. Reading it means downloading all of a member's metrics.
 _QUOTA_S = 60.0
 _VERSION_CHARACTERS = 40
+_SPLIT = "accepts writes without the other members, as after `etcd --force-new-cluster`"
+_SPLIT_ADVICE = "stop either that member or all the others now; the writes on the side that you stop are lost"
 
 
 class Monitor:
@@ -44,11 +47,22 @@ class Monitor:
         answered = [report for report in reports if report.voters] or [self.status]
         self.status = DatastoreStatus(
             keys.prefix,
-            tuple(report.endpoints[0] for report in reports),
+            tuple(_check_membership(report, reports) for report in reports),
             voters=answered[0].voters,
             is_full=any(report.is_full for report in reports),
             certificate_expiry_unix_ms=client.tls_files.expiry_unix_ms if client.tls_files else 0,
         )
+
+
+def _check_membership(report: DatastoreStatus, reports: Sequence[DatastoreStatus]) -> EndpointStatus:
+    """Returns an endpoint's status, with a problem if it knows of fewer voters than have answered with a quorum.
+
+    It is only reported, because the administrator may have meant it to replace the others.
+    """
+    answering = {each.endpoints[0].member_id for each in reports if each.voters}
+    if 0 < report.voters < len(answering):
+        return replace(report.endpoints[0], problem=_SPLIT, advice=_SPLIT_ADVICE)
+    return report.endpoints[0]
 
 
 async def _measure(

@@ -1,5 +1,7 @@
 """Members of etcd that answer, but from the wrong data."""
 
+from pathlib import Path
+
 import grpc.aio
 import pytest
 
@@ -48,3 +50,22 @@ async def test_the_alarm_about_corruption_is_reported(on_own: EtcdCluster) -> No
             await state.client.transact([], [put(b"key", b"")])
     on_own.etcd.ctl("alarm", "disarm")
     await propose(await on_own.leader(), b"next")
+
+
+@pytest.mark.long
+def test_a_member_that_was_forced_into_its_own_cluster_is_reported(tmp_path: Path) -> None:
+    """It keeps the cluster's ID, and both parts accept writes."""
+
+    @running
+    async def scenario(cluster: EtcdCluster) -> None:
+        engine = await cluster.grow(1)
+        etcd.split_off(2)
+
+        def reported() -> list[bool]:
+            status = engine.status().datastore
+            return ["--force-new-cluster" in each.problem for each in status.endpoints] if status else []
+
+        await until(lambda: reported() == [False, False, True])
+
+    with EtcdServer(tmp_path / "etcd", members=3) as etcd:
+        scenario(cluster=EtcdCluster(tmp_path, etcd))
