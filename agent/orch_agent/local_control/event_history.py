@@ -26,6 +26,8 @@ log = loggers.get("events")
 EVENTS_FILE: Final = "docker-events"
 #: Lets events accumulate. A crash loses those that are waiting.
 _SAVE_DELAY_S: Final = 1.0
+#: Events carry their containers' labels, so a user can make the file large. It is then saved less often.
+_SAVE_BYTES_PER_S: Final = 512 * 1024
 
 
 class EventHistory:
@@ -59,7 +61,8 @@ class EventHistory:
             while True:
                 if self._saved_total == self._total:
                     await self._added.wait()
-                await asyncio.sleep(_SAVE_DELAY_S)
+                size_bytes = sum(event.ByteSize() for event in self._events)
+                await asyncio.sleep(max(_SAVE_DELAY_S, size_bytes / _SAVE_BYTES_PER_S))
                 await self._save()
         finally:
             self._is_closed = True

@@ -22,6 +22,7 @@ from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
 from orch_proto.dispatcher_pb2_grpc import RelayServicer, add_RelayServicer_to_server
 from orch_rpc.identity import IdentityStore
 from polling import until
+from timers import Timers
 from unit.agent.test_image_collection import make_image
 from unit.trust.servers import TestCluster
 
@@ -119,3 +120,20 @@ def test_events_outlive_the_agent(tmp_path: Path, *, is_damaged: bool) -> None:
         return [event.action async for event in EventHistory(tmp_path).read(ObjectEventsRequest(), "")]
 
     assert asyncio.run(scenario()) == (["start"] if is_damaged else ["start", "die"])
+
+
+@pytest.mark.parametrize(("size_bytes", "is_saved_soon"), [(100, True), (50_000, False)])
+def test_large_events_are_saved_less_often(tmp_path: Path, size_bytes: int, *, is_saved_soon: bool) -> None:
+    """A user cannot make the node write megabytes each second."""
+
+    async def scenario() -> None:
+        history, timers = EventHistory(tmp_path), Timers()
+        for _ in range(200):
+            history.add(ObjectEvent(name="x" * size_bytes))
+        running = asyncio.create_task(history.run())
+        await asyncio.sleep(0)
+        assert bool(timers.shorter_than(2)) == is_saved_soon
+        running.cancel()
+        await asyncio.wait([running])
+
+    asyncio.run(scenario())
