@@ -117,6 +117,39 @@ def test_an_update_survives_a_clock_step(monkeypatch: pytest.MonkeyPatch, offset
     run(scenario())
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("offset_ms", [HOUR_MS, -HOUR_MS])
+def test_the_clock_may_step_inside_a_transaction(monkeypatch: pytest.MonkeyPatch, offset_ms: int) -> None:
+    """Between whichever two readings the clock steps as an update starts, the new task waits for the old one."""
+    read, readings_left = LoopClock.unix_ms, 0
+
+    def read_and_count(clock: LoopClock) -> int:
+        nonlocal readings_left
+        if (readings_left := readings_left - 1) == 0:
+            step_clock(monkeypatch, offset_ms)
+        return read(clock)
+
+    async def scenario(reading: int) -> bool:
+        nonlocal readings_left
+        async with deployed(shop(ONE + FIRST)) as cluster:
+            await asyncio.sleep(100)  # a new leader waits in any case
+            cluster.behaviour.stop_s, readings_left = 4, reading
+            await cluster.apply(shop(ONE + FIRST + V2))
+            await asyncio.sleep(1)
+            has_stepped = readings_left <= 0
+            for _ in range(15):
+                assert len(programs(cluster)) <= 1, reading
+                await asyncio.sleep(1)
+            assert cluster.web.update_status.state == types.UPDATE_STATE_COMPLETED, reading
+            return has_stepped
+
+    monkeypatch.setattr(LoopClock, "unix_ms", read_and_count)
+    for reading in range(1, 500):
+        step_clock(monkeypatch, 0)
+        if not run(scenario(reading)):
+            break
+
+
 @pytest.mark.parametrize("offset_ms", [HOUR_MS, -HOUR_MS])
 def test_reported_times_are_converted(offset_ms: int) -> None:
     """An event keeps its age when the node's clock differs from the leader's."""

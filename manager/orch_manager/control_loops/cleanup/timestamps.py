@@ -75,7 +75,7 @@ class TimestampCorrector:
         """Notes writes that overlap a clock step."""
         if kind not in _FIELDS or new is None:
             return
-        if self._step_ms():
+        if (step_ms := self._step_ms()) and self._was_read_after(step_ms, new.meta.updated_at_unix_ms):
             self._before_step.setdefault(object_id, old)
         if new.meta.updated_at_unix_ms > self._clock.unix_ms() + defaults.CLOCK_TOLERANCE_MS:
             self._check_future = True
@@ -99,11 +99,18 @@ class TimestampCorrector:
         step_ms = self._clock.unix_ms() - round(self._clock.monotonic_s() * 1000) - self._offset_ms
         return step_ms if abs(step_ms) > defaults.CLOCK_TOLERANCE_MS else 0
 
+    def _was_read_after(self, step_ms: int, at_ms: int) -> bool:
+        """Returns whether a recent time was read after a step. A transaction keeps the time at which it began."""
+        return abs(self._clock.unix_ms() - at_ms) < abs(step_ms) / 2
+
     def _plan(self, transaction: Transaction) -> None:
         self._originals, self._done = [], 0
         if step_ms := self._step_ms():
+            if not self._was_read_after(step_ms, transaction.now_unix_ms):
+                return  # the other loops still use the earlier time, so the next transaction corrects their writes too
             _log.warning("clock.stepped", step_ms=step_ms)
             self._offset_ms += step_ms
+            self._check_future = True
             before = (self._before_step.get(item.id, item) for item in _objects(transaction))
             self._originals = [item for item in before if item is not None]
             self._correct = lambda at_ms: at_ms + step_ms
