@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Generic, TypeVar
 
-from linearizability.history import NEVER_NS, Operation
+from linearizability.history import NEVER_NS, Action, Operation
 from linearizability.models import Model
 
 S = TypeVar("S", bound=Hashable)
@@ -155,13 +155,16 @@ class Search(Generic[S]):
             first_return_ns = min(first_return_ns, self._latest_ns[number])
             number = self._next[number]
         found = [number for number in found if self._sorted[number].invoked_ns <= first_return_ns]
-        # Try optional operations last, since they usually did not take effect.
+        # Try optional operations last, since they usually did not take effect. Nobody has read their values, so those
+        # with the same action and condition are interchangeable. Trying each would take exponential time.
+        optional: dict[tuple[Action, int], int] = {}
         for number in range(self._required, len(self._sorted)):
-            if self._sorted[number].invoked_ns > first_return_ns:
+            operation = self._sorted[number]
+            if operation.invoked_ns > first_return_ns:
                 break
             if not done >> number & 1:
-                found.append(number)
-        return iter(found)
+                optional.setdefault((operation.action, operation.base), number)
+        return iter([*found, *optional.values()])
 
     def _backtrack(self, frames: list[_Frame[S]], done: int) -> int:
         """Pops a frame, undoes its operation and returns the updated bit set."""

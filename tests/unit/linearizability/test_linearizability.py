@@ -199,6 +199,15 @@ def test_search_limit() -> None:
     assert Search(Register(), history).run().verdict is Verdict.NOT_LINEARIZABLE
 
 
+def test_many_unknown_outcomes_are_decided() -> None:
+    """Every killed leader leaves some, and the search must not try all their combinations."""
+    unknown = [
+        f"2-? {action}" for number in range(10) for action in ("remove", f"create c{number}", f"write w{number}")
+    ]
+    operations = [op(line) for line in ("0-1 create a @1", *unknown, "3-4 write b @9", "5-6 read a @1")]
+    assert Search(Register(), operations, max_configurations=10_000).run().verdict is Verdict.NOT_LINEARIZABLE
+
+
 def test_counterexample_is_small() -> None:
     """The counterexample for one stale read in a long history shows only the nearby operations."""
     history = [op("0-1 create v0 @1")]
