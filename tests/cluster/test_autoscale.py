@@ -54,6 +54,6 @@ def test_cpu_usage_makes_a_service_grow_and_shrink(lab: Lab) -> None:
     wait_for(lambda: "of its CPU limit, and the target is 60%; fewer replicas would" in reason(), "a verdict", 120)
     assert playground.info().raft_index == index
     assert {task.id for task in playground.running("busy_worker")} == {task.id for task in tasks}
-    for task in tasks:
+    for task in sorted(tasks, key=lambda task: task.slot)[:2]:  # the others may be removed at any moment now
         playground.orch("exec", task.id, "touch", "/rest")
     playground.wait_running("busy_worker", 1, limit_s=120)
