@@ -70,11 +70,15 @@ def make_context(directory: Path, base: str) -> None:
 
 def docker_build(peer: dockerd.Docker, context: Path, buildkit: str) -> Build:
     """Returns a function that runs `docker build`, with BuildKit ("1") or without."""
+    config = peer.directory / f"client-{buildkit}"
+    (config / "cli-plugins").mkdir(parents=True)
+    if buildx := shutil.which("docker-buildx"):
+        (config / "cli-plugins" / "docker-buildx").symlink_to(buildx)
 
     def build(*args: str) -> object:
         return subprocess.run(
             [dockerd.docker_client(), "--host", f"unix://{peer.socket}", "build", "-q", "-t", "app:1", *args, context],
-            env={**os.environ, "DOCKER_BUILDKIT": buildkit},
+            env={**os.environ, "DOCKER_BUILDKIT": buildkit, "DOCKER_CONFIG": str(config)},
             capture_output=True,
             check=True,
         )
