@@ -9,11 +9,11 @@ cd "$(dirname "$0")/../.."
 unset PYTHONDONTWRITEBYTECODE
 
 declare -A benchmarks=(
-  [deploy]='deploy_replicas.py --rounds 5 --peer'
+  [deploy]='deploy_replicas.py --rounds 3 --peer'
   [deploy-engines]='deploy_replicas.py --engines --rounds 4 --replicas 100'
   [heal]='heal.py --rounds 9 --default-rounds 2 --peer'
-  [failover]='failover.py --rounds 10 --peer'
-  [failover-frozen]='failover.py --rounds 5 --pause --peer'
+  [failover]='failover.py --rounds 5 --peer'
+  [failover-frozen]='failover.py --rounds 3 --pause --peer'
   [steady-leader]='steady_leader.py --seconds 120'
   [memory]='memory.py --peer'
   [idle]='idle.py --seconds 30 --settle 10'
