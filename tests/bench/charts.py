@@ -58,7 +58,9 @@ def scale() -> Figure:
     runs.sort(key=lambda run: run["nodes"])
     figure = Figure(figsize=(10, 5.6), layout="constrained")
     for (title, read), axes in zip(PANELS.items(), figure.subplots(2, 3, sharex=True).flat, strict=True):
-        axes.loglog([run["nodes"] for run in runs], [read(run) for run in runs], "o-", color=BETTER)
+        values = [read(run) for run in runs]
+        axes.loglog([run["nodes"] for run in runs], values, "o-", color=BETTER)
+        axes.set_ylim(min(values) / 3, max(values) * 3)
         axes.set_title(title)
         axes.set_xticks([20, 100, 500, 2000])
         axes.grid(alpha=0.3)

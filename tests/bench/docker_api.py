@@ -34,7 +34,8 @@ def populate(api: ApiClient, image: str) -> None:
             "ContainerSpec": {"Image": image, "Args": ["sleep", "infinity"], "StopGracePeriod": 0},
             "Placement": {"Constraints": [] if number < CLIENTS else ["node.role==worker"]},
         }
-        response = api.request("POST", "/services/create", {"Name": f"web{number}", "TaskTemplate": template})
+        spec = {"Name": f"web{number}", "TaskTemplate": template}
+        response = api.request("POST", "/services/create", spec, {"Content-Type": "application/json"})
         assert response.status == 201, response
     wait_for(lambda: sum(task["Status"]["State"] == "running" for task in api.get("/tasks")) == CLIENTS, "tasks", 90)
 

@@ -32,6 +32,7 @@ from orch_playground.page import page_command
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import ApplyStackRequest
 from simulation.many_nodes import MIB, STEP_MS, SimulatedCluster, cpu_s
+from web.browser import find_chromium
 
 REPLICAS, SERVICES_PER_STACK = 20, 5
 CHROMIUM_OPTIONS = [
@@ -231,7 +232,7 @@ async def main(options: argparse.Namespace, directory: Path) -> None:
         if options.hold:
             await hold(bench)
         playwright = await resources.enter_async_context(async_playwright())
-        browser = await playwright.chromium.launch(executable_path="/usr/bin/chromium", args=CHROMIUM_OPTIONS)
+        browser = await playwright.chromium.launch(executable_path=find_chromium(), args=CHROMIUM_OPTIONS)
         resources.push_async_callback(browser.close)
         await bench.run(browser, options)
 
