@@ -7,14 +7,17 @@ from operator import methodcaller
 
 import pytest
 
+from orch_manager.control_loops.cleanup.timestamps import TimestampCorrector
 from orch_manager.dispatcher.statuses import to_leader_time
 from orch_manager.state import task_states
+from orch_manager.store.transaction import Transaction
 from orch_model.services import restart
 from orch_proto import types_pb2 as types
 from orch_proto.dispatcher_pb2 import StatusBatch
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN
 from orch_rpc.errors import OrchError
+from simulation import bare_loops
 from simulation.test_deploy_changes import FIRST, GLOBAL, V2, Cluster, deployed, shop
 from simulation.virtual_time import LoopClock, run
 
@@ -148,6 +151,34 @@ def test_the_clock_may_step_inside_a_transaction(monkeypatch: pytest.MonkeyPatch
         step_clock(monkeypatch, 0)
         if not run(scenario(reading)):
             break
+
+
+@pytest.mark.parametrize("offset_ms", [3000, -3000, -10_000])
+@pytest.mark.parametrize("commit_s", [0, 2, 6])
+def test_a_slow_commit_after_a_step_shortens_no_delay(
+    monkeypatch: pytest.MonkeyPatch, offset_ms: int, commit_s: int
+) -> None:
+    """A time that was read after the step never moves into the past, however late the loops learn of it."""
+
+    async def scenario() -> None:
+        loops, node = bare_loops.BareLoops(), bare_loops.node(0)
+        await loops.store.start()
+        corrector = TimestampCorrector(loops.clock)
+        step_clock(monkeypatch, offset_ms)
+        node.status.since_unix_ms = written_ms = loops.clock.unix_ms()
+        await loops.create(node)
+        await asyncio.sleep(commit_s)
+        corrector.observe(Node, node.id, None, loops.store.get(Node, node.id))
+
+        def correct(transaction: Transaction) -> None:
+            corrector.step(transaction)
+            transaction.flush()
+
+        await loops.store.update(correct, reason="test")
+        (stored,) = loops.store.all(Node)
+        assert stored.status.since_unix_ms >= written_ms
+
+    run(scenario())
 
 
 @pytest.mark.parametrize("offset_ms", [HOUR_MS, -HOUR_MS])

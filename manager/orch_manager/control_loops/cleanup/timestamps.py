@@ -100,16 +100,21 @@ class TimestampCorrector:
         return step_ms if abs(step_ms) > defaults.CLOCK_TOLERANCE_MS else 0
 
     def _was_read_after(self, step_ms: int, at_ms: int) -> bool:
-        """Returns whether a recent time was read after a step. A transaction keeps the time at which it began."""
-        return abs(self._clock.unix_ms() - at_ms) < abs(step_ms) / 2
+        """Returns whether a recent time was read after a step. A transaction keeps the time at which it began.
+
+        A time that is too old to tell gets the answer that lengthens its delay, never the one that shortens it.
+        """
+        age_ms = self._clock.unix_ms() - at_ms
+        return age_ms >= 0 if step_ms < 0 else age_ms < step_ms / 2
 
     def _plan(self, transaction: Transaction) -> None:
         self._originals, self._done = [], 0
         if step_ms := self._step_ms():
             if not self._was_read_after(step_ms, transaction.now_unix_ms):
-                return  # the other loops still use the earlier time, so the next transaction corrects their writes too
+                return  # the other loops still use the earlier time, so correct it in the next transaction
             _log.warning("clock.stepped", step_ms=step_ms)
             self._offset_ms += step_ms
+            # Staged writes still carry the time of their previous write, so some may be left in the future.
             self._check_future = True
             before = (self._before_step.get(item.id, item) for item in _objects(transaction))
             self._originals = [item for item in before if item is not None]
