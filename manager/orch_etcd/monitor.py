@@ -48,7 +48,7 @@ class Monitor:
         self.status = DatastoreStatus(
             keys.prefix,
             tuple(_check_membership(report, reports) for report in reports),
-            voters=answered[0].voters,
+            voters=max(report.voters for report in answered),
             is_full=any(report.is_full for report in reports),
             certificate_expiry_unix_ms=client.tls_files.expiry_unix_ms if client.tls_files else 0,
         )

@@ -32,6 +32,7 @@ class Model(Protocol[S]):
         """Pairs each operation with the latest time at which it can have taken effect.
 
         The time is NEVER_NS for optional operations. Operations that cannot affect the result are omitted.
+        No operation may have read the value of an optional one, because the checker treats those as interchangeable.
         """
         ...
 

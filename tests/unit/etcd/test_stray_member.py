@@ -59,13 +59,15 @@ def test_a_member_that_was_forced_into_its_own_cluster_is_reported(tmp_path: Pat
     @running
     async def scenario(cluster: EtcdCluster) -> None:
         engine = await cluster.grow(1)
-        etcd.split_off(2)
+        etcd.split_off(0)
 
         def reported() -> list[bool]:
             status = engine.status().datastore
             return ["--force-new-cluster" in each.problem for each in status.endpoints] if status else []
 
-        await until(lambda: reported() == [False, False, True])
+        await until(lambda: reported() == [True, False, False])
+        assert (status := engine.status().datastore)
+        assert status.voters == 3
 
     with EtcdServer(tmp_path / "etcd", members=3) as etcd:
         scenario(cluster=EtcdCluster(tmp_path, etcd))
