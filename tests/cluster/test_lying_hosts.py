@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import Playground
+from cluster.playground_driver import Playground, unique_subnet, wait_for
+from cluster.shared_playgrounds import running_playground
 from orch_proto.version import VERSION
 
 pytestmark = pytest.mark.long
@@ -35,7 +37,14 @@ for line in sys.stdin:
 """
 
 
-def test_a_host_cannot_pose_as_another_node(trio: Playground, tmp_path: Path) -> None:
+@pytest.fixture
+def pair(tmp_path: Path) -> Iterator[Playground]:
+    playground = Playground(f"liar-{os.getpid()}", unique_subnet(7), tmp_path, workers=1)
+    with running_playground(playground):
+        yield playground
+
+
+def test_a_host_cannot_pose_as_another_node(pair: Playground, tmp_path: Path) -> None:
     """It would become that node's destination, and get the unlock key after a promotion."""
     (tmp_path / "ssh").write_text(f"#!{sys.executable}{HOST}")
     (tmp_path / "ssh").chmod(0o755)
@@ -43,15 +52,21 @@ def test_a_host_cannot_pose_as_another_node(trio: Playground, tmp_path: Path) ->
     def add(*hosts: str, before: object, after: object = None, free: str = "", ok: bool = False) -> str:
         claims = {"BEFORE": json.dumps(before), "AFTER": json.dumps(after), "FREE": free}
         env = claims | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
-        return trio.orch("node", "add", *hosts, env=env, ok=ok).stderr
+        return pair.orch("node", "add", *hosts, env=env, ok=ok).stderr
 
     assert "was a node before" in add("liar", before={"version": VERSION}, after={"node_id": "node-2"})
-    assert "orch.ssh" not in trio.orch("node", "inspect", "node-2").stdout
+    assert "orch.ssh" not in pair.orch("node", "inspect", "node-2").stdout
     assert "/opt has only" in add("liar", before={}, free="-" + "9" * 400)
-    member = json.loads(trio.orch("node", "info", "--format=json", node=2).stdout)
+    member = json.loads(pair.orch("node", "info", "--format=json", node=2).stdout)
     assert "has the host name node-2 too" in add("honest", "liar", before=member)
     assert "--label-add orch.ssh=liar node-2" in add("liar", before=member, ok=True)
-    assert "orch.ssh" not in trio.orch("node", "inspect", "node-2").stdout
+    assert "orch.ssh" not in pair.orch("node", "inspect", "node-2").stdout
     add("admin@node-2", before=member, ok=True)
-    assert "admin@node-2" in trio.orch("node", "inspect", "node-2").stdout
-    trio.orch("node", "update", "--label-rm", "orch.ssh", "node-2")
+    assert "admin@node-2" in pair.orch("node", "inspect", "node-2").stdout
+    pair.orch("node", "update", "--label-rm", "orch.ssh", "node-2")
+
+    pair.orch("cluster", "leave", node=2)
+    wait_for(lambda: "Down" in pair.orch("node", "ls").stdout, "the node to be down", 60)
+    pair.orch("node", "rm", "--rejoin", "node-2")
+    assert "was a node before" in add("liar", before={"version": VERSION}, after={"node_id": "node-2"})
+    assert "orch.ssh" not in pair.orch("node", "inspect", "node-2").stdout

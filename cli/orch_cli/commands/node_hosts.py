@@ -105,9 +105,9 @@ class _Addition:
             warn(f"to make it a manager, run: orch node promote {node.description.hostname}")
 
     async def _record_destination(self, destination: str, node: Node, *, is_new: bool) -> None:
-        """A host that has not just joined could claim to be any node, so its destination must name that node."""
+        """Labels a node with its destination, or prints how to if the host may be posing as that node."""
         name = node.description.hostname
-        if is_new or ssh_host(destination).casefold() in (name.casefold(), node.status.address):
+        if is_new or decisions.names_node(ssh_host(destination), node):
             label = {SSH_LABEL: destination}
             await self._cluster.nodes.edit(node.id, lambda spec: spec.annotations.labels.update(label))
         else:
@@ -120,7 +120,7 @@ class _Addition:
             raise CliError(f"cannot add {shell.name}", why, "rename one with hostnamectl")
 
     async def _join(self, shell: RootShell) -> tuple[Node, bool]:
-        """Returns the node that the host says it is, and whether that node has just joined."""
+        """Returns the node that the host says it is, and whether that node has just joined under its name."""
         cluster, what = self._cluster, f"cannot add {shell.name}"
         report(shell, "checking")
         facts = await read_facts(shell, self._tokens.manager_addresses)
@@ -142,10 +142,10 @@ class _Addition:
                 raise
             report(shell, f"waiting: {error.why}")  # it has joined, and its daemon carries on
         node = await cluster.nodes.get((await read_facts(shell)).daemon.node_id)
-        if any(each.id == node.id and not each.awaits_rejoin for each in nodes):
+        if any(each.id == node.id for each in nodes):
             why = f"it claims to have become {node.description.hostname}, which was a node before"
             raise CliError(what, why, f"do not trust this host, and run: orch cluster token --rotate {self._role}")
-        return node, True
+        return node, node.description.hostname.casefold() == facts.hostname.casefold()
 
 
 # ---- upgrade -----------------------------------------------------------------------------------------

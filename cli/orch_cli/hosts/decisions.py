@@ -111,11 +111,19 @@ def joining_refusals(facts: HostFacts, version: str, cluster_id: str, nodes: Seq
 
 
 def may_record_destination(node: Node, *, adds_managers: bool) -> bool:
-    """Returns whether a host's claim to be this node is enough to record its ssh destination.
+    """Returns whether `orch node add` may set this node's ssh destination at all.
 
     An upgrade sends the unlock key to managers, so a worker must not be able to pose as one.
     """
     return SSH_LABEL not in node.spec.annotations.labels and (adds_managers or not is_manager(node))
+
+
+def names_node(host: str, node: Node) -> bool:
+    """Returns whether the host that an administrator typed is this node's name or address.
+
+    A host that has not just joined needs this proof, because it could claim to be any node.
+    """
+    return host.casefold() in (node.description.hostname.casefold(), node.status.address)
 
 
 def ssh_destinations(nodes: Sequence[Node], given: Mapping[str, str]) -> dict[str, str]:
