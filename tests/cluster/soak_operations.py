@@ -15,6 +15,7 @@ import aiohttp
 
 import orch
 from cluster.playground_driver import Playground, is_up
+from orch_model.templates.placeholders import container_id
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import NetworkSpec, NodeSpec
@@ -96,9 +97,9 @@ class Clients:
         return sorted(live, key=lambda task: task.node_id)
 
     async def host(self, number: int) -> str:
-        """Returns the ID of a task that stays, on each node in turn."""
+        """Returns the container ID of a task that stays, on each node in turn."""
         tasks = await self.running("host", len(self.playground.nodes))
-        return tasks[number % len(tasks)].id
+        return container_id(tasks[number % len(tasks)])
 
 
 async def polling() -> AsyncIterator[None]:
@@ -168,9 +169,9 @@ async def docker_run(clients: Clients, number: int) -> None:
 
 
 async def execs(clients: Clients, number: int) -> None:
-    task_id = await clients.host(number)
-    assert (await clients.cluster.tasks.exec(task_id, ["cat"], input=b"hello")).stdout == b"hello"
-    created = await clients.call("POST", f"/containers/{task_id}/exec", {"Cmd": ["echo", "hi"], "AttachStdout": True})
+    host = await clients.host(number)
+    assert (await clients.cluster.tasks.exec(host, ["cat"], input=b"hello")).stdout == b"hello"
+    created = await clients.call("POST", f"/containers/{host}/exec", {"Cmd": ["echo", "hi"], "AttachStdout": True})
     assert b"hi" in await clients.call("POST", f"/exec/{created['Id']}/start", {})
 
 
@@ -184,11 +185,11 @@ async def logs(clients: Clients, number: int) -> None:
 
 
 async def copies(clients: Clients, number: int) -> None:
-    task_id, archive = await clients.host(number), io.BytesIO()
+    host, archive = await clients.host(number), io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
         tar.addfile(tarfile.TarInfo("copied"))
-    await clients.cluster.tasks.copy_to(task_id, "/", archive.getvalue())
-    assert b"copied" in await clients.call("GET", f"/containers/{task_id}/archive?path=/copied")
+    await clients.cluster.tasks.copy_to(host, "/", archive.getvalue())
+    assert b"copied" in await clients.call("GET", f"/containers/{host}/archive?path=/copied")
 
 
 async def backups(clients: Clients, number: int) -> None:
@@ -231,7 +232,7 @@ async def watchers(clients: Clients, number: int) -> None:
             async for _ in stream:
                 pass
 
-    cluster, task_id = clients.cluster, await clients.host(number)
+    cluster, host = clients.cluster, await clients.host(number)
     readers = [
         asyncio.create_task(work)
         for work in (
@@ -239,8 +240,8 @@ async def watchers(clients: Clients, number: int) -> None:
             read(cluster.cluster.object_events(follow=True)),
             read(cluster.stacks.wait("lasting")),
             clients.call("GET", "/events"),
-            clients.call("GET", f"/containers/{task_id}/stats"),
-            clients.call("POST", f"/containers/{task_id}/wait"),
+            clients.call("GET", f"/containers/{host}/stats"),
+            clients.call("POST", f"/containers/{host}/wait"),
         )
     ]
     await asyncio.wait(readers, timeout=number % 20 / 100)
