@@ -96,7 +96,7 @@ class Clients:
                 break
         return sorted(live, key=lambda task: task.node_id)
 
-    async def host(self, number: int) -> str:
+    async def container(self, number: int) -> str:
         """Returns the container ID of a task that stays, on each node in turn."""
         tasks = await self.running("host", len(self.playground.nodes))
         return container_id(tasks[number % len(tasks)])
@@ -169,9 +169,9 @@ async def docker_run(clients: Clients, number: int) -> None:
 
 
 async def execs(clients: Clients, number: int) -> None:
-    host = await clients.host(number)
-    assert (await clients.cluster.tasks.exec(host, ["cat"], input=b"hello")).stdout == b"hello"
-    created = await clients.call("POST", f"/containers/{host}/exec", {"Cmd": ["echo", "hi"], "AttachStdout": True})
+    container = await clients.container(number)
+    assert (await clients.cluster.tasks.exec(container, ["cat"], input=b"hello")).stdout == b"hello"
+    created = await clients.call("POST", f"/containers/{container}/exec", {"Cmd": ["echo", "hi"], "AttachStdout": True})
     assert b"hi" in await clients.call("POST", f"/exec/{created['Id']}/start", {})
 
 
@@ -180,16 +180,16 @@ async def logs(clients: Clients, number: int) -> None:
     assert [line async for line in clients.cluster.tasks.logs("lasting_host")]
     async with aclosing(clients.cluster.tasks.logs(stack="lasting", follow=True)) as lines:
         await anext(lines)
-    async with clients.docker.get(f"/containers/{await clients.host(number)}/logs?stdout=1&follow=1") as response:
+    async with clients.docker.get(f"/containers/{await clients.container(number)}/logs?stdout=1&follow=1") as response:
         assert await response.content.readany()
 
 
 async def copies(clients: Clients, number: int) -> None:
-    host, archive = await clients.host(number), io.BytesIO()
+    container, archive = await clients.container(number), io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
         tar.addfile(tarfile.TarInfo("copied"))
-    await clients.cluster.tasks.copy_to(host, "/", archive.getvalue())
-    assert b"copied" in await clients.call("GET", f"/containers/{host}/archive?path=/copied")
+    await clients.cluster.tasks.copy_to(container, "/", archive.getvalue())
+    assert b"copied" in await clients.call("GET", f"/containers/{container}/archive?path=/copied")
 
 
 async def backups(clients: Clients, number: int) -> None:
@@ -232,7 +232,7 @@ async def watchers(clients: Clients, number: int) -> None:
             async for _ in stream:
                 pass
 
-    cluster, host = clients.cluster, await clients.host(number)
+    cluster, container = clients.cluster, await clients.container(number)
     readers = [
         asyncio.create_task(work)
         for work in (
@@ -240,8 +240,8 @@ async def watchers(clients: Clients, number: int) -> None:
             read(cluster.cluster.object_events(follow=True)),
             read(cluster.stacks.wait("lasting")),
             clients.call("GET", "/events"),
-            clients.call("GET", f"/containers/{host}/stats"),
-            clients.call("POST", f"/containers/{host}/wait"),
+            clients.call("GET", f"/containers/{container}/stats"),
+            clients.call("POST", f"/containers/{container}/wait"),
         )
     ]
     await asyncio.wait(readers, timeout=number % 20 / 100)
