@@ -204,7 +204,9 @@ class Zone:
     def reverse(self, address: bytes) -> tuple[str, ...]:
         """Returns the names of an address, if it is in this network."""
         endpoints = self._endpoints(address)
-        names = {key: _task_name(tasks[-1], self._records[key].service) for key, tasks in endpoints.items()}
+        names = {
+            key: min(_task_name(task, self._records[key].service) for task in tasks) for key, tasks in endpoints.items()
+        }
         names |= {key: self._records[key].service.name.lower() for key in self._services.get(address, ())}
         return tuple(name + self._suffix for name in names.values())
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dnslib
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from orch_network.dns import message, zone
@@ -135,6 +135,7 @@ def test_hostname_does_not_shadow_the_service_name() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.lists(st.sampled_from(["10.0.1.5", "10.0.1.6"])), st.booleans())))
+@example([("b", ["10.0.1.6", "10.0.1.5"], False), ("b", ["10.0.1.5", "10.0.1.5"], False)])
 def test_incremental_updates_match_a_fresh_zone(changes: list[tuple[str, list[str], bool]]) -> None:
     """After any sequence of changes, a zone holds exactly the records of the remaining services."""
     changed, remaining = zone.Zone("n"), {}
