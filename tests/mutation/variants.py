@@ -85,7 +85,7 @@ KNOWN_BUGS = (
     ),
     _variant(
         "half of an even number is a quorum",
-        ("orch_raft/core/progress.py", "return voters // 2 + 1", "return (voters + 1) // 2"),
+        ("orch_consensus/quorum.py", "return voters // 2 + 1", "return (voters + 1) // 2"),
     ),
     _variant(
         "votes without checking the candidate's log",
