@@ -173,6 +173,8 @@ def _prepare(message: Any, path: FieldPath) -> None:
         if field.is_repeated and not value:
             if field.name in _WORDS:
                 ParseDict({field.name: _WORDS[field.name]}, message)
+            elif field is NodeDescription.DESCRIPTOR.fields_by_name["devices"]:
+                value.add(name="example.com/gpu=0")
             elif field.name in _ENTRIES and field.containing_type.name != "StackSpec":
                 option = path[position + 1].name if path[position + 1 :] and field.name == "mounts" else ""
                 ParseDict(_MOUNTS.get(option, _ENTRIES[field.name]), value.add())
