@@ -44,11 +44,10 @@ class Monitor:
         reports = await asyncio.gather(
             *(_measure(client, each, keys, quotas.get(each.url)) for each in client.endpoints)
         )
-        answered = [report for report in reports if report.voters] or [self.status]
         self.status = DatastoreStatus(
             keys.prefix,
             tuple(_check_membership(report, reports) for report in reports),
-            voters=max(report.voters for report in answered),
+            voters=max(report.voters for report in reports) or self.status.voters,
             is_full=any(report.is_full for report in reports),
             certificate_expiry_unix_ms=client.tls_files.expiry_unix_ms if client.tls_files else 0,
         )
