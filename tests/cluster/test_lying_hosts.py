@@ -16,9 +16,9 @@ from orch_proto.version import VERSION
 
 pytestmark = pytest.mark.long
 
-#: Answers the checks with $FREE and $BEFORE, and with $AFTER once it has been told to join.
+#: Answers the checks with $FREE and $BEFORE, and with $AFTER once it has been told to join. $MEANWHILE runs in between.
 HOST = """
-import os, re, sys, time
+import os, subprocess, sys, time
 daemon, script = os.environ["BEFORE"], ""
 for line in sys.stdin:
     script += line
@@ -30,6 +30,7 @@ for line in sys.stdin:
     elif '"$output" $?' in line:
         if "cluster join" in script:
             daemon = os.environ["AFTER"]
+            subprocess.run(os.environ["MEANWHILE"], shell=True, check=True, input=b"", capture_output=True)
         print("distribution=debian", "release=12", "like=", "lacks=", "installed=", "hostname=liar", sep="\\n")
         print(f"time={time.time():.0f}", f"free={os.environ['FREE']}", f"daemon={daemon}", sep="\\n")
         print("manager=0" * ("echo manager=" in script), f"{mark} 0", sep="\\n", flush=True)
@@ -49,8 +50,10 @@ def test_a_host_cannot_pose_as_another_node(pair: Playground, tmp_path: Path) ->
     (tmp_path / "ssh").write_text(f"#!{sys.executable}{HOST}")
     (tmp_path / "ssh").chmod(0o755)
 
-    def add(*hosts: str, before: object, after: object = None, free: str = "", ok: bool = False) -> str:
-        claims = {"BEFORE": json.dumps(before), "AFTER": json.dumps(after), "FREE": free}
+    def add(
+        *hosts: str, before: object, after: object = None, free: str = "", meanwhile: str = "", ok: bool = False
+    ) -> str:
+        claims = {"BEFORE": json.dumps(before), "AFTER": json.dumps(after), "FREE": free, "MEANWHILE": meanwhile}
         env = claims | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
         return pair.orch("node", "add", *hosts, env=env, ok=ok).stderr
 
@@ -70,3 +73,13 @@ def test_a_host_cannot_pose_as_another_node(pair: Playground, tmp_path: Path) ->
     pair.orch("node", "rm", "--rejoin", "node-2")
     assert "was a node before" in add("liar", before={"version": VERSION}, after={"node_id": "node-2"})
     assert "orch.ssh" not in pair.orch("node", "inspect", "node-2").stdout
+
+    # The real host returns by hand while the liar pretends to join.
+    token = pair.orch("cluster", "token", "--quiet", "worker").stdout.strip()
+    orch = f"{Path(sys.executable).with_name('orch')} -H unix://{pair.node_layout(2).manager_socket}"
+    join = f"{orch} cluster join --token {token} {pair.node.address}:2377"
+    warning = add("liar", before={"version": VERSION}, after={"node_id": "node-2"}, meanwhile=join, ok=True)
+    assert "liar says that it is node-2" in warning
+    inspected = pair.orch("node", "inspect", "node-2").stdout
+    assert "orch.ssh" not in inspected
+    assert member["node_id"] not in inspected, "an honest host returns with a new ID"
