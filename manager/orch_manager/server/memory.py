@@ -7,6 +7,7 @@ leaves. A full collection visits every session and task, so it runs only if the 
 import asyncio
 import ctypes
 import gc
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -14,8 +15,9 @@ from typing import Final
 _YOUNG_THRESHOLDS: Final = (1000, 1)
 _NEVER: Final = 2**31 - 1
 _CHECK_PERIOD_S: Final = 600.0
-#: Old cycles can add this much to the resident memory.
-_GROWTH: Final = 1.25
+#: Old cycles can add this much to the resident memory, and to the number of Python's allocations.
+_PAGE_GROWTH: Final = 1.25
+_BLOCK_GROWTH: Final = 1.05
 _M_ARENA_MAX: Final = -8  # glibc's malloc.h
 
 
@@ -37,11 +39,17 @@ def _resident_pages() -> int:
 
 
 async def collect_old(period_s: float = _CHECK_PERIOD_S) -> None:
-    """Runs a full collection whenever the process has grown by a quarter, until cancelled."""
-    least_pages = _resident_pages()
+    """Runs a full collection whenever the process has grown, until cancelled.
+
+    Resident memory reveals a few large cycles. But it rarely falls when small ones are freed, so each collection would
+    raise the limit for the next. The number of allocations does fall.
+    """
+    least_pages, least_blocks = _resident_pages(), sys.getallocatedblocks()
     while True:
         await asyncio.sleep(period_s)
-        if (pages := _resident_pages()) > _GROWTH * least_pages:
+        pages, blocks = _resident_pages(), sys.getallocatedblocks()
+        if pages > _PAGE_GROWTH * least_pages or blocks > _BLOCK_GROWTH * least_blocks:
             gc.collect()
-            least_pages = pages = _resident_pages()
-        least_pages = min(least_pages, pages)
+            least_pages, least_blocks = _resident_pages(), sys.getallocatedblocks()
+        else:
+            least_pages, least_blocks = min(least_pages, pages), min(least_blocks, blocks)
