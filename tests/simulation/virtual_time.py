@@ -6,7 +6,9 @@ import asyncio
 import math
 import selectors
 from collections.abc import Callable, Coroutine
+from contextlib import AbstractContextManager
 from typing import Any, TypeVar
+from unittest import mock
 
 _T = TypeVar("_T")
 
@@ -70,7 +72,12 @@ class LoopClock:
         return self._loop.time()
 
 
+def untimed_batches() -> AbstractContextManager[float]:
+    """Keeps a busy machine from splitting a store's batch, which normally ends after some real time."""
+    return mock.patch("orch_manager.store.store._BATCH_BUDGET_S", math.inf)
+
+
 def run(coroutine: Coroutine[Any, Any, _T]) -> _T:
     """Runs a coroutine in a new virtual-time loop."""
-    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+    with untimed_batches(), asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         return runner.run(coroutine)

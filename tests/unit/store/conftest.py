@@ -11,6 +11,7 @@ from orch_manager.store.store import Store
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import bootstrap_cluster
+from simulation.virtual_time import untimed_batches
 
 
 class Clock:
@@ -52,7 +53,8 @@ class StoreBench:
             finally:
                 await store.stop()
 
-        asyncio.run(started())
+        with untimed_batches():
+            asyncio.run(started())
 
 
 @pytest.fixture
