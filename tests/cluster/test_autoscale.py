@@ -12,6 +12,7 @@ from cluster.route_lab import Lab
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 #: Slots 1 and 2 use all that their limit allows, until they are told to rest. Further replicas have no work.
+#: The limit is so low that they reach it on a busy machine too.
 BUSY = """\
 services:
   worker:
@@ -19,7 +20,7 @@ services:
     command: [sh, -c, 'while [ $$SLOT -le 2 ] && [ ! -e /rest ]; do :; done; sleep infinity']
     init: true
     environment: {SLOT: "{{.Task.Slot}}"}
-    cpus: 0.1
+    cpus: 0.03
     x-orch:
       autoscale: {max: 8, cpu: 60%, calm_period: 10s}
 """
