@@ -8,6 +8,7 @@ from orch_manager.events.database import EventDatabase
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import EVENT_LEVEL_DETAIL, EVENT_LEVEL_FAILURE, ClusterEvent, EventLevel
+from process_state import in_child
 
 LIMIT_BYTES = 512 * 1024
 _positions = itertools.count(1)
@@ -50,6 +51,19 @@ def test_floods_push_out_only_themselves(tmp_path: Path) -> None:
     }
     database.close()
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 2 * LIMIT_BYTES
+
+
+@in_child
+def test_making_room_does_not_load_the_events_into_memory(tmp_path: Path) -> None:
+    """SQLite gets half as much memory as the file has bytes. That limit applies to the whole process."""
+    database = EventDatabase(tmp_path, 16 * defaults.MIB)
+    database.use_key(b"key")
+    database._sql.execute(f"PRAGMA hard_heap_limit = {8 * defaults.MIB}")
+    for batch in range(40):
+        database.add(event(f"stack{batch}_web") for _ in range(1000))
+        database.save(1)
+    assert [gap.reason for gap in database.gaps()] == ["earlier changes were deleted to save space"]
+    database.close()
 
 
 def test_old_events_expire(tmp_path: Path) -> None:
