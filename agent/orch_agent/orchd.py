@@ -43,6 +43,7 @@ from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
 from orch_rpc import servers
+from orch_rpc.abandoned_operations import free_abandoned_operations
 from orch_rpc.addresses import parse_address
 from orch_rpc.authorization import Authorization, ServerPolicy
 from orch_rpc.certificates import CertificateRole
@@ -92,6 +93,7 @@ class Orchd:
     async def run(self) -> None:
         """Runs until a signal or the API stops the daemon."""
         merge_wakeups()
+        free_abandoned_operations()
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)

@@ -11,12 +11,14 @@ from pathlib import Path
 
 from orch_gateway.server import GatewayServer
 from orch_proto import defaults
+from orch_rpc.abandoned_operations import free_abandoned_operations
 from orch_rpc.wakeups import merge_wakeups
 from orch_support import loggers
 
 
 async def _serve(options: argparse.Namespace) -> None:
     merge_wakeups()
+    free_abandoned_operations()
     with socket.socket(fileno=sys.stdin.fileno()) as channel:
         server = GatewayServer(options.run_dir, options.tls_names, options.page_url, options.page_files)
         await server.run(channel, options.idle_ms / 1000)

@@ -39,8 +39,6 @@ LEAST_PROBES = 500
 NOISE = {"memory": 768 * 1024, "bytes": 256 * 1024, "size": 256, "descriptors": 2, "threads": 2}
 #: The leader keeps the entries since its last snapshot in memory. Once it has taken two, that memory is reused.
 LOG_ENTRY_BYTES = 2500
-#: For each round of `watchers`. grpcio loses memory when a stream is cancelled before its first response.
-CANCELLED_STREAMS_BYTES = 4096
 #: Logs with size limits that the test does not reach, and the file that counts the probes.
 _LOGS = re.compile(r"/(audit|raft)/|\.log$|/probes$")
 
@@ -107,8 +105,6 @@ def growing(samples: list[Sample]) -> list[str]:
         first, last = before["orch_raft_last_index"], after["orch_raft_last_index"]
         if name.endswith("manager memory"):
             allowed += LOG_ENTRY_BYTES * max(0, min(last, 2 * defaults.SNAPSHOT_INTERVAL_ENTRIES) - first)
-        elif name.endswith("gateway memory") and "watchers" in SELECTED:
-            allowed += CANCELLED_STREAMS_BYTES * COUNT // PHASES
         return after[name] - before[name] - allowed
 
     names = sorted(samples[-1].keys() - {"orch_raft_last_index"})

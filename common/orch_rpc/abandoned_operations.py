@@ -1,0 +1,60 @@
+"""Makes grpcio free the memory of operations that fail or are cancelled.
+
+Every read and write of `grpc.aio` goes through the coroutine ``execute_batch``. It starts the operations, awaits a
+future, and then frees their memory, but not if that future raises. So each client that hangs up leaves some behind.
+Decision 77 has the figures.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine, Generator
+from importlib import import_module
+from typing import Any, Final
+
+_GRPC_NAMES: Final = vars(import_module("grpc._cython.cygrpc"))
+_grpc_execute_batch: Final[Any] = _GRPC_NAMES.get("execute_batch")
+
+
+def free_abandoned_operations() -> None:
+    """Wraps grpcio's ``execute_batch`` for the whole process. It has no effect if that name changes."""
+    _GRPC_NAMES["execute_batch"] = _execute_batch
+
+
+class _Completion:
+    """Stands in for the future. It always lets grpcio's coroutine run to its end, and reports to `outcome` instead."""
+
+    def __init__(self, batch: Coroutine[None, None, None], outcome: asyncio.Future[None]) -> None:
+        self._batch = batch
+        self._outcome = outcome
+
+    def __await__(self) -> Generator[None, None, None]:
+        yield
+
+    def cancelled(self) -> bool:
+        return False
+
+    def set_exception(self, error: Exception) -> None:
+        if not self._outcome.done():
+            self._outcome.set_exception(error)
+        self.set_result(None)
+
+    def set_result(self, _result: None) -> None:
+        try:
+            self._batch.send(None)
+        except StopIteration:
+            if not self._outcome.done():
+                self._outcome.set_result(None)
+        except Exception as error:
+            if not self._outcome.done():
+                self._outcome.set_exception(error)
+
+
+async def _execute_batch(call: object, operations: object, loop: asyncio.AbstractEventLoop) -> None:
+    batch, outcome = _grpc_execute_batch(call, operations, loop), loop.create_future()
+    vars(loop)["create_future"] = lambda: _Completion(batch, outcome)
+    try:
+        batch.send(None)
+    finally:
+        del vars(loop)["create_future"]
+    await outcome
