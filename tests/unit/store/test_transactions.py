@@ -100,9 +100,8 @@ def test_exception_rolls_back_one_transaction(bench: StoreBench) -> None:
     bench.run(body)
 
 
-def test_queued_writers_are_batched(bench: StoreBench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queued_writers_are_batched(bench: StoreBench) -> None:
     """Queued functions see earlier writes, and share an entry if they write different objects."""
-    monkeypatch.setattr("orch_manager.store.store._BATCH_BUDGET_S", 60)  # a busy machine must not end the batch
 
     async def body(store: Store) -> None:
         def count(tx: Transaction) -> int:
