@@ -1,7 +1,7 @@
 """Makes grpcio free the memory of operations that fail or are cancelled.
 
 Every read and write of `grpc.aio` goes through the coroutine ``execute_batch``. It starts the operations, awaits a
-future, and then frees their memory, but not if that future raises. So each client that hangs up leaves some behind.
+future, and then frees their memory, but not if that future raises. So each client that hangs up causes a leak.
 Decision 77 has the figures.
 """
 
@@ -9,16 +9,25 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Generator
+from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
+import grpc
+
+from orch_support import loggers
+
+_log = loggers.get("rpc")
+#: The last version whose private coroutine is known to work this way.
+_LAST_VERSION: Final = (1, 86)
 _GRPC_NAMES: Final = vars(import_module("grpc._cython.cygrpc"))
 _grpc_execute_batch: Final[Any] = _GRPC_NAMES.get("execute_batch")
 
 
 def free_abandoned_operations() -> None:
-    """Wraps grpcio's ``execute_batch`` for the whole process. It has no effect if that name changes."""
-    _GRPC_NAMES["execute_batch"] = _execute_batch
+    """Wraps grpcio's ``execute_batch`` for the whole process, unless grpcio is newer than this module."""
+    if tuple(map(int, grpc.__version__.split(".")[:2])) <= _LAST_VERSION:
+        _GRPC_NAMES["execute_batch"] = _execute_batch
 
 
 class _Completion:
@@ -46,15 +55,21 @@ class _Completion:
             if not self._outcome.done():
                 self._outcome.set_result(None)
         except Exception as error:
-            if not self._outcome.done():
+            if self._outcome.done():
+                _log.exception("call.failed", error)
+            else:
                 self._outcome.set_exception(error)
 
 
 async def _execute_batch(call: object, operations: object, loop: asyncio.AbstractEventLoop) -> None:
     batch, outcome = _grpc_execute_batch(call, operations, loop), loop.create_future()
-    vars(loop)["create_future"] = lambda: _Completion(batch, outcome)
+    # Up to its only `await`, the coroutine asks the loop for one future. Nothing else runs on the loop meanwhile.
+    vars(loop)["create_future"] = partial(_Completion, batch, outcome)
     try:
         batch.send(None)
     finally:
         del vars(loop)["create_future"]
-    await outcome
+    try:
+        await outcome
+    finally:
+        del outcome  # its exception refers to this frame, which holds the call and its message

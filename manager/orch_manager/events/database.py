@@ -250,7 +250,7 @@ class EventDatabase:
 
     def _largest_budget(self) -> EventBudget | None:
         """Returns the largest tier, narrowed to its largest owner if that has more than a tenth of it."""
-        # In the order of an index. Otherwise, SQLite sorts a copy of all events in memory.
+        # Group in the order of the index `by_owner`. Otherwise, SQLite sorts a copy of all events in memory.
         query = f"SELECT tier, owner, sum(length(data) + {_ROW_OVERHEAD_BYTES}) FROM events GROUP BY owner, tier"
         sizes: defaultdict[EventTier.ValueType, Counter[str]] = defaultdict(Counter)
         for tier, owner, size in self._sql.execute(query):

@@ -41,8 +41,8 @@ def _resident_pages() -> int:
 async def collect_old(period_s: float = _CHECK_PERIOD_S) -> None:
     """Runs a full collection whenever the process has grown, until cancelled.
 
-    Resident memory reveals a few large cycles. But it rarely falls when small ones are freed, so each collection would
-    raise the limit for the next. The number of allocations does fall.
+    Resident memory rarely falls after a collection, so its threshold keeps rising. The number of allocated blocks
+    does fall, but would miss a few large cycles.
     """
     least_pages, least_blocks = _resident_pages(), sys.getallocatedblocks()
     while True:
