@@ -13,7 +13,7 @@ import sys
 from orch_support.stdio import relay
 
 _DIAL_STDIO = re.compile(r"(?:(?:--host[= ]|-H[= ]?)(.+) )?system dial-stdio")
-_EXPLANATION = """docker: Docker's client is not installed on this node.
+_EXPLANATION = """docker: cannot run `{command}`: Docker's client is not installed on this node.
 orch provides this command only so that `docker -H ssh://USER@NODE` works from other machines.
 Use `orch` here, or install Docker's client, which then takes over."""
 
@@ -21,7 +21,7 @@ Use `orch` here, or install Docker's client, which then takes over."""
 def main() -> str | None:
     """Runs the command. Returns the error message if it fails."""
     if (match := _DIAL_STDIO.fullmatch(" ".join(sys.argv[1:]))) is None:
-        return _EXPLANATION
+        return _EXPLANATION.format(command=" ".join(["docker", *sys.argv[1:2]]))
     path = (match[1] or os.environ.get("DOCKER_HOST") or "/var/run/docker.sock").removeprefix("unix://")
     with socket.socket(socket.AF_UNIX) as api:
         try:

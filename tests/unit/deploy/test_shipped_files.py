@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -89,6 +90,10 @@ def test_the_sandbox_lets_the_daemon_keep_tunnels() -> None:
 @pytest.mark.parametrize("script", sorted(DEPLOY.glob("*.sh")), ids=lambda path: path.name)
 def test_scripts_reject_unknown_options(script: Path) -> None:
     """Each script rejects an unknown option by name before it changes anything."""
-    result = subprocess.run([script, "--frobnicate"], capture_output=True, text=True, timeout=20, check=False)
+    command = [str(script)]
+    if script.name == "docker-stub.sh":  # as if orch were installed on this host, and Docker were not
+        text = script.read_text().replace("/opt/orch/venv/bin/python", sys.executable)
+        command = ["sh", "-c", f"PATH=\n{text}", "docker"]
+    result = subprocess.run([*command, "--frobnicate"], capture_output=True, text=True, timeout=20, check=False)
     assert result.returncode != 0
     assert "--frobnicate" in result.stderr
