@@ -56,6 +56,8 @@ _SCHEMA: Final = f"""
 _NONCE_BYTES: Final = 12
 #: One statement inserts many rows, because each statement must wait for the interpreter's lock again.
 _ROWS_PER_INSERT: Final = 200
+#: Each number of rows has its own statement, of up to 300 kB. By default, Python keeps 128.
+_CACHED_STATEMENTS: Final = 16
 _ROW_OVERHEAD_BYTES: Final = 200
 
 
@@ -102,7 +104,7 @@ class EventDatabase:
             self.recover(error)
 
     def _open(self, path: Path | str) -> None:
-        self._sql = sqlite3.connect(path)
+        self._sql = sqlite3.connect(path, cached_statements=_CACHED_STATEMENTS)
         try:
             self._sql.executescript(_SCHEMA)
             row = self._sql.execute("SELECT data FROM coverage").fetchone()

@@ -54,6 +54,17 @@ def test_floods_push_out_only_themselves(tmp_path: Path) -> None:
 
 
 @in_child
+def test_batches_of_many_sizes_do_not_fill_memory_with_statements(tmp_path: Path) -> None:
+    """Each size has its own prepared statement."""
+    database = opened(tmp_path)
+    database._sql.execute(f"PRAGMA hard_heap_limit = {8 * defaults.MIB}")
+    for size in range(1, 201):
+        database.add(event(f"web_{size}") for _ in range(size))
+        database.save(1)
+    assert names(database)[-200:] == ["web_200"] * 200
+
+
+@in_child
 def test_making_room_does_not_load_the_events_into_memory(tmp_path: Path) -> None:
     """SQLite gets half as much memory as the file has bytes. That limit applies to the whole process."""
     database = EventDatabase(tmp_path, 16 * defaults.MIB)
