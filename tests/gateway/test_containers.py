@@ -100,6 +100,28 @@ def test_logs(docker: DockerCli, web: str) -> None:
     assert docker("logs", "-f", "--until", "1h", web).stdout == ""
 
 
+def test_service_logs_outlast_the_removal_of_their_tasks(docker: DockerCli, api: ApiClient) -> None:
+    """The docker command inspects a task when it prints its first line, which a slow reader delays."""
+    script = "seq 3000; exec sleep 600"  # with their prefixes, the lines of one task fill a pipe
+
+    def wait_for_lines(count: int) -> None:
+        wait_for(lambda: docker("service", "logs", "--raw", "gone").stdout.count("\n") == count, "the output")
+
+    docker("service", "create", "-d", "--name=gone", "--init", "test:1", "sh", "-c", script)
+    wait_for_lines(3000)
+    docker("service", "scale", "-d", "gone=2")
+    wait_for_lines(6000)
+    command = [docker.program, "service", "logs", "gone"]
+    with subprocess.Popen(command, env=docker.env, stdout=subprocess.PIPE, text=True) as reader:
+        assert reader.stdout is not None
+        assert reader.stdout.readline().startswith("gone.1.")
+        docker("service", "scale", "-d", "gone=0")
+        wait_for(lambda: not api.get("/tasks", filters={"service": ["gone"]}), "the removal")
+        rest = reader.stdout.read()
+    docker("service", "rm", "gone")
+    assert (reader.returncode, rest.count("gone.2.")) == (0, 3000)
+
+
 def test_exec(docker: DockerCli, api: ApiClient, web: str) -> None:
     """Output continues after the input has ended, and the client gets the exit status."""
     result = docker("exec", "-i", "-e", "A=b", web, "sh", "-c", "cat; echo $A >&2; exit 7", stdin="x" * 10**6, ok=False)

@@ -29,6 +29,7 @@ from orch_gateway.docker.polling import MIRRORS, Mirrors
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import allow_tcp_upgrades
 from orch_gateway.docker.swarm import cluster, networks, nodes, secrets_configs, services, stack_deploys, tasks
+from orch_gateway.docker.swarm.logged_tasks import LOGGED_TASKS, LoggedTasks
 from orch_gateway.docker.versions import API_HEADERS, API_VERSION, negotiate
 from orch_support import loggers
 
@@ -62,6 +63,7 @@ Authenticate = Callable[[web.Request], Backend]
 def add_docker_api(app: web.Application, authenticate: Authenticate) -> None:
     """Adds all endpoints to an application, with and without a version prefix."""
     app[MIRRORS] = Mirrors()
+    app[LOGGED_TASKS] = LoggedTasks()
     app[stack_deploys.DEPLOYS] = WeakKeyDictionary()
     allow_tcp_upgrades()
     for route in ROUTES:

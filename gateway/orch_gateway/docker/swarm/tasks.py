@@ -12,6 +12,7 @@ from orch_docker.service_to_docker import desired_state_name, task_document
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import MIRRORS, find, polled
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_gateway.docker.swarm.logged_tasks import LOGGED_TASKS
 from orch_gateway.docker.swarm.services import find_service
 from orch_gateway.mirror import MirroredState
 from orch_model.services.modes import is_job, slot_of
@@ -82,7 +83,8 @@ async def inspect_task(request: ApiRequest, state: MirroredState) -> str:
     """Returns one task."""
     if request.reference in state.tasks:
         return state.json_of(state.tasks[request.reference], task_document)
-    found = {}
+    logged = request.http.app[LOGGED_TASKS].as_removed(request.backend.principal, request.reference)
+    found = {logged.id: logged} if logged else {}
     with suppress(NotFound):
         task = await request.backend.client.tasks.get(request.reference)
         found[task.id] = task

@@ -14,6 +14,7 @@ from orch_docker.documents import timestamp
 from orch_gateway.docker.engine.containers.lookup import find_container
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import FrameKind, frame, output_type, stream_bytes
+from orch_gateway.docker.swarm.logged_tasks import LOGGED_TASKS
 from orch_model.services.modes import is_standalone
 from orch_proto.node_pb2 import LogLine
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
@@ -97,6 +98,8 @@ async def _chunks(request: ApiRequest, target: str, form: LogFormat, *, follow: 
                     problems[line.node_id] = line.line.decode(errors="replace")
                 elif problems and follow:
                     problems.pop(line.node_id, None)  # it has returned
+            if form.details and form.service_id:
+                request.http.app[LOGGED_TASKS].note(request.backend.principal, form.service_id, lines)
             yield b"".join(
                 form.encode(line)
                 for line in lines
