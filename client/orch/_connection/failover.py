@@ -51,6 +51,7 @@ _MISSES_SUSPECT: Final = 2
 #: After this many missed probes, all calls are cancelled.
 _MISSES_LOST: Final = 8
 _BULK_BYTES: Final = 4096
+_FINISH_S: Final = 1.0
 _NO_RESPONSE: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _ADVICE: Final = "check the managers with `orch --stale cluster info`, or choose another one with --host"
 
@@ -319,6 +320,19 @@ class FailoverChannel:
             raise
 
 
+async def _finishing(call: Any) -> Any:
+    """Awaits a read, and gives it a moment to finish if its caller is cancelled.
+
+    grpcio 1.85 loses about 1 KiB whenever a call is cancelled while it waits for its response.
+    """
+    response = asyncio.ensure_future(call)
+    try:
+        return await asyncio.shield(response)
+    except asyncio.CancelledError:
+        asyncio.get_running_loop().call_later(_FINISH_S, response.cancel)
+        raise
+
+
 class WriteReportingChannel:
     """A channel to a local socket that tells an interrupted write from a refused one, as `FailoverChannel` does.
 
@@ -338,7 +352,7 @@ class WriteReportingChannel:
         async def invoke(request: Any, **options: Any) -> Any:
             call = self._channel.unary_unary(path, **codecs)(request, **options)
             if _is_read(path, request):
-                return await call
+                return await _finishing(call)
             try:
                 response = await call
             except grpc.aio.AioRpcError as error:
