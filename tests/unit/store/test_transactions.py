@@ -1,6 +1,8 @@
 """The guarantees of store writes."""
 
 import asyncio
+import time
+from unittest import mock
 
 import pytest
 
@@ -15,7 +17,7 @@ from orch_manager.store.errors import (
     UnknownIndex,
     VersionConflict,
 )
-from orch_manager.store.store import Store
+from orch_manager.store.store import _BATCH_BUDGET_S, Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.writes import observed_writes
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task
@@ -115,6 +117,21 @@ def test_queued_writers_are_batched(bench: StoreBench) -> None:
         assert len(store.all(Task)) == 150
         # The first write may get its own entry. The others must be batched.
         assert store.index - index <= 5
+
+    bench.run(body)
+
+
+def test_slow_writers_do_not_share_an_entry(bench: StoreBench) -> None:
+    """A batch ends when its time is up, so that the event loop can send heartbeats."""
+
+    def write_slowly(tx: Transaction) -> None:
+        time.sleep(0.02)
+        tx.create(task(f"t{len(tx.all(Task))}"))
+
+    async def body(store: Store) -> None:
+        with mock.patch("orch_manager.store.store._BATCH_BUDGET_S", _BATCH_BUDGET_S):  # the harness lifts the limit
+            await asyncio.gather(*(store.update(write_slowly, reason="test") for _ in range(5)))
+        assert len({each.meta.version_index for each in store.all(Task)}) == 5
 
     bench.run(body)
 
