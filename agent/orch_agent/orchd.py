@@ -51,6 +51,7 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from orch_rpc.identity import IdentityStore
 from orch_rpc.wakeups import merge_wakeups
 from orch_support import loggers
+from orch_support.memory import collect_old, share_heap
 from orch_support.state_files import remove_file, write_file
 from orch_support.waiting import wait_for_event
 
@@ -105,6 +106,7 @@ class Orchd:
         await servers.start_on_unix_socket(server, self._options.run_dir / "orchd.sock", group=servers.SOCKET_GROUP)
         open_node_sockets(self._gateway, self._options.run_dir, servers.SOCKET_GROUP, self._options.docker_tls)
         log.info("orchd.started", hostname=self.hostname, state_dir=self._options.state_dir)
+        collecting = asyncio.create_task(collect_old(), name="garbage")
         try:
             async with self._gateway.running(), asyncio.TaskGroup() as self._group:
                 membership = self._load_membership()
@@ -119,6 +121,7 @@ class Orchd:
                 if self._member is not None:
                     await self._stop(self._member)
         finally:
+            collecting.cancel()
             remove_node_sockets(self._options.run_dir)
             await servers.stop(server, grace_s=1.0)
             log.info("orchd.stopped")
@@ -472,6 +475,7 @@ def main() -> None:
         ensure_tmpfs(options.run_dir)  # In rootless mode, the subdirectories are already mounted.
     if not acquire_lock(options.state_dir / "orchd.lock"):
         sys.exit(f"orchd: another orchd uses {options.state_dir}; stop it first, or use a different --state-dir")
+    share_heap()
     # Imported objects live as long as the process, so the garbage collector need not scan them.
     gc.freeze()
     gc.set_threshold(GARBAGE_THRESHOLD)

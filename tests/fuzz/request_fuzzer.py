@@ -25,13 +25,13 @@ from fuzz.extreme_values import Change, changes
 from fuzz.large_stacks import LARGE_STACKS
 from fuzz.request_world import ROLES, World
 from fuzz.stall_meter import MeteredLoop, not_counted
-from orch_manager.server.memory import limit_collections
 from orch_manager.store.schema import API_KINDS, SCHEMA
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import NodeCall
 from orch_rpc.access import RULES, Callers
 from orch_rpc.errors import InvalidArgument
 from orch_support import loggers
+from orch_support.memory import limit_collections
 from request_fields import FieldPath, field_paths, holder_of, request_types
 from simulation.memory_engine import SharedLog
 

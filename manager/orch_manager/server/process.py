@@ -69,7 +69,6 @@ from orch_manager.relay.service import RelayService
 from orch_manager.server.bootstrap import write_initial_objects
 from orch_manager.server.leader_services import LeaderServices
 from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions
-from orch_manager.server.memory import collect_old
 from orch_manager.server.readiness import ProblemFile, StateRequired, wait_for_state
 from orch_manager.state.census import Census
 from orch_manager.store.store import Store
@@ -87,6 +86,7 @@ from orch_rpc.identity import IdentitySource
 from orch_rpc.metrics_server import LoopCollector, serve_metrics
 from orch_rpc.tls import ManagerChannels
 from orch_support import loggers
+from orch_support.memory import collect_old
 
 _log = loggers.get("manager")
 _SEAL_CHECK_S: Final = 30.0

@@ -5,7 +5,7 @@ import sys
 
 PROGRAM = """
 import asyncio, gc, weakref
-from orch_manager.server.memory import collect_old, limit_collections
+from orch_support.memory import collect_old, limit_collections
 
 class Cycle:
     def __init__(self):
@@ -27,7 +27,7 @@ asyncio.run(main())
 """
 IN_FREED_MEMORY = """
 import asyncio, gc, weakref
-from orch_manager.server.memory import collect_old, limit_collections
+from orch_support.memory import collect_old, limit_collections
 
 class Cycle:
     def __init__(self):
