@@ -100,7 +100,9 @@ def test_logs(docker: DockerCli, web: str) -> None:
     assert docker("logs", "-f", "--until", "1h", web).stdout == ""
 
 
-def test_service_logs_outlast_the_removal_of_their_tasks(docker: DockerCli, api: ApiClient) -> None:
+def test_service_logs_outlast_the_removal_of_their_tasks(
+    docker: DockerCli, api: ApiClient, request: pytest.FixtureRequest
+) -> None:
     """The docker command inspects a task when it prints its first line, which a slow reader delays."""
     script = "seq 3000; exec sleep 600"  # with their prefixes, the lines of one task fill a pipe
 
@@ -108,6 +110,7 @@ def test_service_logs_outlast_the_removal_of_their_tasks(docker: DockerCli, api:
         wait_for(lambda: docker("service", "logs", "--raw", "gone").stdout.count("\n") == count, "the output")
 
     docker("service", "create", "-d", "--name=gone", "--init", "test:1", "sh", "-c", script)
+    request.addfinalizer(lambda: docker("service", "rm", "gone"))
     wait_for_lines(3000)
     docker("service", "scale", "-d", "gone=2")
     wait_for_lines(6000)
@@ -118,7 +121,6 @@ def test_service_logs_outlast_the_removal_of_their_tasks(docker: DockerCli, api:
         docker("service", "scale", "-d", "gone=0")
         wait_for(lambda: not api.get("/tasks", filters={"service": ["gone"]}), "the removal")
         rest = reader.stdout.read()
-    docker("service", "rm", "gone")
     assert (reader.returncode, rest.count("gone.2.")) == (0, 3000)
 
 

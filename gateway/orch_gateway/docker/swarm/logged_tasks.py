@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections import OrderedDict
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from aiohttp import web
@@ -17,7 +18,9 @@ from orch_proto.node_pb2 import LogLine
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_REMOVE
 
-_TASKS: Final = 1024
+_MAX_CLIENTS: Final = 16
+#: For each client.
+_MAX_TASKS: Final = 1024
 #: How long a pager may hold a line back.
 _KEEP_S: Final = 600.0
 
@@ -33,19 +36,20 @@ class LoggedTasks:
     """The latest tasks whose lines were sent. A client finds only those that were sent to it."""
 
     def __init__(self) -> None:
-        self._sources = OrderedDict[tuple[Principal, str], _Source]()
+        self._sources_of = lru_cache(_MAX_CLIENTS)(lambda _principal: OrderedDict[str, _Source]())
 
     def note(self, principal: Principal, service_id: str, lines: Iterable[LogLine]) -> None:
         """Records the tasks of lines that are about to be sent."""
+        sources = self._sources_of(principal)
         for task_id, line in {line.task_id: line for line in lines}.items():
-            self._sources[principal, task_id] = _Source(service_id, line.node_id, line.slot, time.monotonic() + _KEEP_S)
-            self._sources.move_to_end((principal, task_id))
-            if len(self._sources) > _TASKS:
-                self._sources.popitem(last=False)
+            known = sources.pop(task_id, line)  # a line may lack the slot once its task is removed
+            sources[task_id] = _Source(service_id, known.node_id, known.slot, time.monotonic() + _KEEP_S)
+            if len(sources) > _MAX_TASKS:
+                sources.popitem(last=False)
 
     def as_removed(self, principal: Principal, task_id: str) -> Task | None:
         """Returns a task in the state REMOVE with only its service, node and slot, or None if it is unknown."""
-        source = self._sources.get((principal, task_id))
+        source = self._sources_of(principal).get(task_id)
         if source is None or source.until_s < time.monotonic():
             return None
         task = Task(id=task_id, service_id=source.service_id, node_id=source.node_id, slot=source.slot)

@@ -83,8 +83,11 @@ async def inspect_task(request: ApiRequest, state: MirroredState) -> str:
     """Returns one task."""
     if request.reference in state.tasks:
         return state.json_of(state.tasks[request.reference], task_document)
-    logged = request.http.app[LOGGED_TASKS].as_removed(request.backend.principal, request.reference)
-    found = {logged.id: logged} if logged else {}
+    found = {}
+    if logged := request.http.app[LOGGED_TASKS].as_removed(request.backend.principal, request.reference):
+        if logged.service_id in state.services and is_job(state.services[logged.service_id]):
+            logged.job_iteration = 0  # Docker numbers the slots of jobs differently
+        found[logged.id] = logged
     with suppress(NotFound):
         task = await request.backend.client.tasks.get(request.reference)
         found[task.id] = task

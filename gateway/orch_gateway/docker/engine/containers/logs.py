@@ -98,13 +98,14 @@ async def _chunks(request: ApiRequest, target: str, form: LogFormat, *, follow: 
                     problems[line.node_id] = line.line.decode(errors="replace")
                 elif problems and follow:
                     problems.pop(line.node_id, None)  # it has returned
-            if form.details and form.service_id:
-                request.http.app[LOGGED_TASKS].note(request.backend.principal, form.service_id, lines)
-            yield b"".join(
-                form.encode(line)
+            selected = [
+                line
                 for line in lines
                 if line.task_id and since_ns <= line.timestamp_unix_ns <= (until_ns or line.timestamp_unix_ns)
-            )
+            ]
+            if form.details and form.service_id:
+                request.http.app[LOGGED_TASKS].note(request.backend.principal, form.service_id, selected)
+            yield b"".join(map(form.encode, selected))
     if problems:
         raise Unavailable("incomplete log stream", "; ".join(problems.values()))
 
