@@ -51,6 +51,7 @@ _MISSES_SUSPECT: Final = 2
 #: After this many missed probes, all calls are cancelled.
 _MISSES_LOST: Final = 8
 _BULK_BYTES: Final = 4096
+#: How long a cancelled read may go on.
 _FINISH_S: Final = 1.0
 _NO_RESPONSE: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _ADVICE: Final = "check the managers with `orch --stale cluster info`, or choose another one with --host"
@@ -323,14 +324,18 @@ class FailoverChannel:
 async def _finishing(call: Any) -> Any:
     """Awaits a read, and gives it a moment to finish if its caller is cancelled.
 
-    grpcio 1.85 loses about 1 KiB whenever a call is cancelled while it waits for its response.
+    grpcio 1.85 leaks about 1 KiB whenever a call is cancelled while it waits for its response (decision 77).
     """
     response = asyncio.ensure_future(call)
     try:
-        return await asyncio.shield(response)
+        await asyncio.wait([response])  # unlike `shield`, this does not log a later error
     except asyncio.CancelledError:
         asyncio.get_running_loop().call_later(_FINISH_S, response.cancel)
         raise
+    try:
+        return response.result()
+    finally:
+        del response  # its exception refers to this frame
 
 
 class WriteReportingChannel:
