@@ -8,6 +8,7 @@ import asyncio
 import ctypes
 import gc
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -47,9 +48,10 @@ async def collect_old(period_s: float = _CHECK_PERIOD_S) -> None:
     least_pages, least_blocks = _resident_pages(), sys.getallocatedblocks()
     while True:
         await asyncio.sleep(period_s)
-        pages, blocks = _resident_pages(), sys.getallocatedblocks()
-        if pages > _PAGE_GROWTH * least_pages or blocks > _BLOCK_GROWTH * least_blocks:
-            gc.collect()
-            least_pages, least_blocks = _resident_pages(), sys.getallocatedblocks()
-        else:
-            least_pages, least_blocks = min(least_pages, pages), min(least_blocks, blocks)
+        with suppress(OSError):  # for example, no descriptor is free
+            pages, blocks = _resident_pages(), sys.getallocatedblocks()
+            if pages > _PAGE_GROWTH * least_pages or blocks > _BLOCK_GROWTH * least_blocks:
+                gc.collect()
+                least_pages, least_blocks = _resident_pages(), sys.getallocatedblocks()
+            else:
+                least_pages, least_blocks = min(least_pages, pages), min(least_blocks, blocks)

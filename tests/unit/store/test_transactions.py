@@ -125,7 +125,7 @@ def test_slow_writers_do_not_share_an_entry(bench: StoreBench) -> None:
     """A batch ends when its time is up, so that the event loop can send heartbeats."""
 
     def write_slowly(tx: Transaction) -> None:
-        time.sleep(0.02)
+        time.sleep(2 * _BATCH_BUDGET_S)
         tx.create(task(f"t{len(tx.all(Task))}"))
 
     async def body(store: Store) -> None:
