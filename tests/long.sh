@@ -26,11 +26,12 @@ run_part() {
       tests/cluster/official_images/fetch-packages.sh /var/cache/orch-tests/official-images debian || result=FAILED
       tests tests/journeys -m long --dist worksteal "${together[@]}" ;;
     cluster)
-      ! command -v micromamba >/dev/null ||
-        tests/cluster/official_images/fetch-packages.sh /var/cache/orch-tests/official-images || result=FAILED
+      fetch_image_packages
       tests "${cluster[@]}" -m long --dist loadfile "${together[@]}" ;;
     load) for other in embedded etcd; do ORCH_TEST_DATASTORE=$other alone "${load[@]}" -m long; done ;;
-    etcd) ORCH_TEST_DATASTORE=etcd tests "${cluster[@]}" --dist loadfile "${together[@]}" ;;
+    etcd)
+      fetch_image_packages
+      ORCH_TEST_DATASTORE=etcd tests "${cluster[@]}" --dist loadfile "${together[@]}" ;;
     versions)
       # Tests start the first etcd and HAProxy on PATH. These are Debian 13's.
       other=$(tests/install-etcd.sh)
@@ -46,6 +47,12 @@ run_part() {
       [ "$(uname -m)" != x86_64 ] || tests/guest/build-kernel.sh || result=FAILED
       tests tests/guest -m long ;;
   esac
+}
+
+# The tests cannot download these from their network namespaces.
+fetch_image_packages() {
+  ! command -v micromamba >/dev/null ||
+    tests/cluster/official_images/fetch-packages.sh /var/cache/orch-tests/official-images || result=FAILED
 }
 
 tests() {
