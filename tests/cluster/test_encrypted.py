@@ -35,8 +35,8 @@ def pair(tmp_path: Path, busybox: str) -> Iterator[Playground]:
     if not can_encrypt():
         pytest.skip("this kernel has no WireGuard (tests/guest runs this with one that has)")
     playground = Playground(f"safe-{os.getpid()}", unique_subnet(1), tmp_path, workers=1)
-    playground.up()
     try:
+        playground.up()
         build_test_image(playground, Path(busybox))
         yield playground
     finally:
