@@ -156,6 +156,9 @@ def test_without_a_leader_and_without_a_manager(healthy_cluster: Playground) -> 
     """The first is critical, and the second is unknown."""
     healthy_cluster.power_off(2)
     healthy_cluster.power_off(3)
+    if healthy_cluster.on_etcd:  # where one manager can lead for as long as etcd has a quorum
+        healthy_cluster.power_off("etcd2")
+        healthy_cluster.power_off("etcd3")
     wait_for(lambda: "has no leader" in healthy_cluster.orch("status", ok=False).stdout, "the loss of the leader", 60)
     result = healthy_cluster.orch("status", ok=False)
     assert result.status == 2
