@@ -4,6 +4,7 @@ import asyncio
 import os
 import socket
 from collections.abc import Iterator
+from contextlib import AsyncExitStack
 from typing import Any
 
 import aiohttp
@@ -28,8 +29,8 @@ def browse(url: str, *, code: str = "", token: str = "") -> tuple[str, Any]:
     """Opens the page with a code or a token. Returns the token and the user, or None while that is not possible."""
 
     async def visit() -> tuple[str, Any]:
-        async with aiohttp.ClientSession() as http:
-            browser = Browser(http, url)
+        async with aiohttp.ClientSession() as http, AsyncExitStack() as sockets:
+            browser = Browser(http, url, sockets)
             used = token or await browser.sign_in(code)
             user = (await browser.open(used))[1]
             return used, user["name"] if isinstance(user, dict) else None

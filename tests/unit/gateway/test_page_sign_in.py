@@ -50,8 +50,8 @@ SIGNED_OUT = 4401
 class Browser:
     """Makes the requests of session.js."""
 
-    def __init__(self, http: aiohttp.ClientSession, url: str) -> None:
-        self.http, self.url = http, url
+    def __init__(self, http: aiohttp.ClientSession, url: str, sockets: AsyncExitStack) -> None:
+        self.http, self.url, self.sockets = http, url, sockets
 
     async def post(self, path: str, body: Any, **headers: str) -> tuple[int, Any]:
         async with self.http.post(self.url + path, json=body, headers={"Origin": self.url, **headers}) as response:
@@ -66,6 +66,7 @@ class Browser:
     async def open(self, token: str) -> tuple[Any, Any]:
         """Returns the socket, and its user or the code with which it was closed."""
         page = await self.http.ws_connect(f"{self.url}/socket", origin=self.url)
+        self.sockets.push_async_callback(page.close)
         await page.send_json({"token": token})
         if (first := await page.receive()).type is not aiohttp.WSMsgType.TEXT:
             return page, first.data
@@ -111,8 +112,9 @@ def with_site(directory: Path, scenario: Callable[[Site], Awaitable[None]], opti
             gateway.running(),
             connect(str(manager.socket)) as admin,
             aiohttp.ClientSession(connector=trust) as http,
+            AsyncExitStack() as sockets,
         ):
-            await scenario(Site(manager, admin, Browser(http, await admin.page.url()), listener))
+            await scenario(Site(manager, admin, Browser(http, await admin.page.url(), sockets), listener))
 
     with_manager(directory, run)
 
@@ -295,7 +297,7 @@ def test_tls_and_a_proxy(tmp_path: Path, *, has_files: bool) -> None:
         (tmp_path / "cert.pem").write_bytes(issued)
         (tmp_path / "key.pem").write_bytes(key)
         assert site.browser.url == "https://orch.example"
-        browser = Browser(site.browser.http, f"https://127.0.0.1:{port}")
+        browser = Browser(site.browser.http, f"https://127.0.0.1:{port}", site.browser.sockets)
         first = await asyncio.to_thread(ssl.get_server_certificate, ("127.0.0.1", port))
         assert (first == issued.decode()) == has_files
         killer = await asyncio.create_subprocess_exec("sh", "-c", 'kill -9 "$(cat "$0")"', str(tmp_path / "pid"))
@@ -322,7 +324,7 @@ async def local_page(site: Site, *words: str) -> AsyncIterator[tuple[Browser, st
         url, _, code = (await process.stdout.readline()).decode().strip().partition("/#code=")
         assert url.startswith("http://127.0.0.1:")
         assert url != site.browser.url
-        yield Browser(site.browser.http, url), code
+        yield Browser(site.browser.http, url, site.browser.sockets), code
     finally:
         process.send_signal(signal.SIGINT)
         await process.communicate()
