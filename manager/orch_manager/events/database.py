@@ -13,6 +13,7 @@ import sqlite3
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from hashlib import sha256
 from io import BytesIO
 from itertools import chain, islice
@@ -55,9 +56,9 @@ _SCHEMA: Final = f"""
 """
 _NONCE_BYTES: Final = 12
 #: One statement inserts many rows, because each statement must wait for the interpreter's lock again.
-_ROWS_PER_INSERT: Final = 200
-#: Each number of rows has its own statement, of up to 300 kB. By default, Python keeps 128.
-_CACHED_STATEMENTS: Final = 16
+_ROWS_PER_INSERT: Final = 256
+#: Holds the inserts, the statements of `save` and a few queries. By default, Python keeps 128.
+_CACHED_STATEMENTS: Final = 32
 _ROW_OVERHEAD_BYTES: Final = 200
 
 
@@ -138,6 +139,8 @@ class EventDatabase:
             while part := list(islice(remaining, _ROWS_PER_INSERT)):
                 nonces = BytesIO(os.urandom(len(part) * _NONCE_BYTES))  # one system call for all
                 rows = [self._row(event, nonces.read(_NONCE_BYTES)) for event in part]
+                # Each number of rows needs its own large statement, so round it up to a power of two with duplicates.
+                rows += rows[: 2 ** (len(rows) - 1).bit_length() - len(rows)]
                 row_marks = f"({','.join('?' for _ in rows[0])})"
                 marks = ",".join(row_marks for _ in rows)
                 self._sql.execute(f"INSERT OR IGNORE INTO recent VALUES {marks}", list(chain.from_iterable(rows)))
@@ -240,6 +243,7 @@ class EventDatabase:
         """Replaces the events and the gaps before a time with one gap."""
         old_gaps = self.gaps()
         del self.coverage.gaps[:]
+        self.coverage = deepcopy(self.coverage)  # a message never frees the memory of its old values
         for gap in old_gaps:
             has_expired = gap.timestamp_unix_ms < expiry_ms
             self.add_gap(gaps.expired(gap.position, gap.timestamp_unix_ms) if has_expired else gap)

@@ -1,13 +1,16 @@
 """The bounds of a manager's event store, and how it bears a full disk and a power loss."""
 
 import itertools
+import mmap
 import shutil
 from pathlib import Path
 
+from orch_manager.events import gaps
 from orch_manager.events.database import EventDatabase
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import EVENT_LEVEL_DETAIL, EVENT_LEVEL_FAILURE, ClusterEvent, EventLevel
+from orch_support.memory import _resident_pages
 from process_state import in_child
 
 LIMIT_BYTES = 512 * 1024
@@ -55,13 +58,27 @@ def test_floods_push_out_only_themselves(tmp_path: Path) -> None:
 
 @in_child
 def test_batches_of_many_sizes_do_not_fill_memory_with_statements(tmp_path: Path) -> None:
-    """Each size has its own prepared statement."""
+    """A prepared statement takes 1.5 kB per row."""
     database = opened(tmp_path)
-    database._sql.execute(f"PRAGMA hard_heap_limit = {8 * defaults.MIB}")
+    database._sql.execute(f"PRAGMA hard_heap_limit = {3 * defaults.MIB}")
     for size in range(1, 201):
         database.add(event(f"web_{size}") for _ in range(size))
         database.save(1)
     assert names(database)[-200:] == ["web_200"] * 200
+
+
+@in_child
+def test_saving_does_not_fill_memory_with_old_gaps(tmp_path: Path) -> None:
+    """A protobuf message keeps the memory of every value that it has ever held."""
+    database = opened(tmp_path)
+    for position in range(100):
+        database.add_gap(gaps.missing(position + 1, 1, after_position=position))
+    pages = []
+    for _ in range(400):
+        database.save(1)
+        pages.append(_resident_pages())
+    assert len(database.gaps()) == 100
+    assert (pages[-1] - pages[10]) * mmap.PAGESIZE < defaults.MIB
 
 
 @in_child
