@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
+from copy import deepcopy
 from functools import partial
 from typing import Final
 
@@ -66,7 +67,7 @@ class Notifier:
         with closing(self._store.signal(Notifications)) as signal:
             while True:
                 if self.stored().destinations and await self._is_current():
-                    self.record.CopyFrom(self.stored().record)
+                    self.record = deepcopy(self.stored().record)
                     await self._serve()
                 else:
                     await signal.wait(_PERIOD_S if self.stored().destinations else None)
@@ -104,6 +105,7 @@ class Notifier:
         if not receivers:  # whoever is added next hears about the problems that exist then
             self._timers = {}
             del self.record.open[:]
+            self.record = deepcopy(self.record)  # a message never frees the memory of its old values
             return
         events, info, now_ms = await self._recent_failures(), await self._info(), self._clock.unix_ms()
         problems = await self._store.read_in_thread("", partial(finder.find, now_ms, info, events))
