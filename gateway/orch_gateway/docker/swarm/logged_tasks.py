@@ -8,7 +8,6 @@ from __future__ import annotations
 import time
 from collections import OrderedDict
 from collections.abc import Iterable
-from functools import lru_cache
 from typing import Final, NamedTuple
 
 from aiohttp import web
@@ -36,11 +35,13 @@ class LoggedTasks:
     """The latest tasks whose lines were sent. A client finds only those that were sent to it."""
 
     def __init__(self) -> None:
-        self._sources_of = lru_cache(_MAX_CLIENTS)(lambda _principal: OrderedDict[str, _Source]())
+        self._sources = OrderedDict[Principal, OrderedDict[str, _Source]]()
 
     def note(self, principal: Principal, service_id: str, lines: Iterable[LogLine]) -> None:
         """Records the tasks of lines that are about to be sent."""
-        sources = self._sources_of(principal)
+        sources = self._sources[principal] = self._sources.pop(principal, OrderedDict())
+        if len(self._sources) > _MAX_CLIENTS:
+            self._sources.popitem(last=False)
         for task_id, line in {line.task_id: line for line in lines}.items():
             known = sources.pop(task_id, line)  # a line may lack the slot once its task is removed
             sources[task_id] = _Source(service_id, known.node_id, known.slot, time.monotonic() + _KEEP_S)
@@ -49,7 +50,7 @@ class LoggedTasks:
 
     def as_removed(self, principal: Principal, task_id: str) -> Task | None:
         """Returns a task in the state REMOVE with only its service, node and slot, or None if it is unknown."""
-        source = self._sources_of(principal).get(task_id)
+        source = self._sources[principal].get(task_id) if principal in self._sources else None
         if source is None or source.until_s < time.monotonic():
             return None
         task = Task(id=task_id, service_id=source.service_id, node_id=source.node_id, slot=source.slot)
