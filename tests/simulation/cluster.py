@@ -122,6 +122,7 @@ class SimulatedCluster:
             task.cancel()
         results = await asyncio.gather(*self._tasks, return_exceptions=True)
         await self.store.stop()
+        await self.manager.events.close()
         for result in results:
             if isinstance(result, Exception):
                 raise result

@@ -122,7 +122,6 @@ def simulate(
             assert not cluster.invariants.broken
         finally:
             reports.cancel()
-            await cluster.manager.events.close()
             await cluster.finish()
 
     run(whole())

@@ -39,7 +39,6 @@ async def shop(directory: Path, replicas: int = 2) -> AsyncIterator[SimulatedClu
     await cluster.converge()
     await asyncio.sleep(1)
     yield cluster
-    await cluster.manager.events.close()
     await cluster.finish()
 
 
@@ -58,7 +57,6 @@ async def story(cluster: SimulatedCluster, prefix: str = "", **options: Any) -> 
 
 async def restart(cluster: SimulatedCluster) -> None:
     await cluster.stop()
-    await cluster.manager.events.close()
     calling_as(LOCAL)
     await cluster.start()
 
@@ -125,7 +123,6 @@ def test_replay_neither_repeats_nor_loses(tmp_path: Path, damage: bytes) -> None
         async with shop(tmp_path) as cluster:
             before = await read(cluster)
             await cluster.stop()
-            await cluster.manager.events.close()
             if damage:
                 (tmp_path / "events" / "events.db").write_bytes(damage)
             await cluster.start()

@@ -105,7 +105,6 @@ def simulate(scenario: Callable[[Routed], Awaitable[None]], state_dir: Path = Pa
             assert not cluster.invariants.broken
         finally:
             reports.cancel()
-            await cluster.manager.events.close()
             await cluster.finish()
 
     run(whole())
