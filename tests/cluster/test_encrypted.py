@@ -11,7 +11,7 @@ import pytest
 
 from cluster.playground_driver import Playground, on_node, unique_subnet, wait_for
 from cluster.route_lab import route_lab, service
-from cluster.shared_playgrounds import build_test_image
+from cluster.shared_playgrounds import build_test_image, running_playground
 from orch_network.host.features import can_encrypt
 
 WORD = "nobody-reads-this"
@@ -35,12 +35,9 @@ def pair(tmp_path: Path, busybox: str) -> Iterator[Playground]:
     if not can_encrypt():
         pytest.skip("this kernel has no WireGuard (tests/guest runs this with one that has)")
     playground = Playground(f"safe-{os.getpid()}", unique_subnet(1), tmp_path, workers=1)
-    try:
-        playground.up()
+    with running_playground(playground):
         build_test_image(playground, Path(busybox))
         yield playground
-    finally:
-        playground.down()
 
 
 def listen(playground: Playground, node: int) -> socket.socket:

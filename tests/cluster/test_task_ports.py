@@ -9,7 +9,7 @@ import socket
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -106,12 +106,16 @@ def test_forwarded_connections_behave_like_tcp(clean: Playground) -> None:
     """Large, half-closed, stalled and simultaneous connections work, and new ones follow an update."""
     clean.deploy("shop", SERVERS)
     data, request = os.urandom(32 << 20), b"GET /hostname HTTP/1.0\r\n\r\n"
-    with forwarding(clean, "shop_db", "0:7", "0:8", ":9", "0:80", "0:81") as (echo, digest, flood, web, closed):
-        stalled, idle = dial(flood), dial(echo)
+    with (
+        forwarding(clean, "shop_db", "0:7", "0:8", ":9", "0:80", "0:81") as (echo, digest, flood, web, closed),
+        dial(flood) as stalled,
+        dial(echo) as idle,
+    ):
         assert exchange(dial(echo), data) == data
         assert exchange(dial(digest), data).split()[0].decode() == hashlib.sha256(data).hexdigest()
-        for connection in [dial(web) for _ in range(200)]:
-            assert b"200 OK" in (first := exchange(connection, request))
+        with ExitStack() as opened:
+            for connection in [opened.enter_context(dial(web)) for _ in range(200)]:
+                assert b"200 OK" in (first := exchange(connection, request)), (clean.folder / "forward.log").read_text()
         assert exchange(idle, b"still there") == b"still there"
         assert stalled.recv(2) == b"y\n"
         stalled.close()
