@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
-from os.path import commonprefix
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -105,7 +104,8 @@ def route_changes(old: ServiceSpec | None, new: ServiceSpec | None) -> list[Fiel
 def _shortened(values: list[str]) -> list[str]:
     """Cuts long values down to the part where they begin to differ."""
     if max(map(len, values)) > _LONGEST_VALUE:
-        start = len(commonprefix(values)) - _CONTEXT  # noqa: RUF071  # these are not paths
+        differing = (index for index, (old, new) in enumerate(zip(*values, strict=False)) if old != new)
+        start = next(differing, min(map(len, values))) - _CONTEXT
         values = [f"…{text[start:]}" if start > 0 else text for text in values]
     return [text if len(text) <= _LONGEST_VALUE else f"{text[:_LONGEST_VALUE]}…" for text in values]
 
