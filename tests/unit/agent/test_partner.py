@@ -55,7 +55,12 @@ def test_a_sharer_does_not_start_beside_a_stopping_partner(tmp_path: Path, monke
         link, harness = _interrupted_start(tmp_path)
         link.up(42, lambda: None)
         loop = asyncio.get_running_loop()
-        monkeypatch.setattr(controller, "join_partner", lambda *_: loop.call_soon_threadsafe(link.close))
+
+        def join(*_: object) -> None:
+            loop.call_soon_threadsafe(link.close)
+            asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result()  # waits until it has closed
+
+        monkeypatch.setattr(controller, "join_partner", join)
         await harness.controller.run()
         assert (harness.controller.status.state, harness.runtime.runs) == (TASK_STATE_FAILED, 0)
         assert not link.running
