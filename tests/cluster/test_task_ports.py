@@ -115,7 +115,10 @@ def test_forwarded_connections_behave_like_tcp(clean: Playground) -> None:
         assert exchange(dial(digest), data).split()[0].decode() == hashlib.sha256(data).hexdigest()
         with ExitStack() as opened:
             for connection in [opened.enter_context(dial(web)) for _ in range(200)]:
-                assert b"200 OK" in (first := exchange(connection, request)), (clean.folder / "forward.log").read_text()
+                # No FIN: httpd's short backlog overflows, and the kernel would reject it as a wrong SYN cookie.
+                connection.sendall(request)
+                with connection, connection.makefile("rb") as reader:
+                    assert b"200 OK" in (first := reader.read())
         assert exchange(idle, b"still there") == b"still there"
         assert stalled.recv(2) == b"y\n"
         stalled.close()
