@@ -105,7 +105,6 @@ class Notifier:
         if not receivers:  # whoever is added next hears about the problems that exist then
             self._timers = {}
             del self.record.open[:]
-            self.record = deepcopy(self.record)  # a message never frees the memory of its old values
             return
         events, info, now_ms = await self._recent_failures(), await self._info(), self._clock.unix_ms()
         problems = await self._store.read_in_thread("", partial(finder.find, now_ms, info, events))
@@ -179,6 +178,7 @@ class Notifier:
             return False
         error = await self.run_sender("heartbeat" if destination.heartbeat else "send", url, message)
         self.record.deliveries[destination.id].CopyFrom(Delivery(at_unix_ms=self._clock.unix_ms(), error=error))
+        self.record = deepcopy(self.record)  # a message never frees the memory of its old values
         self._metrics.notifications.labels(destination.name, "failed" if error else "ok").inc()
         if error:
             _log.warning("notify.failed", destination=destination.name, reason=error)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping
+from copy import deepcopy
 from functools import cache
 from typing import Final
 
@@ -66,7 +67,9 @@ class TrafficTable:
         if not isinstance(new, Service):
             self._last_request_s.pop(service_id, None)
         elif totals:
-            self._totals[service_id] = {route: totals[route] for route in totals.keys() & _routes_of(new)}
+            # Copying frees the memory of deleted versions.
+            totals = {route: deepcopy(totals[route]) for route in totals.keys() & _routes_of(new)}
+            self._totals[service_id] = totals
             for total in totals.values() if isinstance(old, Service) and old.spec_version < new.spec_version else ():
                 total.versions.pop(new.spec_version, None)
 
