@@ -182,6 +182,7 @@ class World:
             if isinstance(result, Exception):
                 raise result
         await self.store.stop()
+        await self.manager.events.close()
 
     def _spawn(self, work: Any) -> None:
         self._tasks.append(asyncio.create_task(work))
