@@ -1,5 +1,6 @@
 """Runs the integration tests of docker-py and aiodocker against dockerd and orch, and lists those that only orch fails.
 
+    apt-get install iptables runc
     tests/gateway/install-clients.sh --long
     export PATH=$(tests/install-dockerd.sh):$PATH PYTHONPATH=tests
     tests/isolated.sh .venv/bin/python tests/bench/client_suites.py DIR

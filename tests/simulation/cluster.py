@@ -117,7 +117,7 @@ class SimulatedCluster:
         self.engine.lost_outcomes = self.lost_outcomes
 
     async def stop(self) -> None:
-        """Kills the manager and the agents' sessions. Tasks keep running."""
+        """Kills the manager and the agents' sessions. Its events are saved, and tasks keep running."""
         for task in self._tasks:
             task.cancel()
         results = await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -57,7 +57,7 @@ _SCHEMA: Final = f"""
 _NONCE_BYTES: Final = 12
 #: One statement inserts many rows, because each statement must wait for the interpreter's lock again.
 _ROWS_PER_INSERT: Final = 256
-#: Holds the inserts, the statements of `save` and a few queries. By default, Python keeps 128.
+#: Enough for the nine inserts, the statements of `save` and a few queries. By default, Python keeps 128.
 _CACHED_STATEMENTS: Final = 32
 _ROW_OVERHEAD_BYTES: Final = 200
 
@@ -139,7 +139,7 @@ class EventDatabase:
             while part := list(islice(remaining, _ROWS_PER_INSERT)):
                 nonces = BytesIO(os.urandom(len(part) * _NONCE_BYTES))  # one system call for all
                 rows = [self._row(event, nonces.read(_NONCE_BYTES)) for event in part]
-                # Each number of rows needs its own large statement, so round it up to a power of two with duplicates.
+                # Each row count needs its own large statement, so pad to a power of two. SQLite ignores duplicates.
                 rows += rows[: 2 ** (len(rows) - 1).bit_length() - len(rows)]
                 row_marks = f"({','.join('?' for _ in rows[0])})"
                 marks = ",".join(row_marks for _ in rows)

@@ -19,7 +19,7 @@ def test_a_client_neither_sees_nor_displaces_the_tasks_of_another() -> None:
 
 
 def test_clients_that_only_inspect_tasks_displace_nobody() -> None:
-    """Only readers of logs count towards the limit of clients."""
+    """Only readers of logs count towards the limit on clients."""
     logged, ann = LoggedTasks(), Principal("ann", UserRole.READ)
     others = [Principal(f"user{number}", UserRole.READ) for number in range(16)]
     logged.note(ann, "shop", [LogLine(task_id="web")])
