@@ -38,8 +38,10 @@ async def shop(directory: Path, replicas: int = 2) -> AsyncIterator[SimulatedClu
     await cluster.apply(stack(service("web", replicas)))
     await cluster.converge()
     await asyncio.sleep(1)
-    yield cluster
-    await cluster.finish()
+    try:
+        yield cluster
+    finally:
+        await cluster.finish()
 
 
 async def read(cluster: SimulatedCluster, prefix: str = "", **options: Any) -> list[ClusterEvent]:
@@ -244,8 +246,19 @@ def test_events_do_not_grow_with_their_objects(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_a_limited_user_does_not_search_the_events_of_others(tmp_path: Path) -> None:
-    """The work of a read does not grow with the events that the user may not see."""
+@pytest.mark.parametrize(
+    ("prefix", "wanted"),
+    [
+        ("shop", {}),
+        ("", {"stack": ["shop"]}),
+        ("", {"service": ["shop_web"]}),
+        ("", {"service": ["shop_web", "shop_db"]}),
+        ("", {"node": ["node0", "node1"]}),
+    ],
+)
+def test_a_read_does_not_search_the_events_of_others(tmp_path: Path, prefix: str, wanted: dict[str, list[str]]) -> None:
+    """The work of a read does not grow with the events that the user may not see, or has not asked for."""
+    filters = [{"key": key, "values": values} for key, values in wanted.items()]
 
     async def scenario() -> None:
         async with shop(tmp_path) as cluster:
@@ -261,7 +274,7 @@ def test_a_limited_user_does_not_search_the_events_of_others(tmp_path: Path) -> 
                 database._sql.set_progress_handler(lambda: steps.append(1), 1000)
 
             await recorder.use(fill)
-            assert await read(cluster, "shop", last=1000)
+            assert await read(cluster, prefix, last=1000, filters=filters)
             assert len(steps) < 20
 
     run(scenario())

@@ -192,11 +192,11 @@ class EventDatabase:
     ) -> list[ClusterEvent]:
         """Returns at most `limit` events that match a condition.
 
-        Each of the `parts` is a condition such as ``tier = 1``, and together they must cover all matches. They are
+        Each of the `parts` is a clause such as ``WHERE tier = 1``, and together they must cover all matches. They are
         searched one by one, because an index is in the order of positions only within one of them.
         """
         order = f"ORDER BY position {'DESC' if newest_first else 'ASC'} LIMIT {limit}"
-        sources = [f"recent WHERE {where}", *(f"events WHERE {part} AND {where}" for part in parts)]
+        sources = [f"recent WHERE {where}", *(f"events {part} AND {where}" for part in parts)]
         query = " UNION ".join(f"SELECT * FROM (SELECT position, data FROM {source} {order})" for source in sources)
         by_position = dict(self._sql.execute(f"{query} {order}", values))  # a copied event can be in both tables
         return [self._decrypt(data) for data in by_position.values()]

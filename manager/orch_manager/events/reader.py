@@ -53,7 +53,10 @@ class _Selection:
                 raise InvalidArgument("cannot filter", f"events have no filter '{each.key}'", advice)
             self._wanted.setdefault(each.key, set()).update(each.values, self._names(each.key, each.values))
         self._where = " AND ".join([condition, *self._conditions()])
-        self._parts = [f"tier = {tier}" for tier in (NOTABLE_TIERS if request.min_level else ALL_TIERS)]
+        # Left to itself, SQLite 3.54 takes the index of tiers, and searches everybody's events.
+        narrowest = next((key for key in ("service", "stack", "node") if self._wanted.get(key)), "tier")
+        index = f"INDEXED BY by_{'owner' if self._prefix else narrowest}"
+        self._parts = [f"{index} WHERE tier = {tier}" for tier in (NOTABLE_TIERS if request.min_level else ALL_TIERS)]
         if self._prefix:
             owners = ("''", self._bind(first_word(self._prefix)))
             self._parts = [f"{part} AND owner = {owner}" for part in self._parts for owner in owners]
