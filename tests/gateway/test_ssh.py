@@ -261,7 +261,8 @@ def test_interrupt_during_the_login(server: Server) -> None:
     with start(["setsid", "--ctty", ORCH, "completion", "names", "node", "orch", "-H", "ssh://stranger"]) as process:
         assert process.wait(COMMAND_TIMEOUT_S) == 1
     assert not select.select([terminal], [], [], 0)[0]
-    with start(["setsid", "--ctty", ORCH, "-H", "ssh://stranger", "node", "ls"]) as process:
+    foreground = ["env", "--default-signal=INT", "setsid", "--ctty"]  # a script's background jobs ignore SIGINT
+    with start([*foreground, ORCH, "-H", "ssh://stranger", "node", "ls"]) as process:
         _read_until(terminal, b"continue connecting")
         os.write(terminal, b"\x03")
         assert process.wait(COMMAND_TIMEOUT_S) == 130
