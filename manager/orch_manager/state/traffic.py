@@ -91,6 +91,7 @@ class TrafficTable:
             route = self._totals.setdefault(each.service_id, {}).setdefault((each.host, each.path), RouteTraffic())
             if each.spec_version and each.spec_version not in route.versions and len(route.versions) >= _VERSIONS_KEPT:
                 del route.versions[min(route.versions)]
+                route = self._totals[each.service_id][each.host, each.path] = deepcopy(route)  # frees its memory
             traffic = route.versions[each.spec_version] if each.spec_version else route.total
             traffic.requests = min(traffic.requests + each.requests, MAX_INT64)
             traffic.errors = min(traffic.errors + each.errors, MAX_INT64)
