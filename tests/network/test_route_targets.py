@@ -177,3 +177,13 @@ def test_a_task_on_another_node_is_reached(lab: Lab, home: Lab, network: Network
         near.network_set(replace(network, vni=4711, underlay=ENTRY))
         near.service_patch(network.id, Service("web", "web", remotes=(Remote(target.address, HOME),)))
         expect(lab, set_targets(near, target)[0], "web")
+
+
+def test_a_service_without_targets_leaves_nothing_to_repair(lab: Lab, net: NetworkClient) -> None:
+    """No user is let in before the first target, so a restart finds the kernel as it expects."""
+    net.network_set(FRONT)
+    set_targets(net)
+    lab.kill()
+    lab.start()
+    with lab.connect() as restarted:
+        assert restarted.stats()["repairs"] == {}

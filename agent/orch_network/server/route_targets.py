@@ -83,7 +83,7 @@ class RouteTargets:
         if (self._last_port, user_id) != settings:
             self._store.save(_SETTINGS, "node", {"last_port": self._last_port, "user_id": user_id})
             self._user_id = user_id
-        self._node.allow_route_user(user_id)
+            self._node.allow_route_user(user_id)
         self._set(service_id, dict.fromkeys(gone) | found)
         return [str(found[target.key] or "") for target in targets]
 
