@@ -113,13 +113,18 @@ async def agent(lab: Lab) -> AsyncIterator[tuple[NetworkSync, PacketLink]]:
 
     placed: dict[str, str] = {}
 
+    def tasks_of(service_id: str) -> dict[str, str]:
+        return {each.task_id: each.address for each in sync.routes.route_endpoints(service_id)}
+
     async def set_targets(service_ids: set[str]) -> None:
         for key in service_ids:
             await asyncio.sleep(0.01)  # changes merge meanwhile
-            tasks = {each.task_id: each.address for each in sync.routes.route_endpoints(key)}
             # A real task keeps its address, so an ID that has come back with another one is a new task.
-            await sync.routes.set_route_targets(key, [(each, 80) for each in tasks if placed.get(each) == tasks[each]])
-            tasks = {each.task_id: each.address for each in sync.routes.route_endpoints(key)}
+            tasks = None
+            while tasks is None or tasks != tasks_of(key):  # that can also happen during the call
+                tasks = tasks_of(key)
+                kept = [(each, 80) for each in tasks if placed.get(each) == tasks[each]]
+                await sync.routes.set_route_targets(key, kept)
             await sync.routes.set_route_targets(key, [(each, 80) for each in tasks])
             placed.update(tasks)
 
