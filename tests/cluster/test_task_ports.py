@@ -119,6 +119,14 @@ def test_forwarded_connections_behave_like_tcp(clean: Playground) -> None:
                 connection.sendall(request)
                 with connection, connection.makefile("rb") as reader:
                     assert b"200 OK" in (first := reader.read())
+        with ExitStack() as opened:
+            accepted = []
+            for _ in range(200):
+                accepted.append(connection := opened.enter_context(dial(echo)))
+                connection.sendall(b"?")
+                assert connection.recv(1) == b"?"
+            with ThreadPoolExecutor(len(accepted)) as pool:
+                assert set(pool.map(lambda each: exchange(each, request), accepted)) == {request}
         assert exchange(idle, b"still there") == b"still there"
         assert stalled.recv(2) == b"y\n"
         stalled.close()
