@@ -247,25 +247,31 @@ def test_events_do_not_grow_with_their_objects(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("prefix", "wanted"),
+    ("prefix", "wanted", "flood"),
     [
-        ("shop", {}),
-        ("", {"stack": ["shop"]}),
-        ("", {"service": ["shop_web"]}),
-        ("", {"service": ["shop_web", "shop_db"]}),
-        ("", {"node": ["node0", "node1"]}),
+        ("shop", {}, "other"),
+        ("shop", {"service": ["shop_web"]}, "shop_db"),
+        ("shop", {"stack": ["shop"]}, "shop-test_web"),
+        ("shop", {"service": ["shop_web", "other"]}, "other"),
+        ("", {"stack": ["shop"]}, "other"),
+        ("", {"service": ["shop_web"]}, "other"),
+        ("", {"service": ["shop_web", "shop_db"]}, "other"),
+        ("", {"node": ["node0", "node1"]}, "other"),
     ],
 )
-def test_a_read_does_not_search_the_events_of_others(tmp_path: Path, prefix: str, wanted: dict[str, list[str]]) -> None:
-    """The work of a read does not grow with the events that the user may not see, or has not asked for."""
+def test_a_read_does_not_search_the_events_of_others(
+    tmp_path: Path, prefix: str, wanted: dict[str, list[str]], flood: str
+) -> None:
+    """The work of a read does not grow with the events of another service."""
     filters = [{"key": key, "values": values} for key, values in wanted.items()]
 
     async def scenario() -> None:
         async with shop(tmp_path) as cluster:
             recorder, steps = cluster.manager.events, []
             await recorder.flush()
-            others = [ClusterEvent(position=number, object_name="other", action="new") for number in range(1, 20_000)]
+            others = [ClusterEvent(position=number, object_name=flood, action="new") for number in range(1, 20_000)]
             for each in others:
+                each.attributes["service"] = flood
                 each.timestamp_unix_ms = 2**50
 
             def fill(database: EventDatabase) -> None:

@@ -57,7 +57,7 @@ _SCHEMA: Final = f"""
 _NONCE_BYTES: Final = 12
 #: One statement inserts many rows, because each statement must wait for the interpreter's lock again.
 _ROWS_PER_INSERT: Final = 256
-#: Enough for the nine inserts, the statements of `save` and a few queries. By default, Python keeps 128.
+#: Enough for one insert per power of two, the statements of `save` and a few queries. Python's default is 128.
 _CACHED_STATEMENTS: Final = 32
 _ROW_OVERHEAD_BYTES: Final = 200
 
@@ -188,15 +188,23 @@ class EventDatabase:
         return self._sql.execute(query, (since_unix_ms,)).fetchone()[0] or default
 
     def read(
-        self, where: str, values: Sequence[object], parts: Iterable[str], limit: int, *, newest_first: bool = False
+        self,
+        where: str,
+        values: Sequence[object],
+        parts: Iterable[str],
+        limit: int,
+        *,
+        by: str = "tier",
+        newest_first: bool = False,
     ) -> list[ClusterEvent]:
         """Returns at most `limit` events that match a condition.
 
-        Each of the `parts` is a clause such as ``WHERE tier = 1``, and together they must cover all matches. They are
+        Each of the `parts` is a condition such as ``tier = 1``, and together they must cover all matches. They are
         searched one by one, because an index is in the order of positions only within one of them.
+        `by` is the column whose index is searched. Given the choice, SQLite 3.54 would scan whole tiers.
         """
         order = f"ORDER BY position {'DESC' if newest_first else 'ASC'} LIMIT {limit}"
-        sources = [f"recent WHERE {where}", *(f"events {part} AND {where}" for part in parts)]
+        sources = [f"recent WHERE {where}", *(f"events INDEXED BY by_{by} WHERE {part} AND {where}" for part in parts)]
         query = " UNION ".join(f"SELECT * FROM (SELECT position, data FROM {source} {order})" for source in sources)
         by_position = dict(self._sql.execute(f"{query} {order}", values))  # a copied event can be in both tables
         return [self._decrypt(data) for data in by_position.values()]

@@ -53,13 +53,20 @@ class _Selection:
                 raise InvalidArgument("cannot filter", f"events have no filter '{each.key}'", advice)
             self._wanted.setdefault(each.key, set()).update(each.values, self._names(each.key, each.values))
         self._where = " AND ".join([condition, *self._conditions()])
-        # Left to itself, SQLite 3.54 takes the index of tiers, and searches everybody's events.
-        narrowest = next((key for key in ("service", "stack", "node") if self._wanted.get(key)), "tier")
-        index = f"INDEXED BY by_{'owner' if self._prefix else narrowest}"
-        self._parts = [f"{index} WHERE tier = {tier}" for tier in (NOTABLE_TIERS if request.min_level else ALL_TIERS)]
-        if self._prefix:
+        self._column = self._column_to_search()
+        self._parts = [f"tier = {tier}" for tier in (NOTABLE_TIERS if request.min_level else ALL_TIERS)]
+        if self._column == "owner":
             owners = ("''", self._bind(first_word(self._prefix)))
             self._parts = [f"{part} AND owner = {owner}" for part in self._parts for owner in owners]
+
+    def _column_to_search(self) -> str:
+        """Returns the column that probably narrows the search most. Limited users search only their own names."""
+        for key in ("service", "stack"):
+            if (names := self._wanted.get(key)) and all(prefix_covers(self._prefix, name) for name in names):
+                return key
+        if self._prefix:
+            return "owner"
+        return "node" if self._wanted.get("node") else "tier"
 
     def _conditions(self) -> Iterator[str]:
         yield f"level >= {self._request.min_level:d}"
@@ -95,7 +102,7 @@ class _Selection:
     ) -> list[ClusterEvent]:
         """Returns a page of the candidates after one position and up to another."""
         where = f"position > {after} AND position <= {until} AND +time >= {self.since_unix_ms} AND {self._where}"
-        return database.read(where, self._values, self._parts, limit, newest_first=newest_first)
+        return database.read(where, self._values, self._parts, limit, by=self._column, newest_first=newest_first)
 
     def shows(self, event: ClusterEvent) -> bool:
         """Returns whether a candidate is visible and has the labels."""

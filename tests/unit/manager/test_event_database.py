@@ -35,7 +35,7 @@ def event(
 
 
 def names(database: EventDatabase) -> list[str]:
-    return [each.object_name for each in database.read("TRUE", (), ["WHERE TRUE"], 100_000)]
+    return [each.object_name for each in database.read("TRUE", (), ["TRUE"], 100_000)]
 
 
 def test_floods_push_out_only_themselves(tmp_path: Path) -> None:
