@@ -118,7 +118,7 @@ def test_forwarded_connections_behave_like_tcp(clean: Playground) -> None:
                 # No FIN: httpd's short backlog overflows, and the kernel would reject it as a wrong SYN cookie.
                 connection.sendall(request)
                 with connection, connection.makefile("rb") as reader:
-                    assert b"200 OK" in (first := reader.read())
+                    assert b"200 OK" in (first := reader.read()), (clean.folder / "forward.log").read_text()
         with ExitStack() as opened:
             accepted = []
             for _ in range(200):

@@ -17,7 +17,9 @@ pytestmark = pytest.mark.long
 
 
 @in_child
-def test_traffic_of_ever_new_versions() -> None:
+def test_traffic_of_many_versions() -> None:
+    """A node may report more versions than the leader keeps."""
+
     async def scenario(cluster: Routed) -> None:
         counts = [RouteCounts(service_id=cluster.web.id, host=HOST, spec_version=n, requests=1) for n in range(1, 101)]
         pages = []
@@ -32,6 +34,8 @@ def test_traffic_of_ever_new_versions() -> None:
 
 @in_child
 def test_results_of_deliveries() -> None:
+    """Each attempt replaces the result of the last one."""
+
     async def refuse(_action: str, _url: str, _message: Notification) -> str:
         return "no" * 5000
 
