@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from cluster.route_lab import Lab, service
 from cluster.web_clients import Tally, posting
+from orch_proto import defaults
 
 NAME = "scaled_web"
 #: Requests per second and replica.
@@ -37,7 +38,7 @@ class Run:
 
 
 def record(lab: Lab, hold_s: int) -> Run:
-    """Offers loads for 1, 3, 5 and 1 replicas. Each lasts until that many have run for `hold_s` samples."""
+    """Offers loads for 1, 3, 5 and 1 replicas. Each but the first is held for `hold_s` samples at that count."""
     autoscale = {"min": 1, "max": 5, "requests": TARGET, "calm_period": f"{CALM_S}s"}
     lab.deploy("scaled", web=service("scaled.example.com", autoscale=autoscale))
     sites, run, started_s = lab.sites("scaled.example.com"), Run(), time.monotonic()
@@ -57,7 +58,8 @@ def record(lab: Lab, hold_s: int) -> Run:
 
     with ExitStack() as base:
         add_clients(base, 6)
-        follow(1, hold_s // 2)
+        # A new cluster averages its rates over less than the window, so the count could skip a step.
+        follow(1, defaults.TRAFFIC_RATE_WINDOW_MS // 1000)
         with ExitStack() as peak:
             for clients, replicas in ((22, 3), (23, 5)):
                 add_clients(peak, clients)
