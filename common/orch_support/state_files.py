@@ -48,6 +48,13 @@ def remove_file(path: Path) -> None:
         sync_directory(path.parent)
 
 
+def remove_temporary_files(directory: Path) -> None:
+    """Removes what a crash during `replacing` has left in a directory, if it can. No write may be under way there."""
+    for path in directory.glob(".*." + "[0-9a-f]" * 8):
+        with contextlib.suppress(OSError):
+            path.unlink()
+
+
 def sync_directory(path: Path) -> None:
     """Makes the creations, renames and removals in a directory survive a power loss."""
     if sys.platform == "win32":  # it cannot open a directory

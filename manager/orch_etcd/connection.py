@@ -23,6 +23,7 @@ from orch_etcd.monitor import Monitor
 from orch_etcd.shared_state import SharedState
 from orch_proto.datastore_pb2 import DatastoreAccess, DatastoreSpec
 from orch_support import loggers
+from orch_support.state_files import remove_temporary_files
 
 _log = loggers.get("etcd")
 _MONITOR_S = 2.0
@@ -51,6 +52,7 @@ class EtcdConnection:
         if lock is None:
             raise DirectoryInUse(directory)
         self._lock = lock
+        remove_temporary_files(directory)
         self.client = EtcdClient()
         self.monitor = Monitor(self.client)
         self.file_problem: DatastoreError | None = None

@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from orch_proto.datastore_pb2 import DatastoreAccess
 from orch_proto.raft_pb2 import StagedMigration
-from orch_support.state_files import remove_file, sync_directory, write_file
+from orch_support.state_files import remove_file, remove_temporary_files, sync_directory, write_file
 
 _PLAN: Final = "plan"
 _NOT_THE_ENGINES: Final = ("audit", "events", "next", "obsolete")
@@ -64,6 +64,7 @@ class StateDirectory:
 
     def recover(self) -> StagedMigration | None:
         """Completes an interrupted switch. Returns the migration whose outcome is still unknown, if there is one."""
+        remove_temporary_files(self._obsolete)
         if self._incoming.exists():
             self._move_in()
         staged = _read(self._next / _PLAN, StagedMigration)

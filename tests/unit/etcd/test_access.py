@@ -414,3 +414,15 @@ async def test_clusters_with_other_prefixes_are_left_alone(
         assert "orch --stale cluster backup" in problem.advice
         await kept.restart()
         assert await kept.agree() == [kept.keys.root] * 20
+
+
+@running
+async def test_a_start_removes_half_written_files(cluster: EtcdCluster) -> None:
+    """A killed manager's temporary file goes. The swap file of an operator's editor stays."""
+    await cluster.grow(1)
+    leftover, swap = (cluster.path(1) / name for name in (".member.json.0123abcd", ".datastore.json.swp"))
+    leftover.touch()
+    swap.touch()
+    await cluster.restart()
+    assert not leftover.exists()
+    assert swap.exists()

@@ -76,6 +76,8 @@ def test_a_crash_at_any_point_leaves_one_engine(tmp_path: Path, *, is_switched: 
         assert contents(directory.path) == contents(tmp_path / "expected") | audit
         assert directory.retired_ids() == ({1} if is_switched else set())
         assert directory.obsolete_states() == [OLD if is_switched else NEW]
+        directory.mark_erased(OLD if is_switched else NEW)
+        assert not list(directory.path.glob("obsolete/*"))
         if is_complete:
             assert steps > 5
             return
