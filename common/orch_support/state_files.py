@@ -19,7 +19,7 @@ def replacing(path: Path, *, durable: bool = True) -> Iterator[BinaryIO]:
     Raises:
         OSError: the write failed; the file has its old or its new content.
     """
-    temporary = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
+    temporary = path.with_name(f".{path.name[:200]}.{os.urandom(4).hex()}.tmp")  # a name has at most 255 bytes
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(descriptor, "wb") as stream:
@@ -50,7 +50,7 @@ def remove_file(path: Path) -> None:
 
 def remove_temporary_files(directory: Path) -> None:
     """Removes what a crash during `replacing` has left in a directory, if it can. No write may be under way there."""
-    for path in directory.glob(".*." + "[0-9a-f]" * 8):
+    for path in directory.glob(".*.????????.tmp"):
         with contextlib.suppress(OSError):
             path.unlink()
 

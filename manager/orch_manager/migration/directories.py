@@ -64,7 +64,6 @@ class StateDirectory:
 
     def recover(self) -> StagedMigration | None:
         """Completes an interrupted switch. Returns the migration whose outcome is still unknown, if there is one."""
-        remove_temporary_files(self._obsolete)
         if self._incoming.exists():
             self._move_in()
         staged = _read(self._next / _PLAN, StagedMigration)
@@ -93,6 +92,7 @@ class StateDirectory:
     def _mark_obsolete(self, access: DatastoreAccess) -> None:
         if access.state_id:
             self._obsolete.mkdir(mode=0o700, exist_ok=True)
+            remove_temporary_files(self._obsolete)
             write_file(self._obsolete / access.state_id.encode().hex(), access.SerializeToString())
             sync_directory(self.path)
 

@@ -418,11 +418,11 @@ async def test_clusters_with_other_prefixes_are_left_alone(
 
 @running
 async def test_a_start_removes_half_written_files(cluster: EtcdCluster) -> None:
-    """A killed manager's temporary file goes. The swap file of an operator's editor stays."""
+    """A killed manager's temporary file is removed. An operator's dated copy stays."""
     await cluster.grow(1)
-    leftover, swap = (cluster.path(1) / name for name in (".member.json.0123abcd", ".datastore.json.swp"))
+    leftover, copy = (cluster.path(1) / name for name in (".member.json.0123abcd.tmp", ".datastore.json.20260101"))
     leftover.touch()
-    swap.touch()
+    copy.touch()
     await cluster.restart()
     assert not leftover.exists()
-    assert swap.exists()
+    assert copy.exists()

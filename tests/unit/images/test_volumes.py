@@ -167,6 +167,13 @@ def test_an_expected_volume_is_not_recreated_empty(tmp_path: Path) -> None:
     assert not volumes.noted_removals()
 
 
+def test_the_removal_of_the_longest_name_is_noted(tmp_path: Path) -> None:
+    """The name of the temporary file fits as well."""
+    volumes = VolumeStore(tmp_path)
+    volumes.note_removal("v" * 255)
+    assert volumes.noted_removals() == ["v" * 255]
+
+
 def test_a_superseded_copy_is_refused_to_managers_with_an_older_state(tmp_path: Path) -> None:
     """A later move back to the node has a higher generation."""
     volumes = VolumeStore(tmp_path)
