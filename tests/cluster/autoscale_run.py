@@ -38,7 +38,7 @@ class Run:
 
 
 def record(lab: Lab, hold_s: int) -> Run:
-    """Offers loads for 1, 3, 5 and 1 replicas. Each but the first is held for `hold_s` samples at that count."""
+    """Offers loads for 1, 3, 5 and 1 replicas. After a warm-up, each count must last `hold_s` samples."""
     autoscale = {"min": 1, "max": 5, "requests": TARGET, "calm_period": f"{CALM_S}s"}
     lab.deploy("scaled", web=service("scaled.example.com", autoscale=autoscale))
     sites, run, started_s = lab.sites("scaled.example.com"), Run(), time.monotonic()

@@ -60,7 +60,10 @@ class _Selection:
             self._parts = [f"{part} AND owner = {owner}" for part in self._parts for owner in owners]
 
     def _column_to_search(self) -> str:
-        """Returns the column that probably narrows the search most. Limited users search only their own names."""
+        """Returns the column that probably narrows the search most.
+
+        A limited user's filter for another's name searches by owner, so that it reads none of that name's events.
+        """
         for key in ("service", "stack"):
             if (names := self._wanted.get(key)) and all(prefix_covers(self._prefix, name) for name in names):
                 return key
