@@ -32,6 +32,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from orch_proto.datastore_pb2 import DatastoreSpec
+from orch_support.cancellation import TaskGroup
 
 T = TypeVar("T")
 _TIMEOUT_S = 60
@@ -339,7 +340,7 @@ class Proxy:
         with contextlib.suppress(OSError):
             from_etcd, to_etcd = await asyncio.open_connection(*self._target)
             try:
-                async with asyncio.TaskGroup() as group:
+                async with TaskGroup() as group:
                     group.create_task(self._forward("requests", reader, to_etcd))
                     group.create_task(self._forward("answers", from_etcd, writer))
             finally:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from orch_rpc.rate_limit import RateLimit
 from orch_support import loggers
+from orch_support.cancellation import CancellationGuard
 
 _log = loggers.get("worker")
 #: Periodic work fails each time, so an object is logged about once a minute.
@@ -16,10 +17,11 @@ _LOGGED: Final = RateLimit(1 / 60, 1)
 
 @dataclass(frozen=True, slots=True)
 class FaultBoundary:
-    """A context manager that logs an exception in its block, and goes on after the block."""
+    """A context manager that logs an exception in its block, and goes on after it unless the task was cancelled."""
 
     #: The task, service or network that the block works on.
     object_id: str
+    _guard: CancellationGuard = field(default_factory=CancellationGuard, init=False)
 
     def __enter__(self) -> None:
         pass
@@ -30,4 +32,5 @@ class FaultBoundary:
         if not _LOGGED.delay_s(self.object_id, now_s := time.monotonic()):
             _LOGGED.charge(self.object_id, now_s)
             _log.exception("object.faulted", error, id=self.object_id)
+        self._guard.raise_if_cancelled(error)
         return True

@@ -51,6 +51,7 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from orch_rpc.identity import IdentityStore
 from orch_rpc.wakeups import merge_wakeups
 from orch_support import loggers
+from orch_support.cancellation import TaskGroup
 from orch_support.memory import collect_old, share_heap
 from orch_support.state_files import remove_file, write_file
 from orch_support.waiting import wait_for_event
@@ -75,7 +76,7 @@ class Orchd:
         self._member: ClusterNode | None = None
         #: Why the stored membership or certificate is unusable. If set, the daemon only serves its local API.
         self.damage: FailedPrecondition | None = None
-        self._group: asyncio.TaskGroup
+        self._group: TaskGroup
         self._stopping = asyncio.Event()
         self.remove_everything = False
         self._is_powering_down = False
@@ -108,7 +109,7 @@ class Orchd:
         log.info("orchd.started", hostname=self.hostname, state_dir=self._options.state_dir)
         collecting = asyncio.create_task(collect_old(), name="garbage")
         try:
-            async with self._gateway.running(), asyncio.TaskGroup() as self._group:
+            async with self._gateway.running(), TaskGroup() as self._group:
                 membership = self._load_membership()
                 if membership is not None:
                     # Resume the bootstrap if the previous daemon died while creating the cluster.

@@ -17,6 +17,7 @@ from orch_proto import (
     objects_pb2,
 )
 from orch_proto.specs_pb2 import ClusterSpec, IngressConfig
+from orch_support.cancellation import TaskGroup
 
 _READY_TIMEOUT_S: Final = 40.0
 _CALL_TIMEOUT_S: Final = 2.0
@@ -36,7 +37,7 @@ async def wait_for_daemons(playground: PlaygroundRecord, nodes: Iterable[NodeLay
 async def _run_concurrently(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
     """Runs coroutines concurrently. The first failure cancels the rest and is raised unwrapped."""
     try:
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             for coroutine in coroutines:
                 group.create_task(coroutine)
     except BaseExceptionGroup as failures:

@@ -28,6 +28,7 @@ import grpc
 from grpc import StatusCode
 
 from orch_rpc.tls_failures import explain_connection
+from orch_support.cancellation import CancellationGuard
 from orch_support.errors import ExplainedError
 
 
@@ -235,7 +236,8 @@ def rpc_errors(doing: str = "") -> Iterator[None]:
         OrchError: the call failed.
     """
     try:
-        yield
+        with CancellationGuard():
+            yield
     except grpc.RpcError as error:
         code = error.code() if hasattr(error, "code") else StatusCode.UNKNOWN
         details = (error.details() if hasattr(error, "details") else str(error)) or ""

@@ -37,6 +37,15 @@ async def run_unless(work: Coroutine[Any, Any, T], interruption: Coroutine[Any, 
             await asyncio.wait({job})
 
 
+async def exits_within(process: asyncio.subprocess.Process, timeout_s: float) -> bool:
+    """Waits for a process to exit, and returns whether it did in time.
+
+    This also works in the clean-up of a cancelled task, where `asyncio.timeout` of Python 3.11.2 (Debian 12) raises
+    `CancelledError` and so skips the remaining steps.
+    """
+    return await run_unless(process.wait(), asyncio.sleep(timeout_s)) is not None
+
+
 def until_tick_s(period_s: float) -> float:
     """Returns the seconds until the next multiple of the period, so that periodic checks share their wake-ups."""
     left_s = period_s - asyncio.get_running_loop().time() % period_s

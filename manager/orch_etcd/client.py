@@ -19,6 +19,7 @@ from orch_etcd.errors import Obsolete, QuotaExceeded
 from orch_proto import etcd_pb2 as etcd
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.etcd_pb2_grpc import ClusterStub, KVStub, LeaseStub, WatchStub
+from orch_support.cancellation import CancellationGuard
 
 #: Makes a member without a quorum refuse calls and end watches, instead of leaving them waiting.
 REQUIRE_LEADER = (("hasleader", "true"),)
@@ -166,7 +167,10 @@ class EtcdClient:
         while True:
             stub: Any = WatchStub(self.endpoints[self._current].channel)
             stream = stub.Watch(metadata=REQUIRE_LEADER)
-            with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError):
+            with (
+                contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError),
+                CancellationGuard(),
+            ):
                 async with asyncio.timeout(None) as limit:
                     self._watches.add(limit)
                     try:
@@ -187,8 +191,9 @@ class EtcdClient:
         for attempt in itertools.count(1):
             endpoint, started_s = self.endpoints[self._current], loop.time()
             try:
-                response = await method(endpoint.channel)(request, timeout=attempt_s, metadata=REQUIRE_LEADER)
-                await self._refuse_stray(endpoint, response)
+                with CancellationGuard():
+                    response = await method(endpoint.channel)(request, timeout=attempt_s, metadata=REQUIRE_LEADER)
+                    await self._refuse_stray(endpoint, response)
             except grpc.aio.AioRpcError as error:
                 if refusal := refusal_of(error, was_repeated=attempt > 1):
                     raise refusal from None

@@ -34,6 +34,7 @@ from cluster.consensus_faults import converged
 from cluster.playground_driver import Playground
 from orch_proto import control_pb2, control_pb2_grpc
 from orch_proto.specs_pb2 import SecretSpec
+from orch_support.cancellation import TaskGroup
 
 _TRY_EVERY_S = 0.02
 _TRY_LIMIT_S = 10.0
@@ -55,7 +56,7 @@ class Writer:
 
     async def run(self, killed_s: asyncio.Future[float], stop: asyncio.Event) -> None:
         """Writes until stopped."""
-        async with grpc.aio.insecure_channel(f"unix:{self._socket}") as channel, asyncio.TaskGroup() as group:
+        async with grpc.aio.insecure_channel(f"unix:{self._socket}") as channel, TaskGroup() as group:
             number = 0
             while not stop.is_set():
                 number += 1
@@ -87,7 +88,7 @@ async def fail_over(playground: Playground, number: int, *, pause: bool) -> tupl
     stop = asyncio.Event()
     killed_s: asyncio.Future[float] = asyncio.get_running_loop().create_future()
     writers = [Writer(layout.manager_socket, f"round-{number}-{layout.number}") for layout in survivors]
-    async with asyncio.timeout(_ROUND_LIMIT_S), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(_ROUND_LIMIT_S), TaskGroup() as group:
         for writer in writers:
             group.create_task(writer.run(killed_s, stop))
         await asyncio.sleep(0.5)  # let the clients connect and start writing

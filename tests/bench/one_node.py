@@ -29,6 +29,7 @@ from orch_network import limits, protocol
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_support.cancellation import TaskGroup
 
 _LARGE = 1000
 _REPEATS = 20
@@ -125,7 +126,7 @@ class Meter:
                 await wait()
                 longest[index] = max(longest[index], clock() - started)
 
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             ping = partial(self._link.call, protocol.OP_PING)
             watchers = [
                 group.create_task(watch(0, time.thread_time, partial(asyncio.sleep, _PROBE_S))),
@@ -152,7 +153,7 @@ async def _measure(root: Path, netd_pid: int, options: argparse.Namespace) -> No
         await apply(partial(cluster.replace_task, 0))
         await asyncio.sleep(limits.RECONCILE_EVERY_S + 3)
 
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         loops = [group.create_task(link.run()), group.create_task(sync.run())]
         await link.call(protocol.OP_PING)
         if options.stalls:

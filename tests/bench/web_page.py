@@ -31,6 +31,7 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_playground.page import page_command
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import ApplyStackRequest
+from orch_support.cancellation import TaskGroup
 from simulation.many_nodes import MIB, STEP_MS, SimulatedCluster, cpu_s
 from web.browser import find_chromium
 
@@ -146,7 +147,7 @@ class Bench:
         page, _ = await self.open_page(browser)
         await self.report_load("1 page, steady changes", options.seconds, page)
         token = await page.evaluate("localStorage.getItem('orch-token')")
-        async with aiohttp.ClientSession(headers={"Origin": self.url}) as http, asyncio.TaskGroup() as group:
+        async with aiohttp.ClientSession(headers={"Origin": self.url}) as http, TaskGroup() as group:
             others = [group.create_task(self.follow_board(http, token)) for _ in range(19)]
             await self.report_load("20 pages, steady changes", options.seconds)
             changing.cancel()

@@ -24,6 +24,7 @@ from orch_proto import control_pb2 as control
 from orch_proto import types_pb2
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.specs_pb2 import ConfigSpec, SecretSpec
+from orch_support.cancellation import TaskGroup
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
@@ -301,7 +302,7 @@ async def run_clients(
         for number in range(1, clients_each + 1)
     ]
     stop = asyncio.Event()
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         for client in clients:
             group.create_task(client.work(stop))
         try:

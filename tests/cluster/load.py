@@ -22,6 +22,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import cast
 
+from orch_support.cancellation import TaskGroup
+
 #: The server name under which `optional` requests without a connection are counted.
 UNREACHABLE = "unreachable"
 OPTIONAL_CONNECT_S = 2.0
@@ -229,7 +231,7 @@ async def _run(per_second: float, addresses: list[str]) -> Tally:
     threading.Thread(target=until_stdin_closes, daemon=True).start()
     started_s, count = time.monotonic(), 0
     client = Client(tally)
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         while not over.is_set():
             group.create_task(_request(client, addresses[count % len(addresses)], tally, started_s))
             count += 1

@@ -29,6 +29,7 @@ from orch_playground.layout import NodeLayout
 from orch_playground.power import processes_of_part
 from orch_proto import defaults
 from orch_proto.types_pb2 import ObjectKind
+from orch_support.cancellation import TaskGroup
 
 COUNT = int(os.environ.get("ORCH_SOAK_COUNT", "2000"))
 SELECTED = os.environ.get("ORCH_SOAK_ONLY", ",".join(OPERATIONS)).split(",")
@@ -125,7 +126,7 @@ async def run_phase(clients: Clients, numbers: range) -> None:
         print(f"{time.strftime('%X')} {name}: {numbers.stop} of {COUNT}", flush=True)
 
     goal = await probes(clients) + LEAST_PROBES
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         for name in SELECTED:
             group.create_task(repeat(name))
     while await probes(clients) < goal:  # noqa: ASYNC110 -- no one tells

@@ -24,6 +24,7 @@ from orch_network import protocol
 from orch_proto import types_pb2 as types
 from orch_proto.dispatcher_pb2 import AssignedIngress, ServiceEndpoints, TaskEndpoint
 from orch_proto.objects_pb2 import Network
+from orch_support.cancellation import TaskGroup
 
 NODES = [f"198.51.100.{number}" for number in range(1, 7)]
 NAMES = ("web", "db", "queue")
@@ -129,7 +130,7 @@ async def agent(lab: Lab) -> AsyncIterator[tuple[NetworkSync, PacketLink]]:
             placed.update(tasks)
 
     sync.on_flushed = set_targets
-    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(60), TaskGroup() as group:
         loops = [group.create_task(sync.run()), group.create_task(link.run())]
         await link.call(protocol.OP_PING)
         yield sync, link

@@ -21,6 +21,7 @@ from orch_network import limits, protocol
 from orch_proto.dispatcher_pb2 import AssignedIngress, ServiceEndpoints
 from orch_proto.objects_pb2 import Network
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_INGRESS
+from orch_support.cancellation import TaskGroup
 
 
 class Agent:
@@ -50,7 +51,7 @@ class Agent:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+        async with asyncio.timeout(60), TaskGroup() as group:
             loops = [
                 group.create_task(coroutine) for coroutine in (self.sync.run(), self.link.run(), self.sync.reconcile())
             ]

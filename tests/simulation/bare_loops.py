@@ -33,6 +33,7 @@ from orch_manager.store.transaction import Transaction
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Cluster, Node, Service, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, StackSpec
+from orch_support.cancellation import TaskGroup
 from simulation.memory_engine import MemoryEngine, SharedLog
 from simulation.virtual_time import LoopClock
 
@@ -150,7 +151,7 @@ async def bare_loops(nodes: int, cluster: Cluster | None = None) -> AsyncIterato
     loops = BareLoops()
     await loops.store.start()
     await loops.create(cluster or Cluster(id="cluster"), *map(node, range(nodes)))
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         tasks = [group.create_task(loops.lead()), group.create_task(loops.obey())]
         yield loops
         for task in tasks:

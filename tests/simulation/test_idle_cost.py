@@ -19,6 +19,7 @@ from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import LogsOptions, RelayCall, RelayOutput
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL
+from orch_support.cancellation import TaskGroup
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import run
 from timers import Timers
@@ -93,7 +94,7 @@ def test_an_agents_checks_share_their_wakeups(tmp_path: Path, monkeypatch: pytes
     async def scenario() -> None:
         timers, link, loop = Timers(), Link(), asyncio.get_running_loop()
         monkeypatch.setattr("orch_agent.host.health.time", SimpleNamespace(monotonic=loop.time))
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             worker = make_node(tmp_path / "tasks", group, ScriptedNode()).worker
             await worker.runtime_connected()
             worker.apply_assignments(assigned())

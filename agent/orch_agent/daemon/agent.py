@@ -87,6 +87,7 @@ from orch_proto.types_pb2 import TaskStatus
 from orch_rpc.metrics_server import serve_metrics
 from orch_runtime import names as runtime_names
 from orch_support import loggers
+from orch_support.cancellation import TaskGroup
 
 log = loggers.get("agent")
 
@@ -204,7 +205,7 @@ class Agent:
             policies=options.allow,
             daemon_dirs=(str(options.state_dir), str(options.run_dir)),
         )
-        self._group = asyncio.TaskGroup()
+        self._group = TaskGroup()
         context = TaskContext(
             node_id=membership.node_id,
             runtime=self._runtime,

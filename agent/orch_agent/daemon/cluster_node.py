@@ -40,6 +40,7 @@ from orch_rpc.tokens import parse_token
 from orch_runtime.daemon import ensure_keeper, is_keeper_running
 from orch_runtime.errors import RuntimeFailure
 from orch_support import loggers
+from orch_support.cancellation import TaskGroup
 from orch_support.clock import now_unix_ms
 from orch_support.waiting import until_tick_s
 
@@ -76,7 +77,7 @@ class ClusterNode:
         options: DaemonOptions,
         gateway: GatewayActivator,
         state: NodeStateFile,
-        group: asyncio.TaskGroup,
+        group: TaskGroup,
     ) -> None:
         self.membership = membership
         self._options = options

@@ -11,6 +11,7 @@ from typing import Final
 
 from orch_agent.host.processes import ChildProcess
 from orch_kernel.interpreter import python_module
+from orch_support.cancellation import TaskGroup
 
 EXIT_STATE_UNUSABLE: Final = 3
 #: The manager's state is encrypted and no valid unlock key was provided.
@@ -87,7 +88,7 @@ def manager_command(settings: ManagerSettings, startup: ManagerStartup) -> list[
 class ManagerRunner:
     """Runs the manager and restarts it when it exits, unless the exit status forbids a restart."""
 
-    def __init__(self, settings: ManagerSettings, startup: ManagerStartup, group: asyncio.TaskGroup) -> None:
+    def __init__(self, settings: ManagerSettings, startup: ManagerStartup, group: TaskGroup) -> None:
         self._settings = settings
         self._group = group
         self._startup = startup

@@ -15,6 +15,7 @@ from orch_network.protocol import OP_PING
 from orch_proto import defaults
 from orch_runtime.names import OP_VERSION
 from orch_support import loggers
+from orch_support.cancellation import TaskGroup
 from orch_support.waiting import until_tick_s
 
 log = loggers.get("node")
@@ -91,7 +92,7 @@ class NodeHealth:
 
     async def run(self, on_change: Callable[[], None]) -> None:
         """Runs the checks until cancelled, calling `on_change` whenever `problems` changes."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._watch_storage(on_change))
             for name, link, operation in self._processes:
                 group.create_task(self._watch_process(name, link, operation, on_change))

@@ -12,6 +12,7 @@ from orch_kernel.descriptors import pidfd_open
 from orch_kernel.interpreter import python_module
 from orch_network.limits import PROXY_DIRECTORY
 from orch_support import loggers
+from orch_support.waiting import exits_within
 
 log = loggers.get("processes")
 RESTART_FIRST_S = 0.05
@@ -98,10 +99,7 @@ async def stop_process(process: asyncio.subprocess.Process) -> None:
     if process.returncode is not None:
         return
     process.terminate()
-    try:
-        async with asyncio.timeout(STOP_WAIT_S):
-            await process.wait()
-    except TimeoutError:
+    if not await exits_within(process, STOP_WAIT_S):
         process.kill()
         await process.wait()
 

@@ -129,5 +129,4 @@ class BuildServer:
                 await client.finish(forwarder)
             finally:
                 forwarder.cancel()
-                with contextlib.suppress(asyncio.CancelledError, OSError):
-                    await forwarder
+                await asyncio.gather(forwarder, return_exceptions=True)

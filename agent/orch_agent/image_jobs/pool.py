@@ -20,6 +20,7 @@ from orch_kernel.interpreter import python_module
 from orch_model.events import StoreEventSink
 from orch_proto import defaults
 from orch_proto.node_pb2 import ImageTransfer
+from orch_support.waiting import exits_within
 
 #: How long an idle fork server stays alive. It uses about 20 MiB.
 IDLE_TIMEOUT_S = 120.0
@@ -71,11 +72,10 @@ class ImageWorkers:
         finally:
             with contextlib.suppress(OSError):
                 writer.write_eof()  # the worker cleans up its partial results and exits
-            with contextlib.suppress(TimeoutError, OSError):
+            with contextlib.closing(writer), contextlib.suppress(TimeoutError, OSError):
                 async with asyncio.timeout(EXIT_TIMEOUT_S):
                     while await reader.read(MAX_LINE_BYTES):
                         pass
-            writer.close()
 
     async def hand_over(self, connection: socket.socket, settings: Mapping[str, str]) -> None:
         """Passes a connection to a new worker. The caller may close its own copy afterwards."""
@@ -97,9 +97,7 @@ class ImageWorkers:
         process = self._process
         self._disconnect()
         if process is not None:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(EXIT_TIMEOUT_S):
-                    await process.wait()
+            await exits_within(process, EXIT_TIMEOUT_S)
 
     async def _start(self) -> socket.socket:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -30,6 +30,7 @@ from orch_proto.node_pb2 import RoutesServedCall
 from orch_proto.objects_pb2 import HostCertificate
 from orch_proto.types_pb2 import Route
 from orch_support import loggers
+from orch_support.cancellation import CancellationGuard
 from orch_support.waiting import until_tick_s, wait_for_event
 
 log = loggers.get("ingress")
@@ -157,7 +158,8 @@ class Ingress:
             self._check_at_s = time.monotonic() + until_tick_s(_CHECK_S)
             await self.process.check()
         try:
-            is_done = not self._has_assignments or await self._round(check_process=is_due)
+            with CancellationGuard():
+                is_done = not self._has_assignments or await self._round(check_process=is_due)
         except Exception as error:
             self._disconnect()
             if not isinstance(error, HaproxyError | LinkLost | LinkRefused | OSError):

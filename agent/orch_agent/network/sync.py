@@ -36,6 +36,7 @@ from orch_network.errors import Conflict, UnknownObject
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import types_pb2 as types
 from orch_support import loggers
+from orch_support.cancellation import TaskGroup
 
 #: The minimum interval between service updates. During a deploy, every task that becomes healthy changes its service.
 #: The first change after a quiet period is sent immediately.
@@ -349,7 +350,7 @@ class NetworkSync:
 
     async def run(self) -> None:
         """Sends changed services and ports until cancelled."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._send_changes())
             group.create_task(self._confirm_changes())
 

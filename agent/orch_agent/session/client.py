@@ -34,6 +34,7 @@ from orch_rpc.errors import InvalidArgument, OrchError
 from orch_rpc.identity import REJOIN
 from orch_rpc.requests import parse_request
 from orch_support import loggers
+from orch_support.cancellation import CancellationGuard, TaskGroup
 from orch_support.waiting import wait_for_event
 
 log = loggers.get("session")
@@ -169,7 +170,8 @@ class SessionClient:
             started_at, address = loop.time(), self._managers.next()
             leader, turn_s = "", 0.0
             try:
-                await self._run_session(address)
+                with CancellationGuard():
+                    await self._run_session(address)
             except _SessionBroken as broken:
                 self.status.last_error, leader = str(broken), broken.leader
             finally:
@@ -272,7 +274,7 @@ class SessionClient:
 
     async def _exchange(self, stream: _Stream, channel: grpc.aio.Channel, silence: asyncio.Timeout) -> None:
         outgoing: asyncio.Queue[dispatcher.AgentMessage] = asyncio.Queue(MAX_OUTGOING)
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._send(stream, outgoing))
             group.create_task(self._send_heartbeats(outgoing, silence))
             group.create_task(self._send_statuses(outgoing))
@@ -329,7 +331,7 @@ class SessionClient:
     ) -> None:
         loop = asyncio.get_running_loop()
         counting: asyncio.Task[dispatcher.Heartbeat] | None = None
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             for sequence in itertools.count(1):
                 with suppress(TimeoutError):
                     while not (counting and counting.done()):

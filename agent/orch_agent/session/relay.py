@@ -44,6 +44,7 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
 from orch_rpc.batching import log_batches
 from orch_support import loggers
+from orch_support.cancellation import TaskGroup
 from orch_support.fair_share import FairSlots
 
 log = loggers.get("relay")
@@ -212,7 +213,7 @@ class RelayServer:
                     await client.send(calls.RelayOutput(log_lines=batch))
             return
         queue: asyncio.Queue[calls.LogLines | None] = asyncio.Queue(LOG_QUEUE_CHUNKS)
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             for task_id in call.task_ids:
                 group.create_task(self._read_log(task_id, call.options, queue))
             ended = 0

@@ -16,6 +16,7 @@ from typing import Final
 
 from orch_agent.faults import FaultBoundary
 from orch_agent.task.open_layers import OpenLayers
+from orch_support.cancellation import TaskGroup
 from orch_support.loggers import report_damage
 from orch_support.state_files import write_file
 
@@ -83,7 +84,7 @@ class KeptContainers:
         if key in self._holders and self._holders[key][0] == task_id:
             self._holders.pop(key)[1].set()
 
-    def note_assigned(self, keys: Collection[str], assigned_in: str, group: asyncio.TaskGroup) -> None:
+    def note_assigned(self, keys: Collection[str], assigned_in: str, group: TaskGroup) -> None:
         """Updates the records of containers that a leader assigns for the first time."""
         changed = {
             key: replace(container, assigned_in=assigned_in)
@@ -100,7 +101,7 @@ class KeptContainers:
             self.records.update(changed)
             group.create_task(asyncio.to_thread(flush))
 
-    def retain(self, keys: Collection[str], group: asyncio.TaskGroup, delete: _Delete) -> None:
+    def retain(self, keys: Collection[str], group: TaskGroup, delete: _Delete) -> None:
         """Starts removing all other containers. `delete` removes the files of one, and runs in a thread."""
         for key in set(self.records).difference(keys, self._removals):
             self._removals[key] = group.create_task(self._remove(key, delete))

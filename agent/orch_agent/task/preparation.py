@@ -52,6 +52,7 @@ from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
 from orch_runtime.plan import OverlayRootfs
 from orch_support import loggers
+from orch_support.cancellation import TaskGroup
 
 log = loggers.get("task")
 
@@ -206,7 +207,7 @@ class TaskPreparer:
         finally:
             self._containers.release(container_key(task), task.id)
 
-    def retain_containers(self, local: Iterable[objects.Task], group: asyncio.TaskGroup) -> None:
+    def retain_containers(self, local: Iterable[objects.Task], group: TaskGroup) -> None:
         """Starts removing the standalone containers that have neither an assigned task nor one among `local`."""
         if self._containers.records:
             keys, assigned_in = set(map(container_key, self._assigned_objects().tasks.values())), self._assigned_in()

@@ -26,6 +26,7 @@ from orch_model.volumes.drivers import FileSystem
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
 from orch_support import loggers
+from orch_support.waiting import exits_within
 
 log = loggers.get("volumes")
 _HELPER: Final = python_module("orch_agent.volumes.mount_helper")
@@ -156,10 +157,9 @@ async def _run_helper(operation: str, arguments: Sequence[object], timeout_s: fl
         raise VolumeError(f"timed out after {timeout_s:g} s; check that this node can reach the server") from None
     finally:
         if helper.returncode is None:
-            with contextlib.suppress(ProcessLookupError, TimeoutError):
+            with contextlib.suppress(ProcessLookupError):
                 helper.kill()
-                async with asyncio.timeout(_KILL_WAIT_S):
-                    await helper.wait()
+            await exits_within(helper, _KILL_WAIT_S)
     if helper.returncode == -signal.SIGKILL:
         raise VolumeError("out of memory; set volume.nocopy to skip the image's files, or raise the quota")
     if helper.returncode:

@@ -20,6 +20,7 @@ from orch_agent.volumes.unpacking import NoSpace, require_space
 from orch_kernel.interpreter import python_module
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
+from orch_support.cancellation import TaskGroup
 from orch_support.fair_share import FairSlots
 
 _EXIT_TIMEOUT_S: Final = 60.0
@@ -72,10 +73,10 @@ async def _helper(work: str, directory: Path, client: ClientStream, *, exact: bo
 
 
 @asynccontextmanager
-async def _tasks() -> AsyncIterator[asyncio.TaskGroup]:
+async def _tasks() -> AsyncIterator[TaskGroup]:
     """Yields a task group that raises its first exception as it is."""
     try:
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             yield group
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None

@@ -33,6 +33,7 @@ from orch_proto import types_pb2 as types
 from orch_runtime import protocol as runtime_protocol
 from orch_runtime.names import OP_LIST, OP_RESUME
 from orch_support import loggers
+from orch_support.cancellation import CancellationGuard, TaskGroup
 from orch_support.clock import now_unix_ms
 from orch_support.waiting import wait_for_event
 
@@ -50,9 +51,7 @@ class Worker:
         group: owns the controllers' asyncio tasks. It must be entered before the worker handles any event.
     """
 
-    def __init__(
-        self, context: TaskContext, reporter: StatusReporter, network: NetworkSync, group: asyncio.TaskGroup
-    ) -> None:
+    def __init__(self, context: TaskContext, reporter: StatusReporter, network: NetworkSync, group: TaskGroup) -> None:
         self.controllers: dict[str, TaskController] = {}
         #: Called for each task that is removed from the node.
         self.on_removed: Callable[[objects.Task], None] = lambda _task: None
@@ -197,8 +196,9 @@ class Worker:
     async def _run_controller(self, controller: TaskController) -> None:
         await self._adopted.wait()
         try:
-            await self._wait_for_abandoned(controller)
-            await controller.run()
+            with CancellationGuard():
+                await self._wait_for_abandoned(controller)
+                await controller.run()
         except Exception as error:
             with FaultBoundary(controller.task.id):
                 await controller.give_up(error)

@@ -24,6 +24,7 @@ from orch_model.nodes import node_role
 from orch_proto.ca_pb2 import JoinTokensResponse
 from orch_proto.objects_pb2 import Node
 from orch_proto.version import VERSION
+from orch_support.cancellation import TaskGroup
 from orch_support.errors import ExplainedError
 
 _PARALLEL_HOSTS: Final = 16
@@ -67,7 +68,7 @@ async def _run_add(arguments: argparse.Namespace) -> int:
 
         for destination in destinations:
             await _succeeds(log_in(destination))
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             results = [group.create_task(_succeeds(addition.add(shell))) for shell in shells]
         ready = [shell.name for shell, result in zip(shells, results, strict=True) if result.result()]
         if arguments.role == "manager":

@@ -23,6 +23,7 @@ from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.types_pb2 import OBJECT_KIND_STACK
 from orch_rpc.errors import Cancelled, OutcomeUnknown, Unavailable
 from orch_rpc.tls_failures import explain_connection, never_connected
+from orch_support.cancellation import CancellationGuard
 
 PROBE_INTERVAL_S: Final = defaults.CLIENT_PROBE_INTERVAL_MS / 1000
 PROBE_TIMEOUT_S: Final = defaults.CLIENT_PROBE_TIMEOUT_MS / 1000
@@ -257,7 +258,8 @@ class FailoverChannel:
             while True:
                 tried.add(self._current)
                 try:
-                    return await attempt(self._current, request, options)
+                    with CancellationGuard():
+                        return await attempt(self._current, request, options)
                 except (Unavailable, grpc.aio.AioRpcError) as error:
                     if not _is_unavailable(error) or not await self.select() or self._current in tried:
                         raise

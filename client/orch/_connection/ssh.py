@@ -26,6 +26,7 @@ from orch_proto import defaults
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import OrchError, PermissionDenied, Unavailable
 from orch_rpc.ssh_addresses import parse_ssh_url
+from orch_support.waiting import exits_within
 
 #: Precedes the JSON, to tell it from the messages of ssh and of the user's shell.
 REPORT_MARK: Final = "orch-dial-stdio: "
@@ -116,9 +117,7 @@ class _Tunnel:
     async def close(self) -> None:
         """Ends ssh. It exits by itself once gRPC has closed the connection, unless it is stuck or still logging in."""
         if self._ssh is not None:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_PATIENCE_S):
-                    await self._ssh.wait()
+            await exits_within(self._ssh, _PATIENCE_S)
             with suppress(ProcessLookupError):
                 self._ssh.terminate()
             await self._ssh.wait()

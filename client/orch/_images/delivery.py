@@ -13,6 +13,7 @@ from orch._node_calls import ask_nodes
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import ImageFetchCall, ImageInspectCall, NodeCall, RelayCall
 from orch_rpc.errors import FailedPrecondition, NotFound, OrchError
+from orch_support.cancellation import TaskGroup
 
 #: Limits the load on the node from which the others fetch the image.
 _MAX_CONCURRENT: Final = 3
@@ -61,7 +62,7 @@ async def deliver(
             received.append(name)
             report(TransferProgress(f"{reference} delivered to {name}", node=name, is_last=True))
 
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         for response in missing:
             group.create_task(fetch(response.node_id, response.node_hostname))
     return DeliveryResult(

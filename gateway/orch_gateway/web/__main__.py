@@ -16,13 +16,14 @@ from orch_gateway.web.app import PageServer
 from orch_gateway.web.origins import Origins
 from orch_gateway.web.sessions import Sessions
 from orch_support import loggers
+from orch_support.cancellation import TaskGroup
 
 _SIGN_OUT_S: Final = 3.0
 _ACCEPT_RETRY_S: Final = 0.1
 
 
 async def _accept(listening: socket.socket, page: PageServer) -> None:
-    async with asyncio.TaskGroup() as connections:
+    async with TaskGroup() as connections:
         while True:
             try:
                 client, _ = await asyncio.get_running_loop().sock_accept(listening)

@@ -24,6 +24,7 @@ from orch_proto.control_pb2 import (
 )
 from orch_proto.objects_pb2 import Task
 from orch_support import loggers
+from orch_support.cancellation import CancellationGuard, TaskGroup
 from orch_support.clock import now_unix_ms
 
 _log = loggers.get("gateway")
@@ -94,7 +95,7 @@ class Feed:
 
     async def run(self) -> None:
         """Keeps the copy up to date until cancelled."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._repeat("watch", self._watch))
             group.create_task(self._repeat("confirm", self._confirm))
             group.create_task(self._repeat("events", self._follow_events))
@@ -103,7 +104,8 @@ class Feed:
     async def _repeat(self, name: str, activity: Callable[[], Awaitable[None]]) -> None:
         while True:
             try:
-                await activity()
+                with CancellationGuard():
+                    await activity()
             except OrchError as error:
                 self._report(name, error.why or error.what)
             except Exception as error:

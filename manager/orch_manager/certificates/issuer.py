@@ -44,6 +44,7 @@ from orch_proto.objects_pb2 import (
 from orch_rpc.addresses import Address
 from orch_rpc.certificates import Authority, new_authority, new_key, new_request
 from orch_support import loggers
+from orch_support.cancellation import TaskGroup
 
 _log = loggers.get("certificates")
 #: The ID of the only `IssuerKeys` object.
@@ -82,7 +83,7 @@ class Issuer:
         self._waiting, self._running = {}, {}
         with self._store.watch(Service, Cluster) as watch:
             self._visit_all()
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 group.create_task(self._follow(watch))
                 while True:
                     self._wake.clear()

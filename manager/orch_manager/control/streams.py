@@ -264,8 +264,7 @@ class StreamApi:
                     yield output
             finally:
                 feeding.cancel()
-                with suppress(asyncio.CancelledError, OrchError):
-                    await feeding
+                await asyncio.gather(feeding, return_exceptions=True)
 
     @staticmethod
     async def _feed(context: _Context, relay: Relay) -> None:

@@ -27,6 +27,7 @@ from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeListCall, VolumeLis
 from orch_proto.objects_pb2 import Node, Task, VolumeCopy
 from orch_rpc.errors import OrchError
 from orch_support import loggers
+from orch_support.cancellation import TaskGroup
 
 _log = loggers.get("volumes")
 _CHANGES_PER_WRITE: Final = 200
@@ -43,7 +44,7 @@ class VolumeInventory:
 
     async def run(self) -> None:
         """Checks each node that attaches, or whose copy is or was superseded. Runs while this manager leads."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             due: set[str] = set()
             settling: set[str] = set()
 

@@ -9,6 +9,7 @@ from typing import Final
 
 from orch_manager.dispatcher.session import AgentSession
 from orch_proto import defaults
+from orch_support.cancellation import TaskGroup
 from orch_support.waiting import wait_for_event
 
 #: The sessions that are woken in one turn of the event loop, and the most that build or write a message at a time.
@@ -79,7 +80,7 @@ class Broadcaster:
     async def run(self, prepare: Callable[[], Awaitable[set[str]]]) -> None:
         """Broadcasts until cancelled. `prepare` publishes the changes and returns the nodes that they concern."""
         loop = asyncio.get_running_loop()
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._wake_queued(), name="dispatcher-queue")
             while True:
                 await self._is_wanted.wait()

@@ -36,6 +36,7 @@ from orch_proto.objects_pb2 import (
 )
 from orch_proto.types_pb2 import EndpointMode
 from orch_rpc.rate_limit import RateLimit
+from orch_support.cancellation import TaskGroup
 
 #: How many assignment sets with tasks are built in one turn of the event loop.
 _SETS_PER_TURN: Final = 8
@@ -76,7 +77,7 @@ class Distributor:
         try:
             with self.store.watch(Task, Service, Network, Node, Secret, Config, Cluster, HostCertificate) as watch:
                 self._watch = watch
-                async with asyncio.TaskGroup() as group:
+                async with TaskGroup() as group:
                     group.create_task(self._follow(watch), name="dispatcher-changes")
                     group.create_task(self.broadcaster.run(self._prepare_broadcast), name="dispatcher-broadcasts")
         finally:

@@ -25,6 +25,7 @@ from orch_proto.control_pb2 import EVENT_LEVEL_WARNING, ClusterEvent, ClusterInf
 from orch_proto.objects_pb2 import Cluster, Delivery, Destination, Notification, NotificationRecord, Notifications
 from orch_rpc.errors import Unavailable
 from orch_support import loggers
+from orch_support.cancellation import TaskGroup
 
 _log = loggers.get("notify")
 #: The ID of the only `Notifications` object.
@@ -81,7 +82,7 @@ class Notifier:
         self._timers = {}
         senders: dict[str, asyncio.Task[None]] = {}
         finder, seen_index, seen_s = ProblemFinder(self._store), -1, 0.0
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             while destinations := self.stored().destinations:
                 now_s = self._clock.monotonic_s()
                 if self._store.index != seen_index or self._timers or now_s - seen_s >= _IDLE_PERIOD_S:

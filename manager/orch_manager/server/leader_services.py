@@ -26,6 +26,7 @@ from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.store.store import Store
 from orch_rpc.errors import Internal
 from orch_support import loggers
+from orch_support.cancellation import TaskGroup
 
 _log = loggers.get("manager")
 #: How many times to poll, 1 ms apart, for the dispatcher to start.
@@ -137,7 +138,7 @@ class LeaderServices:
         faults.on_failure = on_failure
         self._registry.traffic.on_news = runner.wake
         try:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 group.create_task(self._registry.run(), name="dispatcher")
                 group.create_task(runner.run(), name="control-loops")
                 group.create_task(transitions.run(self._store, faults), name="transitions")

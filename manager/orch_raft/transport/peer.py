@@ -17,6 +17,7 @@ from orch_proto.raft_pb2_grpc import RaftStub
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.transport.wire import Encoder
 from orch_support import loggers
+from orch_support.cancellation import CancellationGuard
 
 _log = loggers.get("raft")
 #: Maximum batch size. Leaves room for one more entry within gRPC's message size limit.
@@ -114,7 +115,8 @@ class Peer:
         while True:
             await self._wake.wait()
             try:
-                await self._stream()
+                with CancellationGuard():
+                    await self._stream()
             except Exception as error:
                 # No failure of one peer may stop replication to the others.
                 code = error.code() if isinstance(error, _StreamEnded | grpc.aio.AioRpcError) else None

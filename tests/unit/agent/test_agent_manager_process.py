@@ -10,6 +10,7 @@ import pytest
 
 from orch_agent.daemon import manager_process
 from orch_agent.daemon.manager_process import ManagerRunner, ManagerSettings, ManagerStartup
+from orch_support.cancellation import TaskGroup
 
 SLOW_TO_EXIT = 'trap "sleep 0.3; exit" TERM; : > "$0"; while :; do sleep 0.01; done'
 
@@ -20,7 +21,7 @@ def test_second_stop_waits_for_the_process(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(manager_process, "manager_command", lambda *_: ["sh", "-c", SLOW_TO_EXIT, str(started)])
 
     async def scenario() -> None:
-        async with asyncio.TaskGroup() as group, asyncio.timeout(20):
+        async with TaskGroup() as group, asyncio.timeout(20):
             manager = ManagerRunner(ManagerSettings(tmp_path, tmp_path, "n", "", "", "", ""), ManagerStartup(), group)
             while not started.exists():  # noqa: ASYNC110 -- no event to wait for
                 await asyncio.sleep(0.01)

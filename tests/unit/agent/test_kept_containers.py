@@ -11,6 +11,7 @@ import pytest
 
 from orch_agent.task import kept_containers
 from orch_agent.task.kept_containers import KeptContainer, KeptContainers
+from orch_support.cancellation import TaskGroup
 from orch_support.state_files import write_file
 
 OLD = KeptContainer("notes", "image", ["data"], assigned_in="node/0")
@@ -43,7 +44,7 @@ def test_a_removal_soon_after_a_restore(tmp_path: Path, monkeypatch: pytest.Monk
             deleted.append(container.assigned_in)
             disk.proceed.set()
 
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             for _ in range(3):
                 kept.note_assigned({"key"}, "node/1", group)
             await asyncio.to_thread(disk.is_writing.wait, 10)
@@ -62,7 +63,7 @@ def test_a_start_during_a_restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     async def main() -> None:
         await kept.save("key", OLD)
         disk = SlowDisk(monkeypatch)
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(kept.save("key", replace(OLD, name="renamed")))
             await asyncio.to_thread(disk.is_writing.wait, 10)
             kept.note_assigned({"key"}, "node/1", group)

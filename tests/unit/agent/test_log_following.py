@@ -14,6 +14,7 @@ import pytest
 from orch_agent.task.log_reader import stream_records
 from orch_kernel import KernelError, inotify
 from orch_runtime.supervisor.log_writer import LogFile
+from orch_support.cancellation import TaskGroup
 from polling import until
 from timers import Timers
 from unit.agent.test_logs import line, options
@@ -34,7 +35,7 @@ async def following(*paths: Path) -> AsyncIterator[list[bytes]]:
         async for records in stream_records(path, options(follow=True), finished):
             seen.extend(record.line for record in records)
 
-    async with asyncio.timeout(30), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(30), TaskGroup() as group:
         for path in paths:
             group.create_task(follow(path))
         yield seen

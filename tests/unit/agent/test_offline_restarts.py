@@ -17,6 +17,7 @@ from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_support.cancellation import TaskGroup
 from orch_support.clock import now_unix_ms
 from unit.agent.scripted import play
 from unit.agent.test_worker import Node, ScriptedNode, assigned, cancel_controllers, make_node, make_task
@@ -170,7 +171,7 @@ def test_offline_worker_replaces_a_failed_task_and_reports_it(tmp_path: Path, ca
     """The replacement runs without a leader and is reported together with the old task's final status."""
 
     async def scenario() -> None:
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
             restarting = group.create_task(node.worker.restart_while_offline())
             await node.worker.runtime_connected()
@@ -204,7 +205,7 @@ def test_nothing_is_replaced_while_connected_or_during_an_election(
     """A leader change does not trigger local restarts."""
 
     async def scenario() -> None:
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
             restarting = group.create_task(node.worker.restart_while_offline())
             await node.worker.runtime_connected()
@@ -226,7 +227,7 @@ def test_local_replacement_survives_an_agent_restart(tmp_path: Path) -> None:
     """The next agent adopts the replacement, which keeps running if the leader accepts it and stops otherwise."""
 
     async def first() -> str:
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
             restarting = group.create_task(node.worker.restart_while_offline())
             await node.worker.runtime_connected()
@@ -241,7 +242,7 @@ def test_local_replacement_survives_an_agent_restart(tmp_path: Path) -> None:
             return replacement_id
 
     async def second(replacement_id: str, *, taken: bool) -> None:
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode(there=dict(there)))
             await node.worker.runtime_connected()
             batch = await node.reporter.next_batch()
@@ -279,14 +280,14 @@ def test_acknowledgement_survives_an_agent_restart(tmp_path: Path) -> None:
     """A restarted agent leaves an acknowledged task's slot to the leader, however long it is offline."""
 
     async def scenario() -> None:
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
             await node.worker.runtime_connected()
             node.worker.apply_assignments(assigned(on_this_node()))
             await node.until("t1", RUNNING)
             await crash(node, "t1")
             node.reporter.acknowledged((await node.reporter.next_batch()).batch)
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
             restarting = group.create_task(node.worker.restart_while_offline())
             await node.worker.runtime_connected()
@@ -303,7 +304,7 @@ def test_offline_task_history_is_limited(tmp_path: Path) -> None:
     """Only a slot's latest finished tasks are kept, and the chain still starts at the task that the leader knows."""
 
     async def scenario() -> None:
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
             restarting = group.create_task(node.worker.restart_while_offline())
             await node.worker.runtime_connected()

@@ -23,6 +23,7 @@ from orch_agent.worker.worker import Worker
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_support.cancellation import TaskGroup
 from orch_support.clock import now_unix_ms
 from unit.agent.scripted import ScriptedPreparer, play
 
@@ -115,7 +116,7 @@ class Node:
         return controller.status.state if controller is not None else 0
 
 
-def make_node(directory: Path, group: asyncio.TaskGroup, runtime: ScriptedNode) -> Node:
+def make_node(directory: Path, group: TaskGroup, runtime: ScriptedNode) -> Node:
     records, reporter, preparer = TaskRecords(directory), StatusReporter(), ScriptedStores()
     context = TaskContext(
         node_id="n1",
@@ -163,7 +164,7 @@ def test_early_assignments_lose_no_task(tmp_path: Path) -> None:
     async def scenario() -> None:
         write_record(tmp_path, make_task(), types.TASK_STATE_RUNNING)
         runtime = ScriptedNode(there={"t1": ContainerView("t1", 4711, now_unix_ms(), None)})
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             node = make_node(tmp_path, group, runtime)
             node.worker.apply_assignments(assigned(make_task(state=types.TASK_STATE_RUNNING), make_task("t2", slot=2)))
             await asyncio.sleep(0.01)
@@ -182,7 +183,7 @@ def test_pending_start_is_requested_again(tmp_path: Path) -> None:
     async def scenario() -> None:
         write_record(tmp_path, make_task(), types.TASK_STATE_STARTING)
         runtime = ScriptedNode(there={"t1": ContainerView("t1", 0, 0, None, is_starting=True)})
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             node = make_node(tmp_path, group, runtime)
             await node.worker.runtime_connected()
             await node.until("t1", types.TASK_STATE_RUNNING)
@@ -199,7 +200,7 @@ def test_adoption_is_retried_after_a_runtime_crash(tmp_path: Path) -> None:
         write_record(tmp_path, make_task(), types.TASK_STATE_RUNNING)
         there = {name: ContainerView(name, 4711, now_unix_ms(), None) for name in ("t1", "build-1")}
         runtime = ScriptedNode(there=there, link_failures=1)
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             node = make_node(tmp_path, group, runtime)
             try:
                 await node.worker.runtime_connected()
@@ -219,7 +220,7 @@ def test_task_removed_during_agent_downtime_is_stopped(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         write_record(tmp_path, make_task(), types.TASK_STATE_STARTING)
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
             node.worker.apply_assignments(assigned())
             await node.worker.runtime_connected()
@@ -262,7 +263,7 @@ def test_a_new_task_waits_for_an_abandoned_task(tmp_path: Path, change: str) -> 
     still_stored = [old] if change == "orphaned" else []
 
     async def scenario() -> None:
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             node = make_node(tmp_path, group, SlowToStop())
             await node.worker.runtime_connected()
             node.worker.apply_assignments(assigned(database("t1")))
@@ -287,7 +288,7 @@ def test_a_task_that_raises_fails_alone(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         runtime = ScriptedNode()
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             node = make_node(tmp_path, group, runtime)
             node.preparer.detach = detach  # type: ignore[method-assign,assignment]
             await node.worker.runtime_connected()
@@ -311,7 +312,7 @@ def test_offline_restarts_skip_a_task_that_raises(tmp_path: Path) -> None:
         bad.spec.restart.delay_ms = bad.spec.restart.max_delay_ms = 2**63 - 1
         for task in (bad, good):
             write_record(tmp_path, task, types.TASK_STATE_FAILED)
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode())
             await node.worker.runtime_connected()
             restarting = group.create_task(node.worker.restart_while_offline())
@@ -336,7 +337,7 @@ def test_a_restarted_agent_says_what_it_runs_and_knows(tmp_path: Path) -> None:
             task = objects.Task(id=types.TaskState.Name(desired), desired_state=desired)
             write_record(tmp_path, task, types.TASK_STATE_RUNNING)
             runtime.there[task.id] = ContainerView(task.id, 4711, now_unix_ms(), None)
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             worker = make_node(tmp_path, group, runtime).worker
             # A task is recorded before it starts, so its desired state may still be READY.
             assert worker.running_task_ids() == ["TASK_STATE_READY", "TASK_STATE_RUNNING"]

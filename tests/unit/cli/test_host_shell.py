@@ -10,6 +10,7 @@ import pytest
 
 from orch_cli.errors import CliError
 from orch_cli.hosts.shell import piped, root_shell
+from orch_support.cancellation import TaskGroup
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="would need sudo")
 
@@ -41,7 +42,7 @@ def test_a_script_waits_for_the_one_before_it(tmp_path: Path) -> None:
     script = f"echo >{started}; until {is_waiting} || [ -e {tmp_path}/log ]; do :; done; echo first >>{tmp_path}/log"
 
     async def scenario() -> None:
-        async with root_shell("host") as first, root_shell("host") as second, asyncio.TaskGroup() as group:
+        async with root_shell("host") as first, root_shell("host") as second, TaskGroup() as group:
             group.create_task(first.run(script, "wait"))
             await asyncio.to_thread(started.read_text)
             await second.run(f"echo second >>{tmp_path}/log", "follow")

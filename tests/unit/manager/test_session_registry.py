@@ -30,6 +30,7 @@ from orch_proto.objects_pb2 import (
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.storage import bootstrap_cluster
+from orch_support.cancellation import TaskGroup
 from polling import until
 
 
@@ -57,7 +58,7 @@ def run_as_leader(directory: Path, scenario: Callable[[SessionRegistry], Awaitab
         await store.update(create_cluster, reason="test")
         registry = SessionRegistry(store, clock=SystemClock(), ids=IdSource())
         try:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 leading = group.create_task(registry.run())
                 await until(lambda: registry.is_leader)
                 for name in "ab":

@@ -18,6 +18,7 @@ from orch_proto.control_pb2 import UnlockKeyAction
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_raft.storage import check_unlock_key, is_locked
 from orch_rpc.errors import OrchError
+from orch_support.cancellation import TaskGroup
 from unit.cli.fake_control import CliResult, orch
 from unit.managers.manager_cluster import ManagerCluster, ManagerNode, managers, until
 from unit.managers.test_state_recovery import unlock_key
@@ -98,7 +99,7 @@ async def writing(nodes: list[ManagerNode]) -> AsyncIterator[tuple[set[str], lis
                 errors.append(error)
             await asyncio.sleep(0.05)
 
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         for node in nodes:
             group.create_task(write(node))
         yield written, errors

@@ -12,6 +12,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.limits import EngineOptions
+from orch_support.cancellation import TaskGroup
 from unit.raft.counting_machine import CountingMachine
 
 OPTIONS = EngineOptions(
@@ -40,7 +41,7 @@ async def main(directory: Path, run: str) -> None:
     await engine.start()
     sys.stdout.write("ready\n")
     sys.stdout.flush()
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         for writer in range(WRITERS):
             group.create_task(write(engine, run, writer))
 

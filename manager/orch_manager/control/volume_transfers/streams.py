@@ -13,6 +13,7 @@ from orch_manager.state.volume_copies import node_name
 from orch_proto import defaults
 from orch_proto.node_pb2 import BuildProgress, ImageTransfer, RelayCall, RelayInput, RelayOutput, VolumeReport
 from orch_rpc.errors import Unavailable, from_call_error
+from orch_support.cancellation import TaskGroup
 
 _QUEUE_FRAMES: Final = 16
 _WATCH_S: Final = 0.5
@@ -48,7 +49,7 @@ class TransferStreams:
         self._registry = registry
         self._broker = broker
         self._outputs: asyncio.Queue[RelayOutput | None] = asyncio.Queue(_QUEUE_FRAMES)
-        self._group = asyncio.TaskGroup()
+        self._group = TaskGroup()
         self._active_s = 0.0
 
     async def run(self, work: Coroutine[Any, Any, None]) -> AsyncGenerator[RelayOutput]:

@@ -1,0 +1,89 @@
+"""Makes sure that a cancelled task ends, even if something fails at the same moment.
+
+asyncio delivers a cancellation once, as an exception, and another exception can take its place: the error of a task
+group's child, of a gRPC stream that has just broken, or of a ``finally`` block. A loop that catches that error and
+retries would then run for ever.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from types import TracebackType
+from typing import Any, Self, TypeVar
+
+from orch_support import loggers
+
+T = TypeVar("T")
+_log = loggers.get("asyncio")
+
+
+def _current_task() -> asyncio.Task[Any] | None:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:  # this thread has no event loop
+        return None
+
+
+class CancellationGuard:
+    """A context manager that raises `CancelledError` in place of an error, if the task was cancelled in its block.
+
+    Put it inside the ``try`` of a retry loop. Earlier cancellations do not count, so clean-up code can still retry.
+    """
+
+    def __init__(self) -> None:
+        self._task = _current_task()
+        self._cancellations = self._task.cancelling() if self._task else 0
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, Exception):
+            self.raise_if_cancelled(error)
+
+    def raise_if_cancelled(self, error: Exception) -> None:
+        """Logs an error and raises `CancelledError`, if the task has been cancelled since this guard was created."""
+        # An asynchronous generator can be resumed by another task than the one that entered the block.
+        if self._task is None or self._task is not _current_task():
+            return
+        if self._task.cancelling() > self._cancellations:
+            _log.info("asyncio.failed_while_cancelled", name=self._task.get_name(), error=repr(error))
+            raise asyncio.CancelledError from error
+
+
+class TaskGroup(asyncio.TaskGroup):  # noqa: TID251 -- this is its replacement
+    """An `asyncio.TaskGroup` in which a cancellation from outside takes precedence over errors."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._children: set[asyncio.Task[Any]] = set()
+
+    async def __aenter__(self) -> Self:
+        self._guard = CancellationGuard()
+        return await super().__aenter__()
+
+    def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
+        """Starts a child. The options are those of `asyncio.create_task`."""
+        child = super().create_task(coro, **options)
+        self._children.add(child)
+        child.add_done_callback(self._children.discard)
+        return child
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        # A child that fails cancels the parent. Before Python 3.13, asyncio withdraws that request only if it came
+        # before its own __aexit__. If we waited there, the request would look like one from outside.
+        try:
+            while error is None and self._children:
+                await asyncio.wait(self._children)
+        except asyncio.CancelledError as cancellation:
+            kind, error = asyncio.CancelledError, cancellation
+        with self._guard:
+            try:
+                await super().__aexit__(kind, error, traceback)
+            except ExceptionGroup:
+                # Since Python 3.13, asyncio repeats the cancellation. It must not interrupt the caller's clean-up.
+                await asyncio.sleep(0)
+                raise
