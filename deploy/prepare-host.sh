@@ -2,7 +2,7 @@
 # Installs missing packages on a Debian or Ubuntu host, and creates .venv from the lock file.
 #
 #   deploy/prepare-host.sh                   packages for a node and the examples, plus .venv
-#   deploy/prepare-host.sh --tests           also the packages for the tests (add --no-browser to leave out Chromium)
+#   deploy/prepare-host.sh --tests           also the packages for the tests
 #   deploy/prepare-host.sh --python-only     only .venv, for unit tests or a remote client
 #   deploy/prepare-host.sh --packages-only   only the packages for a node
 #   deploy/prepare-host.sh --print-python    print the interpreter's path
@@ -36,7 +36,7 @@ test_needs=(
 )
 # Chromium without a user interface needs far fewer libraries. Ubuntu offers Chromium only as a snap, which cannot run in
 # the tests' namespaces; tests/web uses another build if it finds one, and is skipped otherwise.
-if [ "${2:-}" != --no-browser ] && grep -qx ID=debian /etc/os-release 2>/dev/null; then
+if grep -qx ID=debian /etc/os-release 2>/dev/null; then
   test_needs+=(chromium-headless-shell:chromium-headless-shell '/usr/share/fonts/*/dejavu/DejaVuSansMono.ttf:fonts-dejavu-core')
 fi
 

@@ -27,7 +27,7 @@ os.environ["ORCH_ACME_DIRECTORY"] = "off"
 settings.register_profile(
     "repeatable", max_examples=40, derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
-settings.register_profile("thorough", settings.get_profile("repeatable"), max_examples=200)  # tests/run.sh --long
+settings.register_profile("thorough", settings.get_profile("repeatable"), max_examples=200)  # tests/long.sh
 settings.load_profile("repeatable")
 
 _DESCRIPTORS = pytest.StashKey[list[int]]()
@@ -50,14 +50,7 @@ def _unchanged_process(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Starts the slowest cluster tests first, so that no parallel worker is left alone with one at the end.
-
-    A long test may take at least 15 minutes, which it needs on a busy machine.
-    """
-    for item in items:
-        limit = item.get_closest_marker("timeout")
-        if item.get_closest_marker("long") and (limit is None or limit.args[0] < 900):
-            item.add_marker(pytest.mark.timeout(900), append=False)
+    """Starts the slowest cluster tests first, so that no parallel worker is left alone with one at the end."""
     directories = {"journeys", "cluster"}
     items.sort(key=lambda item: not (item.path.parent.name in directories and item.get_closest_marker("slow")))
 

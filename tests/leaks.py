@@ -1,8 +1,8 @@
 """Detects leaks by comparing kernel objects before and after a test.
 
 In CI, the whole host is compared. Other machines may be in use, so only objects named after the playground count.
-Cgroups are always matched by name, because parallel test processes share them; in CI, ``tests/run.sh`` compares orch's
-cgroups before and after the whole run.
+Cgroups are always matched by name, because parallel test processes share them; in CI, ``tests/groups.sh`` compares
+orch's cgroups before and after each group.
 """
 
 from __future__ import annotations

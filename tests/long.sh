@@ -1,67 +1,72 @@
 #!/usr/bin/env bash
-# Installs what is missing, runs parts of the long tests, and lists each one's result and duration. Needs root.
+# Installs what is missing, and runs the tests that .ci/run does not. Needs root. docs/development.md describes the parts.
 #
-#   tests/long.sh                  every part; `tests/run.sh --long` calls this after the other tests
-#   tests/long.sh gateway web      these parts
+#   tests/long.sh                  every part except soak and guest, which take hours each
+#   tests/long.sh gateway soak     these parts
 #   tests/long.sh [...] -- ARGS    passes ARGS to pytest
 set -euo pipefail
 cd "$(dirname "$0")/.."
-unset PYTHONDONTWRITEBYTECODE
+source tests/groups.sh
 
-all_parts=(unit simulation node gateway web journeys cluster load etcd versions faults soak guest)
-# These tests mostly wait, so several processes share the cores. Each has its own network and mounts.
-together=(--no-loadscope-reorder --tx "3*popen//python=tests/isolated.sh python")
-# These need all cores.
-load=(tests/cluster/test_load.py tests/cluster/test_network_soak.py)
-cluster=(tests/cluster "${load[@]/#/--ignore=}" --ignore=tests/cluster/test_soak.py)
+usual_parts=(unit simulation fuzz node gateway web journeys cluster routes volumes load etcd versions faults)
+all_parts=("${usual_parts[@]}" soak guest)
+
+on_two_cores=(--numprocesses 2 --dist worksteal)
+tiers_of_ci=(--tier default --tier promise)
+routes=(tests/cluster/test_route*.py)
+volumes=(tests/cluster/test_volume*.py)
+load=(tests/cluster/test_{load,network_soak}.py)
+in_other_parts=("${routes[@]}" "${volumes[@]}" "${load[@]}" tests/cluster/test_soak.py)
+# The engine matters where managers fail, restart or are replaced. Other tests see only the store, which is the same.
+engine_dependent=(
+  tests/cluster/test_{address_change,client_failover,consensus,disaster_recovery,kills,node_failure,power_loss}.py
+  tests/cluster/test_{prune_failover,shutdown,stack,status,upgrade,users,without_managers}.py
+)
 
 run_part() {
   local other
   case $1 in
-    unit) tests tests/unit tests/mutation tests/compatibility --numprocesses 2 --dist worksteal ;;
-    simulation) tests tests/simulation tests/fuzz -m long --numprocesses 2 --dist worksteal ;;
-    node) tests tests/network tests/runtime tests/runtime_images -m long --dist loadfile "${together[@]}" ;;
-    gateway | web) tests "tests/$1" -m long --dist loadfile "${together[@]}" ;;
+    unit) test_group unit "${unprivileged[@]}" -m "(long and not promise) or hypothesis" "${on_two_cores[@]}" ;;
+    simulation | fuzz) test_group "$1" "tests/$1" --tier long "${on_two_cores[@]}" ;;
+    node) root_group node tests/{network,runtime,runtime_images,compatibility} --tier long --dist worksteal ;;
+    gateway | web) root_group "$1" "tests/$1" --tier long ;;
     journeys)
-      tests/cluster/official_images/fetch-packages.sh /var/cache/orch-tests/official-images debian || result=FAILED
-      tests tests/journeys -m long --dist worksteal "${together[@]}" ;;
+      fetch_image_packages debian
+      root_group journeys tests/journeys --tier long --dist worksteal ;;
     cluster)
-      fetch_image_packages
-      tests "${cluster[@]}" -m long --dist loadfile "${together[@]}" ;;
-    load) for other in embedded etcd; do ORCH_TEST_DATASTORE=$other alone "${load[@]}" -m long; done ;;
-    etcd)
-      fetch_image_packages
-      ORCH_TEST_DATASTORE=etcd tests "${cluster[@]}" --dist loadfile "${together[@]}" ;;
+      if command -v micromamba >/dev/null; then fetch_image_packages; fi
+      root_group cluster tests/cluster "${in_other_parts[@]/#/--ignore=}" --tier long ;;
+    routes) root_group routes "${routes[@]}" --tier long --dist worksteal ;;
+    volumes) root_group volumes "${volumes[@]}" --tier long --dist worksteal ;;
+    load) alone load "${load[@]}" --tier long ;;
+    etcd) ORCH_TEST_DATASTORE=etcd root_group etcd "${engine_dependent[@]}" ;;
     versions)
       # Tests start the first etcd and HAProxy on PATH. These are Debian 13's.
       other=$(tests/install-etcd.sh)
-      [ -z "$other" ] || PATH=$other:$PATH tests tests/unit/{consensus,etcd} tests/cluster/test_playground_etcd.py \
-        --dist loadfile "${together[@]}"
+      [ -z "$other" ] || PATH=$other:$PATH root_group "newer etcd" tests/unit/{consensus,etcd} \
+        tests/cluster/test_playground_etcd.py "${tiers_of_ci[@]}"
       other=$(tests/install-haproxy.sh)
-      [ -z "$other" ] || PATH=$other:$PATH tests tests/unit/agent/test_{haproxy,haproxy_process,route_traffic}.py \
-        tests/cluster/test_route*.py --dist loadfile "${together[@]}" ;;
-    faults) for other in embedded etcd; do ORCH_TEST_DATASTORE=$other alone tests/faults -m long; done ;;
-    soak) alone tests/cluster/test_soak.py -m long ;;
+      [ -z "$other" ] || PATH=$other:$PATH root_group "newer HAProxy" "${routes[@]}" \
+        tests/unit/agent/test_{haproxy,haproxy_process,route_traffic}.py "${tiers_of_ci[@]}" ;;
+    faults)
+      alone faults tests/faults --tier long
+      ORCH_TEST_DATASTORE=etcd alone "faults on etcd" tests/faults --tier promise ;;
+    # Without xdist, -s can show its figures.
+    soak) wrapper=tests/isolated.sh test_group soak tests/cluster/test_soak.py ;;
     guest)
       # These boot their own kernel (User-Mode Linux, x86 only), and download packages.
-      [ "$(uname -m)" != x86_64 ] || tests/guest/build-kernel.sh || result=FAILED
-      tests tests/guest -m long ;;
+      [ "$(uname -m)" != x86_64 ] || group "guest kernel" tests/guest/build-kernel.sh
+      test_group guest tests/guest --tier long --numprocesses 1 ;;
   esac
 }
 
+# For tests that need all cores.
+alone() { wrapper=tests/isolated.sh test_group "$@" --numprocesses 1; }
+
 # The tests cannot download these from their network namespaces.
 fetch_image_packages() {
-  ! command -v micromamba >/dev/null ||
-    tests/cluster/official_images/fetch-packages.sh /var/cache/orch-tests/official-images || result=FAILED
+  group "image packages" tests/cluster/official_images/fetch-packages.sh /var/cache/orch-tests/official-images "$@"
 }
-
-tests() {
-  local code=0
-  ${wrapper:-} python -m pytest --hypothesis-profile thorough "$@" "${arguments[@]}" || code=$?
-  # 5 means that no test was selected, for example because -k matches only another part.
-  [ "$code" = 0 ] || [ "$code" = 5 ] || result=FAILED
-}
-alone() { wrapper=tests/isolated.sh tests "$@"; }
 
 parts=()
 while [ $# -gt 0 ] && [ "$1" != -- ]; do
@@ -69,20 +74,15 @@ while [ $# -gt 0 ] && [ "$1" != -- ]; do
   parts+=("$1")
   shift
 done
-arguments=("${@:2}")
-[ ${#parts[@]} != 0 ] || parts=("${all_parts[@]}")
+pytest_arguments=(--hypothesis-profile thorough "${@:2}")
+[ ${#parts[@]} != 0 ] || parts=("${usual_parts[@]}")
 [ "$(id -u)" = 0 ] || { echo 'long.sh: the tests need root: run this with sudo' >&2; exit 1; }
 
 deploy/prepare-host.sh --tests
-tests/gateway/install-clients.sh --long
-export PATH="$PWD/.venv/bin:$PATH:/usr/sbin:/sbin"
+if [[ " ${parts[*]} " = *" gateway "* ]]; then clients=--long; else clients=--promise; fi
+tests/gateway/install-clients.sh "$clients"
+use_venv
 
-summary=()
-for part in "${parts[@]}"; do
-  result=passed SECONDS=0
-  run_part "$part"
-  summary+=("$(printf '%-12s %s in %d min %d s' "$part" "$result" $((SECONDS / 60)) $((SECONDS % 60)))")
-  echo "long.sh: ${summary[-1]}"
-done
-printf '%s\n' "Long tests of $(git describe --always --dirty 2>/dev/null || echo 'this tree'):" "${summary[@]}"
-[[ ${summary[*]} != *FAILED* ]]
+for part in "${parts[@]}"; do run_part "$part"; done
+echo "Long tests of $(git describe --always --dirty 2>/dev/null || echo 'this tree')"
+summarise

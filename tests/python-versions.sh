@@ -13,7 +13,7 @@ unset PYTHONDONTWRITEBYTECODE
 oldest=3.11
 newest=3.15
 # What depends most on the interpreter: system calls, forks, argparse, and all daemons working together.
-unprivileged=(tests/unit/runtime tests/unit/playground tests/unit/cli tests/unit/client)
+unprivileged=(tests/unit/test_cancellation.py tests/unit/runtime tests/unit/playground tests/unit/cli tests/unit/client)
 # These spend their time in shells or waiting, which is the same on every version.
 repeats='zsh or fish or test_names or time_limit or silent_manager'
 privileged=(
@@ -52,8 +52,8 @@ for version in "$@"; do
   venv=$PWD/.venv-$version
   PYTHON=$python ORCH_VENV=$venv deploy/prepare-host.sh ${prepare:+--python-only}
   [ -z "$prepare" ] || continue
-  PATH=$venv/bin:$PATH python -m pytest -m "not long and not slow" -k "not ($repeats)" "${unprivileged[@]}" \
+  PATH=$venv/bin:$PATH python -m pytest --tier default -m "not slow" -k "not ($repeats)" "${unprivileged[@]}" \
     --numprocesses 2 --dist worksteal || status=$?
-  PATH=$venv/bin:$PATH python -m pytest -m "not long" "${privileged[@]}" || status=$?
+  PATH=$venv/bin:$PATH tests/isolated.sh python -m pytest "${privileged[@]}" || status=$?
 done
 exit "$status"

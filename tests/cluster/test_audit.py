@@ -11,6 +11,8 @@ import pytest
 
 from cluster.playground_driver import Playground, wait_for
 
+pytestmark = pytest.mark.promise
+
 
 def records(cluster: Playground, *filters: str, node: int = 1) -> list[dict[str, Any]]:
     options = (f"--filter={item}" for item in filters)
@@ -53,7 +55,6 @@ def test_refused_local_build_is_audited(playground: Playground, tmp_path: Path) 
     assert record["reason"] == "the node policy does not allow it"
 
 
-@pytest.mark.long
 def test_any_manager_shows_all_denials(healthy_cluster: Playground, tmp_path: Path) -> None:
     """Denials by role, quota, policy and node appear with their original caller, whichever manager recorded them."""
     follower, other = sorted({1, 2, 3} - {healthy_cluster.leader()})
@@ -101,7 +102,6 @@ def test_any_manager_shows_all_denials(healthy_cluster: Playground, tmp_path: Pa
     assert ": deploy stack shop: denied, it exceeds a quota" in partial.stdout
 
 
-@pytest.mark.long
 def test_records_say_what_happened_without_output(playground: Playground) -> None:
     """Records name actions as people do. Neither they nor the logs of the node hold a hook's command or output."""
     hook = "post_start: [{command: [sh, -c, 'echo CANARY; exit 1']}]"

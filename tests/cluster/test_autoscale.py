@@ -40,6 +40,7 @@ def test_requests_make_a_service_grow_and_shrink(lab: Lab) -> None:
     assert "it autoscales from 1 to 5 replicas: each replica gets" in explanation
 
 
+@pytest.mark.promise
 def test_cpu_usage_makes_a_service_grow_and_shrink(lab: Lab) -> None:
     """Two saturated replicas need four at 60%. A redeploy keeps them, and a steady load writes nothing."""
     playground = lab.playground

@@ -14,7 +14,7 @@ import pytest
 from cluster.playground_driver import Playground, Result, wait_for
 from network.netlab import udp_socket
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.promise
 Orch = Callable[..., Result]
 
 

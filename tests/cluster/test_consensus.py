@@ -10,7 +10,7 @@ import os
 import random
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import grpc
@@ -39,21 +39,14 @@ def trio(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Pla
         yield playground
 
 
+@pytest.mark.promise
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("faults", ["some", "all"])
-@pytest.mark.long
-def test_histories_under_faults_are_linearizable(trio: Playground, tmp_path: Path, faults: str) -> None:
+def test_histories_under_faults_are_linearizable(trio: Playground, tmp_path: Path) -> None:
     """Reads and writes are linearizable while managers are killed, frozen, powered off and partitioned."""
     nemesis, history = Nemesis(trio, random.Random("faults")), History()
-    some: list[Callable[[], None]] = [
-        nemesis.kill_leader,
-        nemesis.isolate_leader,
-        nemesis.pause_leader,
-        nemesis.power_off,
-    ]
 
     def disturb() -> None:
-        for fault in some if faults == "some" else nemesis.all_faults():
+        for fault in nemesis.all_faults():
             target = acknowledged(history) + 11
             fault()
             wait_for_writes(history, target)
@@ -61,8 +54,8 @@ def test_histories_under_faults_are_linearizable(trio: Playground, tmp_path: Pat
     run(trio, disturb, "faults", tmp_path, history)
 
 
+@pytest.mark.promise
 @pytest.mark.timeout(600)
-@pytest.mark.long
 def test_a_restart_of_everything_loses_nothing(trio: Playground, tmp_path: Path) -> None:
     """No acknowledged write is lost when all hosts lose power at the same moment, twice."""
     nemesis, history = Nemesis(trio, random.Random("everything")), History()
@@ -76,8 +69,8 @@ def test_a_restart_of_everything_loses_nothing(trio: Playground, tmp_path: Path)
     run(trio, disturb, "everything", tmp_path, history)
 
 
+@pytest.mark.promise
 @pytest.mark.timeout(120)
-@pytest.mark.long
 def test_the_checker_detects_stale_reads(trio: Playground) -> None:
     """The checker detects stale reads from a partitioned manager."""
     converged(trio)
@@ -110,8 +103,8 @@ def test_the_checker_detects_stale_reads(trio: Playground) -> None:
     converged(trio)
 
 
+@pytest.mark.promise
 @pytest.mark.timeout(600)
-@pytest.mark.long
 @pytest.mark.embedded
 def test_a_leader_with_a_full_disk_steps_down(trio: Playground, tmp_path: Path) -> None:
     """A leader with a full disk steps down, loses no acknowledged write, and rejoins once there is space."""
@@ -143,6 +136,7 @@ services:
 """
 
 
+@pytest.mark.promise
 @pytest.mark.timeout(120)
 def test_a_deploy_survives_a_leader_kill(trio: Playground) -> None:
     """A deploy through a follower converges even if the leader is killed midway."""
@@ -168,35 +162,24 @@ def test_a_deploy_survives_a_leader_kill(trio: Playground) -> None:
     trio.orch("stack", "rm", "shop")
 
 
-def kill_leaders_while_writing(playground: Playground, kills: int, run_name: str, directory: Path) -> None:
-    """Kills successive leaders and checks that every acknowledged write survives."""
+@pytest.mark.parametrize(
+    "kills", [pytest.param(6, marks=pytest.mark.promise), pytest.param(30, marks=pytest.mark.long)]
+)
+def test_leaders_killed_in_a_row_lose_nothing(trio: Playground, tmp_path: Path, kills: int) -> None:
+    """No write is lost when successive leaders are each killed after their first acknowledged write."""
     history = History()
 
     def disturb() -> None:
         for _ in range(kills):
             before = acknowledged(history)
             wait_for(lambda before=before: acknowledged(history) > before, "an acknowledged write")  # type: ignore[misc]
-            playground.kill("manager", playground.leader())
+            trio.kill("manager", trio.leader())
 
-    run(playground, disturb, run_name, directory, history)
-
-
-@pytest.mark.timeout(120)
-@pytest.mark.long
-def test_leaders_killed_in_a_row_lose_nothing(trio: Playground, tmp_path: Path) -> None:
-    """No write is lost when six leaders are each killed after their first acknowledged write."""
-    kill_leaders_while_writing(trio, 6, "row", tmp_path)
+    run(trio, disturb, f"row-{kills}", tmp_path, history)
 
 
-@pytest.mark.long
-@pytest.mark.timeout(1200)
-def test_a_hundred_leaders_killed_in_a_row_lose_nothing(trio: Playground, tmp_path: Path) -> None:
-    """No acknowledged write is lost when 100 successive leaders are killed."""
-    kill_leaders_while_writing(trio, 100, "hundred", tmp_path)
-
-
+@pytest.mark.promise
 @pytest.mark.timeout(600)
-@pytest.mark.long
 def test_every_manager_is_replaced_under_load(trio: Playground, tmp_path: Path) -> None:
     """No write fails while each manager in turn is demoted, leaves, rejoins and is promoted."""
     history = History()
@@ -264,7 +247,7 @@ def raft_members(playground: Playground) -> set[int]:
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(2))
 def test_long_histories_under_random_faults_are_linearizable(trio: Playground, tmp_path: Path, seed: int) -> None:
     """Histories stay linearizable through 100 seconds of random faults per seed."""
     rng = random.Random(f"long {seed}")

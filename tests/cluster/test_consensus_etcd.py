@@ -18,6 +18,7 @@ from cluster.playground_driver import Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import running_playground
 from linearizability.history import History
 from orch_proto.types_pb2 import OBJECT_KIND_CONFIG
+from tiers import promised
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 QUOTA_BYTES = 16 << 20
@@ -32,7 +33,7 @@ def trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
         yield playground
 
 
-@pytest.mark.parametrize("fault", EtcdNemesis.TOLERATED)
+@pytest.mark.parametrize("fault", promised(EtcdNemesis.TOLERATED, "power_off_both_leaders", "cut_leader_from_etcd"))
 def test_writes_go_on_during_a_tolerated_fault(trio: Playground, tmp_path: Path, fault: str) -> None:
     """While etcd has a quorum that a manager reaches, writes succeed and are linearizable."""
     history = History()

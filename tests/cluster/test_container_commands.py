@@ -18,6 +18,8 @@ import pytest
 import orch
 from cluster.playground_driver import ORCH, Playground, wait_for
 
+pytestmark = pytest.mark.promise
+
 STACK = """
 services:
   web:
@@ -144,7 +146,6 @@ def test_pause_and_usage(web: Playground) -> None:
     assert [row.split()[0] for row in rows if row] == ["box_web.1", "box_web.2"]
 
 
-@pytest.mark.long
 def test_past_usage_outlasts_the_task_and_orchd(clean: Playground) -> None:
     """`orch stats --since` shows the CPU of a busy task, and the memory of one that was killed between two samples."""
     busy = "busy:\n    image: test:1\n    command: sh -c 'while true; do :; done'\n    stop_signal: KILL"

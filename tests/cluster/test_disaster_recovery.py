@@ -13,10 +13,9 @@ from cluster.shared_playgrounds import build_test_image, running_playground
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.promise, pytest.mark.timeout(300)]
 
 
-@pytest.mark.long
 def test_only_the_right_key_unlocks_a_killed_manager(tmp_path: Path) -> None:
     """The socket file that a killed manager leaves behind does not make a wrong key look right."""
     playground = Playground(f"unlock-{os.getpid()}", unique_subnet(7), tmp_path)
@@ -35,7 +34,6 @@ def test_only_the_right_key_unlocks_a_killed_manager(tmp_path: Path) -> None:
         playground.orch("node", "ls")
 
 
-@pytest.mark.long
 def test_nodes_join_after_a_restore_on_another_host(tmp_path: Path) -> None:
     """A new host joins at the address of a lost node, and a surviving worker rejoins under its own id."""
     playground = Playground(f"restore-{os.getpid()}", unique_subnet(7), tmp_path, workers=3)
@@ -64,7 +62,6 @@ def test_nodes_join_after_a_restore_on_another_host(tmp_path: Path) -> None:
         assert after["node-4"] == before["node-4"]
 
 
-@pytest.mark.long
 def test_a_host_that_joins_again_keeps_its_volumes(tmp_path: Path, busybox: str) -> None:
     """After `node rm --rejoin`, a task waits for its host, which is a new node with the labels of the old one.
 
@@ -90,7 +87,6 @@ def test_a_host_that_joins_again_keeps_its_volumes(tmp_path: Path, busybox: str)
         assert labels == [{}, {"disk": "fast"}]
 
 
-@pytest.mark.long
 @pytest.mark.embedded  # on etcd, the second manager would carry on when the first leaves
 def test_nodes_rejoin_a_backup_from_before_a_rotation(tmp_path: Path, busybox: str) -> None:
     """Nodes distrust the retired root until they join again, with their tasks. Users are those of the backup."""

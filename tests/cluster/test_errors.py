@@ -10,6 +10,8 @@ import pytest
 from cluster.playground_driver import Playground, Result
 from orch_proto import types_pb2
 
+pytestmark = pytest.mark.promise
+
 ALL_KINDS = (
     types_pb2.OBJECT_KIND_STACK,
     types_pb2.OBJECT_KIND_SERVICE,

@@ -80,6 +80,7 @@ def test_living_leader_behind_a_reject_rule_keeps_its_term(trio: Playground, rul
     assert (trio.leader(), trio.info().raft_term) == (leader, term)
 
 
+@pytest.mark.promise
 def test_followers_notice_each_kill_of_the_leader(trio: Playground) -> None:
     """A follower notices the exit before any timeout, also of a leader that was itself elected that way."""
     for number in range(3):

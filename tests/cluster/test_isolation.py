@@ -16,7 +16,7 @@ from network.netlab import addresses, resolve
 from orch_model.templates.placeholders import container_id
 from process_state import in_network_namespace
 
-pytestmark = pytest.mark.long  # test_overlay.py checks reachability and isolation by default
+pytestmark = pytest.mark.promise
 
 SERVICES = ("web", "db")
 STACK = "services:" + "".join(

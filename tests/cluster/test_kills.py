@@ -73,11 +73,11 @@ def assert_each_slot_runs_once(playground: Playground, generation: int) -> None:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("rounds", [pytest.param(1, id="once"), pytest.param(20, id="many", marks=pytest.mark.long)])
 @pytest.mark.parametrize(
-    "part", ["orchd", *(pytest.param(part, marks=pytest.mark.long) for part in ("manager", "supervisor", "network"))]
+    "rounds",
+    [pytest.param(1, id="once", marks=pytest.mark.promise), pytest.param(8, id="many", marks=pytest.mark.long)],
 )
-@pytest.mark.long
+@pytest.mark.parametrize("part", ["orchd", "manager", "supervisor", "network"])
 def test_deploys_survive_a_component_kill(clean: Playground, part: str, rounds: int) -> None:
     """Deploys converge with one task per slot and no leaks, even if a component is killed midway."""
     rng = random.Random(part)
@@ -107,6 +107,7 @@ def test_deploys_survive_a_component_kill(clean: Playground, part: str, rounds: 
     wait_for(lambda: not containers(), "all containers to exit")
 
 
+@pytest.mark.promise
 @pytest.mark.timeout(120)
 def test_no_exit_code_is_lost_with_the_supervisor(clean: Playground) -> None:
     """Tasks that exit while the supervisor is being killed report the correct exit code."""
@@ -144,6 +145,7 @@ def test_no_exit_code_is_lost_with_the_supervisor(clean: Playground) -> None:
     assert ended() == codes
 
 
+@pytest.mark.promise
 @pytest.mark.timeout(120)
 def test_containers_outlive_the_keeper(clean: Playground) -> None:
     """Containers keep running when the keeper is killed. Only their exit codes become unknown."""

@@ -13,7 +13,7 @@ import pytest
 from cluster.playground_driver import Playground, task_processes, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.promise, pytest.mark.timeout(600)]
 
 
 def test_there_and_back_under_a_service_and_a_writer(tmp_path: Path, busybox: str) -> None:

@@ -82,7 +82,7 @@ def soak_cluster(trio: Playground) -> Iterator[Playground]:
 @pytest.mark.parametrize(
     ("replicas", "rounds", "subnet"),
     [
-        pytest.param(6, 2, "10.77.0.0/27", marks=pytest.mark.long),
+        pytest.param(6, 2, "10.77.0.0/27", marks=pytest.mark.promise),
         pytest.param(30, 34, "10.77.0.0/25", marks=[pytest.mark.long, pytest.mark.timeout(1200)]),
     ],
 )

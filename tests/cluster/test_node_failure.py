@@ -9,6 +9,8 @@ import pytest
 from cluster.playground_driver import Playground, task_processes, wait_for
 from orch_proto import objects_pb2, types_pb2
 
+pytestmark = pytest.mark.promise
+
 WORKER = 5
 STACK = """\
 services:
@@ -31,7 +33,6 @@ def states(playground: Playground) -> dict[str, objects_pb2.NodeStatus]:
 
 
 @pytest.mark.timeout(150)
-@pytest.mark.long
 def test_a_partition_moves_only_tasks_without_a_grace_period(healthy_cluster: Playground) -> None:
     """A service with a disconnect grace is unaffected. Another is rescheduled, and its stale task is stopped."""
     with healthy_cluster.heartbeats(2):
@@ -74,7 +75,6 @@ services:
 """
 
 
-@pytest.mark.long
 def test_a_node_keeps_its_identity_after_a_power_loss(healthy_cluster: Playground) -> None:
     """After a power loss, a worker keeps its identity and becomes ready, and its tasks are replaced."""
     healthy_cluster.deploy("back", EVERYWHERE)
@@ -90,7 +90,6 @@ def test_a_node_keeps_its_identity_after_a_power_loss(healthy_cluster: Playgroun
     wait_for(replaced, "the fifth task on the fifth node again", 30)
 
 
-@pytest.mark.long
 def test_a_daemon_that_is_stopped_gets_time_to_return(healthy_cluster: Playground) -> None:
     """A slow restart, as in an upgrade, replaces no task. A daemon that crashes later is declared down first."""
     healthy_cluster.deploy("slow", EVERYWHERE)

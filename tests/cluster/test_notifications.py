@@ -35,7 +35,7 @@ volumes:
 """
 
 
-@pytest.mark.parametrize("role", ["worker", "leader"])
+@pytest.mark.parametrize("role", ["worker", pytest.param("leader", marks=pytest.mark.promise)])
 def test_a_power_cut_and_the_return_are_exactly_two_messages(healthy_cluster: Playground, role: str) -> None:
     """The node runs replicated and global tasks, and one with a volume. A destination that is down changes nothing."""
     cluster, leader = healthy_cluster, healthy_cluster.leader()

@@ -23,7 +23,7 @@ from orch_playground.delay_line import tap_name
 from orch_playground.processes import in_network_namespace
 from orch_proto import types_pb2
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.promise, pytest.mark.slow]
 
 PORT = 9000
 
@@ -195,7 +195,6 @@ def test_a_delay_is_symmetric_and_lossless(healthy_hosts: Playground) -> None:
         wait_for(lambda: round_trip_ms(near, far) < 80, "a round trip that the delay would not allow")
 
 
-@pytest.mark.long
 def test_a_delay_combines_with_other_faults(healthy_hosts: Playground) -> None:
     """A delay can be combined with a partition and survives a power cycle."""
     healthy_hosts.playground("delay", "2", "10")
@@ -210,7 +209,6 @@ def test_a_delay_combines_with_other_faults(healthy_hosts: Playground) -> None:
     assert tap_name("node-2") in leaks.links_of(healthy_hosts.layout.switch_path)
 
 
-@pytest.mark.long
 def test_a_dead_delay_process_is_reported(healthy_hosts: Playground) -> None:
     """If the delay process is killed, `status` reports that the node is cut off, and why."""
     healthy_hosts.playground("delay", "3", "10")
@@ -247,9 +245,7 @@ def test_only_the_disk_survives_a_power_loss(healthy_hosts: Playground) -> None:
         assert_arrives(first, two)
 
 
-@pytest.mark.parametrize(
-    ("signal_name", "held_open"), [("KILL", False), pytest.param("KILL", True, marks=pytest.mark.long), ("TERM", False)]
-)
+@pytest.mark.parametrize(("signal_name", "held_open"), [("KILL", False), ("KILL", True), ("TERM", False)])
 def test_only_power_loss_drops_unsynced_data(healthy_hosts: Playground, signal_name: str, *, held_open: bool) -> None:
     """A power cut drops unsynced data, even while an outside process uses the disk. A shutdown keeps the data."""
     layout = healthy_hosts.node_layout(2)
@@ -320,7 +316,6 @@ def test_invalid_arguments_change_nothing(healthy_hosts: Playground, words: tupl
     assert all(row.endswith("ok") for row in healthy_hosts.playground("status").stdout.splitlines()[1:])
 
 
-@pytest.mark.long
 def test_down_cleans_up_an_interrupted_up(tmp_path: Path) -> None:
     """`down` removes every link, namespace, process and file, no matter when `up` was killed."""
     playground = Playground(f"half-{os.getpid()}", unique_subnet(1), tmp_path, managers=2)
@@ -366,7 +361,6 @@ services:
 """
 
 
-@pytest.mark.long
 def test_up_creates_a_cluster(healthy_cluster: Playground) -> None:
     """`up --managers 3 --workers 2` yields five ready nodes, with three managers and one leader."""
     rows = [row.split() for row in healthy_cluster.playground("status").stdout.splitlines()[1:6]]
@@ -376,7 +370,6 @@ def test_up_creates_a_cluster(healthy_cluster: Playground) -> None:
     assert f"unix://{healthy_cluster.node.manager_socket}" in healthy_cluster.playground("env").stdout
 
 
-@pytest.mark.long
 def test_every_node_can_run_what_one_node_built(healthy_cluster: Playground) -> None:
     """An image that was built once runs on all nodes of a playground."""
     healthy_cluster.deploy("wide", STACK)
@@ -384,7 +377,6 @@ def test_every_node_can_run_what_one_node_built(healthy_cluster: Playground) -> 
     assert len({task.node_id for task in tasks}) == 5
 
 
-@pytest.mark.long
 def test_env_names_a_manager_that_has_a_majority(healthy_cluster: Playground) -> None:
     """`env` selects another manager if the first one is partitioned or powered off."""
     host = f"unix://{healthy_cluster.node.manager_socket}"
@@ -401,7 +393,6 @@ def test_env_names_a_manager_that_has_a_majority(healthy_cluster: Playground) ->
     assert "node-5" in response.stdout
 
 
-@pytest.mark.long
 def test_frozen_containers_resume(healthy_cluster: Playground) -> None:
     """Freezing a node freezes its containers, and SIGCONT resumes the same processes."""
     healthy_cluster.deploy("ice", STACK)

@@ -13,6 +13,8 @@ import leaks
 from cluster.playground_driver import Playground, task_processes, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 
+pytestmark = pytest.mark.promise
+
 STACK = """\
 services:
   web:
@@ -23,7 +25,6 @@ services:
 """
 
 
-@pytest.mark.long
 def test_a_cluster_runs_on_etcd(tmp_path: Path, busybox: str) -> None:
     """One of two managers goes on without the other and without a member of etcd, which holds nothing in clear text."""
     playground = Playground(f"etcd-{os.getpid()}", unique_subnet(6), tmp_path, managers=2, datastore="etcd")
@@ -56,7 +57,6 @@ def member_row(playground: Playground, member: str) -> str:
     return next(row for row in playground.playground("status").stdout.splitlines() if row.startswith(member))
 
 
-@pytest.mark.long
 def test_etcdctl_works_on_the_host_and_on_nodes(beside: Playground) -> None:
     """`env` and `exec` set all that etcdctl needs. A client without the certificate is refused."""
     variables = beside.playground("env").stdout
@@ -67,7 +67,6 @@ def test_etcdctl_works_on_the_host_and_on_nodes(beside: Playground) -> None:
     assert not beside.etcdctl("get", "--prefix", "/orch/").stdout
 
 
-@pytest.mark.long
 def test_members_fail_like_nodes(beside: Playground) -> None:
     """A member can be cut off, frozen, killed and powered off. `status` shows it, and no write is lost."""
     beside.etcdctl("put", "kept", "yes")
@@ -89,7 +88,6 @@ def test_members_fail_like_nodes(beside: Playground) -> None:
     wait_for(lambda: beside.etcdctl("get", "kept", ok=False).stdout == "kept\nyes\n", "the value")
 
 
-@pytest.mark.long
 def test_down_removes_etcd_without_the_record(tmp_path: Path) -> None:
     """`down` finds the members by name if the playground's record is lost."""
     playground = Playground(f"lost-{os.getpid()}", unique_subnet(1), tmp_path, with_etcd=True)

@@ -9,7 +9,7 @@ import pytest
 from cluster.playground_driver import Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.promise, pytest.mark.timeout(300)]
 STACK = """
 services:
   db:

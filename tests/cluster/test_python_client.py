@@ -13,6 +13,8 @@ import pytest
 
 from cluster.playground_driver import Playground
 
+pytestmark = pytest.mark.promise
+
 PAGE = Path(__file__).parents[2] / "docs" / "python-client.md"
 
 
@@ -33,7 +35,6 @@ def run(program: str, playground: Playground, directory: Path) -> subprocess.Com
     )
 
 
-@pytest.mark.long
 def test_the_example_prints_what_the_page_says(clean: Playground, tmp_path: Path) -> None:
     """It deploys, waits, reads logs, runs a command, scales and removes, without a warning or a leaked task."""
     result = run(blocks("python")[0], clean, tmp_path)
@@ -41,7 +42,6 @@ def test_the_example_prints_what_the_page_says(clean: Playground, tmp_path: Path
     assert "shop" not in clean.orch("stack", "ls").stdout
 
 
-@pytest.mark.long
 def test_the_common_tasks_work_inside_the_example(clean: Playground, tmp_path: Path) -> None:
     """The fragments build, follow logs, copy a file and roll back a failed update."""
     (tmp_path / "web").mkdir()
@@ -78,7 +78,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.long
 def test_an_atomic_wait_rolls_the_stack_back(clean: Playground, tmp_path: Path) -> None:
     """The error is raised once the first version runs again."""
     result = run(ATOMIC, clean, tmp_path)

@@ -16,7 +16,7 @@ from cluster.route_lab import HEALTH_CHECK, Lab, service
 from cluster.web_clients import Connection, Site, open_websocket, posting
 from orch_proto.specs_pb2 import ServiceSpec
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.promise, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("replicas", [1, 3])

@@ -13,7 +13,7 @@ from cluster.route_lab import Lab, route_lab, service
 from cluster.shared_playgrounds import build_test_image, running_playground
 from cluster.web_clients import posting
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.promise, pytest.mark.timeout(1200)]
 
 LIFETIME_S = 120
 HOSTS = ("one.example.com", "two.example.com")

@@ -49,7 +49,7 @@ def test_a_certificate_is_issued_and_an_update_loses_no_request(lab: Lab) -> Non
     assert lab.pebble.orders() == orders + 1
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_one_line_is_enough(lab: Lab) -> None:
     """The port comes from the image. The HAProxy on PATH runs without root, and only while there is a route."""
 
@@ -155,7 +155,7 @@ def test_an_update_loses_no_request_over_http2(lab: Lab, tmp_path: Path) -> None
     print(f"0 of {sent} lost")
 
 
-@pytest.mark.long
+@pytest.mark.promise
 @pytest.mark.timeout(300)
 def test_a_canary_gets_its_share_and_its_errors_are_counted_apart(lab: Lab) -> None:
     """A canary that always fails gets 9 to 11 % of 2,000 requests. The metrics agree with the client's counts."""
@@ -197,7 +197,7 @@ def test_a_canary_gets_its_share_and_its_errors_are_counted_apart(lab: Lab) -> N
     assert {site.post().status for site in sites * 20} == {200}
 
 
-@pytest.mark.long
+@pytest.mark.promise
 @pytest.mark.timeout(300)
 def test_requests_wake_an_idle_service(lab: Lab) -> None:
     """From zero tasks, 200 concurrent requests and an upload of 5 MiB are all answered."""

@@ -15,6 +15,8 @@ from cluster.playground_driver import Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from orch_proto import objects_pb2, types_pb2
 
+pytestmark = pytest.mark.promise
+
 PORT = 8094
 FORWARDED_PORT = 8095
 WEB = f"""
@@ -93,7 +95,6 @@ def web(trio: Playground, talker: str, tmp_path: Path) -> Iterator[Playground]:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.long
 def test_a_node_drains_before_it_shuts_down(web: Playground, tmp_path: Path) -> None:
     """No request is lost, tasks get their stop signal and grace period, and replacements start without any delay.
 
@@ -124,7 +125,6 @@ def test_a_node_drains_before_it_shuts_down(web: Playground, tmp_path: Path) -> 
     web.wait_running("halt_slow", 1)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_leader_hands_over_when_it_shuts_down(healthy_cluster: Playground, tmp_path: Path) -> None:
     """The next leader knows at once that the node is down. A program that ignores its stop signal is killed."""
@@ -145,7 +145,6 @@ def test_a_leader_hands_over_when_it_shuts_down(healthy_cluster: Playground, tmp
     healthy_cluster.wait_running("halt_polite", 5)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_node_without_managers_stops_its_tasks_by_itself(healthy_cluster: Playground, tmp_path: Path) -> None:
     """Tasks get their stop signal even if no leader is reachable."""
@@ -156,7 +155,6 @@ def test_a_node_without_managers_stops_its_tasks_by_itself(healthy_cluster: Play
     assert [path.name for path in tmp_path.iterdir()] == ["node-5"]
 
 
-@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_tasks_of_a_node_that_leaves_are_replaced_at_once(tmp_path: Path, busybox: str) -> None:
     """Neither the disconnect grace nor the restart delay applies, for a worker and for the leader."""

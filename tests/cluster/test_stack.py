@@ -50,7 +50,7 @@ def sleeper(replicas: int = 1, policy: str = "delay: 0s", script: str = QUICK_ST
     return SLEEPER.format(replicas=replicas, policy=policy, script=script)
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_a_deployed_stack_answers_on_its_published_port(clean: Playground) -> None:
     """When `orch deploy` returns 0 every replica runs, and its published port answers at the node's address."""
     clean.deploy("shop", WEB.format(port=8090, replicas=3))
@@ -70,7 +70,7 @@ def test_deploy_is_idempotent(clean: Playground) -> None:
     assert task_processes(clean.wait_running("same_sleeper", 2)) == first
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_scaling_starts_and_stops_only_what_it_must(clean: Playground) -> None:
     """Scaling from 2 to 5 to 1 restarts no task and removes the surplus containers."""
     clean.deploy("s", sleeper(replicas=2))
@@ -216,7 +216,6 @@ def test_a_task_that_finishes_is_not_restarted_on_failure_policy(clean: Playgrou
     assert len(clean.tasks("once_sleeper")) == 1
 
 
-@pytest.mark.long
 def test_a_changed_image_or_command_replaces_the_tasks(clean: Playground) -> None:
     """Changing the command replaces every task. Changing the replica count replaces none."""
     clean.deploy("change", sleeper(replicas=2))
@@ -253,7 +252,6 @@ services:
     assert task.status.container.oom_killed
 
 
-@pytest.mark.long
 def test_a_volume_outlives_its_tasks(clean: Playground) -> None:
     """A named volume keeps its data when tasks are replaced or the stack is removed.
 
@@ -414,7 +412,7 @@ volumes: {{shared: }}
 """
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_services_wait_for_their_dependencies(clean: Playground, tmp_path: Path) -> None:
     """On both deploy and update, `web` starts after `db` is healthy and `migrate` has completed."""
     host, output = f"unix://{clean.node.manager_socket}", tmp_path / "output"
@@ -488,7 +486,7 @@ def test_a_stack_is_named_after_its_file(clean: Playground) -> None:
     assert "Removing service shop_web" in clean.orch("stack", "rm", "shop").stdout
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_prunes_spare_what_a_rollback_needs(clean: Playground) -> None:
     """The network and the volume that only the previous version used are still there for it."""
     service = "services: {web: {image: 'test:1', stop_signal: KILL, command: [sh, -c, '%s; exec sleep 999']%s}}\n"

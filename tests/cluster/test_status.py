@@ -11,7 +11,7 @@ import pytest
 
 from cluster.playground_driver import Playground, wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.promise, pytest.mark.timeout(240)]
 
 STACK = """\
 services:

@@ -15,7 +15,7 @@ from gateway.clients import DockerCli
 from gateway.test_tls import user_env
 from orch_model.templates.placeholders import container_id
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.promise, pytest.mark.timeout(300)]
 
 _ORCH_STREAMS = (("exec", "-i", "idle_web", "sh"), ("logs", "-f", "idle_web"), ("events",))
 

@@ -8,7 +8,7 @@ import pytest
 
 from cluster.playground_driver import Playground, wait_for
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.promise
 
 
 def listed(cluster: Playground, name: str) -> list[str]:

@@ -10,6 +10,7 @@ import stat
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ import pytest
 from cluster.playground_driver import ORCH, Playground, command_line, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from orch_playground.processes import ProcessId
+from tiers import promised
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 #: The program does not exit while /tmp/busy exists.
@@ -139,8 +141,7 @@ def advance(cluster: Playground, step: str, target: int, root: Path, *, log: Pat
             wait_for(lambda: copy.exists() and os.path.samestat(copy.stat(), staged), "the new copy")
 
 
-@pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize(("step", "fault"), promised(product(STEPS, FAULTS), ("switching", "power-target")))
 def test_an_interrupted_move_loses_nothing_and_can_be_repeated(
     cluster: Playground, tmp_path: Path, step: str, fault: str
 ) -> None:
@@ -186,6 +187,7 @@ def test_an_interrupted_move_loses_nothing_and_can_be_repeated(
     wait_until_clean(cluster)
 
 
+@pytest.mark.promise
 def test_backup_and_restore(cluster: Playground, tmp_path: Path) -> None:
     """A restore needs --force, survives a power cut, and changes nothing if the archive is cut short."""
     archive, (node, root) = tmp_path / "backup.tar", database(cluster)
@@ -225,6 +227,7 @@ def test_an_interrupted_export_fails_and_leaves_no_archive(cluster: Playground, 
     wait_until_clean(cluster)
 
 
+@pytest.mark.promise
 def test_a_drain_takes_the_volumes_along(cluster: Playground) -> None:
     """The move keeps what an archive would leave out, and restarts a task whose policy is none."""
     cluster.deploy("shop", STACK % "none")

@@ -9,6 +9,8 @@ import pytest
 
 from cluster.playground_driver import Playground, task_processes, wait_for
 
+pytestmark = pytest.mark.promise
+
 STACK = """\
 services:
   a:
@@ -23,7 +25,6 @@ services:
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.long
 def test_an_agent_without_its_manager_restarts_what_fails_and_reports_it(clean: Playground) -> None:
     """The node replaces a container that dies while the manager is frozen, and the manager later adopts it."""
     clean.deploy("alone", STACK)

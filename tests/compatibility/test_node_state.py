@@ -120,7 +120,7 @@ def test_context(release: Release) -> None:
     assert (context.name, context.endpoints) == ("ci", ("172.31.249.11:2377",))
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_cluster_starts(release: Release, tmp_path: Path) -> None:
     """Both nodes start on the recorded directories, as after a power loss, and run the stack with its data.
 

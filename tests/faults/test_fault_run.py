@@ -22,6 +22,7 @@ def violations(directory: Path, *options: str) -> set[str]:
     return set(summary["violations"])
 
 
+@pytest.mark.promise
 def test_the_cluster_survives_faults(tmp_path: Path) -> None:
     """Two minutes of faults break no promise."""
     assert not violations(tmp_path, "--minutes", "2")

@@ -52,7 +52,7 @@ def fuzz(names: list[str], seed: str, factor: int) -> None:
     assert not crashes, "\n".join([f"ORCH_FUZZ_SEED={seed}", *crashes.values()])
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_parsers_survive_fixed_mutations() -> None:
     """Parsers survive a fixed set of mutated inputs. They share a child, whose start takes longer than most of them."""
     fuzz(list(TARGETS), "0", 1)

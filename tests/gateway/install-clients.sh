@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the clients for tests/gateway from conda-forge. Needs root. Tests skip a client that is missing.
-# With --long, also installs what only the long tests need.
+# --promise adds the programs that the other tiers need. --long also adds the clients' own test suites.
 set -euo pipefail
 
 for client in docker-28:docker-cli=28 docker-29:docker-cli=29 traefik-3:traefik=3; do
@@ -15,7 +15,7 @@ for client in docker-28:docker-cli=28 docker-29:docker-cli=29 traefik-3:traefik=
   fi
 done
 
-[ "${1:-}" = --long ] || exit 0
+[ "${1:-}" = --promise ] || [ "${1:-}" = --long ] || exit 0
 
 prefix=/var/cache/orch-tests/compose
 if [ ! -x "$prefix/bin/docker-compose" ] && command -v micromamba >/dev/null; then
@@ -25,27 +25,6 @@ fi
 prefix=/var/cache/orch-tests/restic-0
 if [ ! -x "$prefix/bin/restic" ] && command -v micromamba >/dev/null; then
   micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge restic=0
-fi
-
-# fetch_tests NAME REPOSITORY COMMIT: integration tests are only in a client's repository.
-fetch_tests() {
-  local prefix=/var/cache/orch-tests/$1
-  [ ! -d "$prefix/tests" ] || return 0
-  git init --quiet "$prefix"
-  if timeout 30 git -C "$prefix" fetch --quiet --depth 1 "$2" "$3"; then
-    git -C "$prefix" checkout --quiet FETCH_HEAD -- tests
-  else
-    echo "install-clients: SKIPPED the tests of $1: see $0 for how to name a clone that is reachable" >&2
-  fi
-}
-fetch_tests docker-py "${DOCKER_PY_REPOSITORY:-https://github.com/docker/docker-py}" afc6d1ee308e78b908b96a94298c37fa8c465588
-fetch_tests aiodocker "${AIODOCKER_REPOSITORY:-https://github.com/aio-libs/aiodocker}" 0b05fd7f1f87df7b96b3c8748c5db3ce8980d230
-
-prefix=/var/cache/orch-tests/client-suites
-if [ ! -x "$prefix/bin/pytest" ]; then
-  "$(dirname "$0")/../../.venv/bin/python" -m venv "$prefix"
-  "$prefix/bin/pip" install --quiet docker==7.2.0 aiodocker==0.26.0 testcontainers \
-    paramiko asyncssh async-timeout websocket-client pytest pytest-asyncio pytest-timeout
 fi
 
 # Unpacked, because installing the package would start a service.
@@ -75,4 +54,27 @@ prefix=/var/cache/orch-tests/ansible
 if [ ! -x "$prefix/bin/ansible-community" ]; then
   "$(dirname "$0")/../../.venv/bin/python" -m venv "$prefix"
   "$prefix/bin/pip" install --quiet --no-compile ansible docker jsondiff
+fi
+
+[ "$1" = --long ] || exit 0
+
+# fetch_tests NAME REPOSITORY COMMIT: integration tests are only in a client's repository.
+fetch_tests() {
+  local prefix=/var/cache/orch-tests/$1
+  [ ! -d "$prefix/tests" ] || return 0
+  git init --quiet "$prefix"
+  if timeout 30 git -C "$prefix" fetch --quiet --depth 1 "$2" "$3"; then
+    git -C "$prefix" checkout --quiet FETCH_HEAD -- tests
+  else
+    echo "install-clients: SKIPPED the tests of $1: see $0 for how to name a clone that is reachable" >&2
+  fi
+}
+fetch_tests docker-py "${DOCKER_PY_REPOSITORY:-https://github.com/docker/docker-py}" afc6d1ee308e78b908b96a94298c37fa8c465588
+fetch_tests aiodocker "${AIODOCKER_REPOSITORY:-https://github.com/aio-libs/aiodocker}" 0b05fd7f1f87df7b96b3c8748c5db3ce8980d230
+
+prefix=/var/cache/orch-tests/client-suites
+if [ ! -x "$prefix/bin/pytest" ]; then
+  "$(dirname "$0")/../../.venv/bin/python" -m venv "$prefix"
+  "$prefix/bin/pip" install --quiet docker==7.2.0 aiodocker==0.26.0 testcontainers \
+    paramiko asyncssh async-timeout websocket-client pytest pytest-asyncio pytest-timeout
 fi

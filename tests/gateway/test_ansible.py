@@ -12,6 +12,8 @@ import pytest
 from cluster.playground_driver import Playground, wait_for
 from gateway.clients import CACHE, ApiClient, DockerCli
 
+pytestmark = pytest.mark.promise
+
 ANSIBLE = CACHE / "ansible" / "bin" / "ansible-playbook"
 PLAYBOOK = Path(__file__).with_name("ansible-playbook.yml")
 
@@ -32,7 +34,6 @@ def play(docker: DockerCli, state: str, color: str) -> list[str]:
     return re.findall(r"^(ok|changed): ", result.stdout, re.MULTILINE)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(not ANSIBLE.exists(), reason="Ansible is missing: run tests/gateway/install-clients.sh --long")
 def test_modules_are_idempotent(playground: Playground, docker: DockerCli, api: ApiClient) -> None:

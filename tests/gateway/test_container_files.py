@@ -9,7 +9,7 @@ import pytest
 from cluster.playground_driver import Playground, wait_for
 from gateway.clients import DockerCli
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.promise
 RUN = ("run", "-d", "--stop-timeout=0")
 SLEEP = ("test:1", "sleep", "600")
 

@@ -13,7 +13,7 @@ from cluster.playground_driver import Playground, Result
 from gateway.clients import DockerCli
 from gateway.test_tls import user_env
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.promise
 PROJECT = """
 services:
   db:

@@ -46,7 +46,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Pla
 def host_program(path: Path) -> dict[str, object]:
     """Returns the service settings that run a program of this machine, or skips the test."""
     if not path.exists():
-        pytest.skip(f"{path} is missing: tests/run.sh --long installs it")
+        pytest.skip(f"{path} is missing: tests/long.sh installs it")
     libraries = [f"{directory}:{directory}:ro" for directory in Path("/").glob("lib*")]
     return {"image": "test:1", "entrypoint": ["/program"], "volumes": [f"{path}:/program:ro", *libraries]}
 

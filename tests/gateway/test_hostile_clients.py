@@ -133,7 +133,10 @@ def first_bytes(api: ApiClient, request: bytes, limit_s: float = 30) -> bytes:
     return b""
 
 
-@pytest.mark.parametrize("count", [2, pytest.param(100, marks=[pytest.mark.long, pytest.mark.timeout(600)])])
+@pytest.mark.parametrize(
+    "count",
+    [pytest.param(2, marks=pytest.mark.promise), pytest.param(100, marks=[pytest.mark.long, pytest.mark.timeout(600)])],
+)
 def test_no_request_causes_an_unexpected_exception(victim: Playground, count: int) -> None:
     """Every route handles mutated paths, parameters and bodies without a traceback in any process."""
     api, task = ApiClient(victim.node.docker_socket), victim.running()[0]

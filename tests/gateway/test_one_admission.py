@@ -235,7 +235,8 @@ def comparable(stored: ServiceSpec) -> ServiceSpec:
 
 
 @pytest.mark.parametrize(
-    "row", [pytest.param(row, id=name, marks=[] if name in QUICK else pytest.mark.long) for name, row in ROWS.items()]
+    "row",
+    [pytest.param(row, id=name, marks=[] if name in QUICK else pytest.mark.promise) for name, row in ROWS.items()],
 )
 def test_every_entrance_agrees(playground: Playground, docker: DockerCli, api: ApiClient, row: Row) -> None:
     """A valid service is stored alike, and an invalid one is refused for the same reason and leaves no service."""

@@ -94,7 +94,7 @@ def program_layer(programs: dict[str, str], *plugins: Path) -> bytes:
     for name, program in programs.items():
         path = shutil.which(program)
         if path is None:
-            pytest.skip(f"{program} is missing: tests/run.sh --long installs it")
+            pytest.skip(f"{program} is missing: tests/long.sh installs it")
         # ldd omits the loader of a program that needs no libraries, so /bin/true adds it.
         listing = subprocess.run(
             ["ldd", path, *plugins, "/bin/true"], capture_output=True, text=True, check=False

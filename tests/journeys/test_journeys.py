@@ -15,14 +15,14 @@ from journeys.pages import ROOT, all_pages, page_name, read_page
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="a playground needs root")]
 
 PAGES = {page_name(path): path for path in all_pages()}
-#: The pages of the default run.
-SHORT = {"README"}
+#: The pages that CI follows, besides the README.
+MAIN_PAGES = ("first-stack", "releases", "volumes", "https", "users", "jobs", "example-traefik")
+#: The markers of the pages that are not long.
+MARKERS = {"README": [], **dict.fromkeys(MAIN_PAGES, pytest.mark.promise)}
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[] if name in SHORT else pytest.mark.long) for name in PAGES]
-)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=MARKERS.get(name, pytest.mark.long)) for name in PAGES])
 def test_journey(name: str, tmp_path: Path, busybox: str) -> None:
     """Each command has the exit status and the output that the page shows or states."""
     page = read_page(PAGES[name])

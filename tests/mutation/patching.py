@@ -51,7 +51,7 @@ def first_failure(variant: Variant, directory: Path, tests: list[str], *, timeou
         done = subprocess.run(
             [
                 *(sys.executable, "-m", "pytest", "-x", "-q", "--no-header", "-p", "no:cacheprovider"),
-                *("-m", "not long", "--timeout", "60", *tests),
+                *("--tier", "default", "--timeout", "60", *tests),
             ],
             cwd=TESTS.parent,
             env={**os.environ, "PYTHONPATH": str(directory), "PYTHONDONTWRITEBYTECODE": "1"},

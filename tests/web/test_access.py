@@ -128,6 +128,7 @@ def visit_everything(tab: Tab, stack: str) -> Iterator[str]:
         yield path
 
 
+@pytest.mark.promise
 def test_a_reader_sees_everything_but_secrets_and_changes_nothing(sign_in: SignIn, shared: Playground) -> None:
     """No view offers an action, and the socket refuses them all."""
     tab, before = sign_in(shared, "rita"), specs(shared)

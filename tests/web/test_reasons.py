@@ -62,6 +62,7 @@ def shop(tmp_path: Path, busybox: str, monkeypatch: pytest.MonkeyPatch) -> Itera
         yield playground
 
 
+@pytest.mark.promise
 def test_each_decision_has_its_reason_in_events_explain_and_the_page(shop: Playground, sign_in: SignIn) -> None:
     """The page also has the settings behind them, and says that a restart of a job is a run."""
     tab = sign_in(shop)

@@ -1,0 +1,62 @@
+"""A pytest plugin that puts each test in one tier, and selects a tier with ``--tier``. See docs/development.md."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable
+from enum import StrEnum
+
+import pytest
+
+
+class Tier(StrEnum):
+    """Says which script runs a test."""
+
+    DEFAULT = "default"  # tests/run.sh
+    PROMISE = "promise"  # .ci/run
+    LONG = "long"  # tests/long.sh
+
+
+#: On a busy machine, these tests need more than the default time limit.
+_LEAST_TIMEOUT_S = {Tier.PROMISE: 400, Tier.LONG: 900}
+
+
+def tier_of(item: pytest.Item) -> Tier:
+    """Returns a test's tier. `promise` takes precedence, so that it can pick tests from a file that is `long`."""
+    if item.get_closest_marker("promise"):
+        return Tier.PROMISE
+    return Tier.LONG if item.get_closest_marker("long") else Tier.DEFAULT
+
+
+def promised(cases: Iterable[object], *chosen: object) -> list[object]:
+    """Returns the cases of a parametrised test, with the chosen ones marked `promise`."""
+    marked = list(cases)
+    for case in chosen:
+        arguments = case if isinstance(case, tuple) else (case,)
+        marked[marked.index(case)] = pytest.param(*arguments, marks=pytest.mark.promise)
+    return marked
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    names = [tier.value for tier in Tier]
+    parser.addoption("--tier", action="append", choices=names, help="run only the tests of this tier; repeatable")
+    parser.addoption("--forbid-skips", action="store_true", help="fail a test that is skipped")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    wanted = config.getoption("tier") or list(Tier)
+    config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in wanted])
+    items[:] = [item for item in items if tier_of(item) in wanted]
+    for item in items:
+        least_s = max(_LEAST_TIMEOUT_S.get(tier_of(item), 0), config.getoption("timeout") or 0)
+        limit = item.get_closest_marker("timeout")
+        if least_s and (limit is None or limit.args[0] < least_s):
+            item.add_marker(pytest.mark.timeout(least_s), append=False)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Keeps a promise from dropping out of CI unnoticed, for example because a program is missing."""
+    report = yield
+    if report.skipped and isinstance(report.longrepr, tuple) and item.config.getoption("forbid_skips"):
+        report.outcome, report.longrepr = "failed", f"this test must not be skipped. {report.longrepr[2]}"
+    return report
