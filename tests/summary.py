@@ -6,9 +6,9 @@ Usage: ``python tests/summary.py DIRECTORY SECONDS``. ``tests/groups.sh`` writes
 from __future__ import annotations
 
 import sys
+import xml.etree.ElementTree as ET
 from dataclasses import dataclass, field
 from pathlib import Path
-from xml.etree import ElementTree
 
 #: pytest's status if it selected no test, for example because ``-k`` matches only another group.
 _NO_TESTS = 5
@@ -29,7 +29,7 @@ class Outcome:
 def read_report(path: Path) -> Outcome:
     """Reads a JUnit report of pytest. An error in a fixture counts as a failure of its test."""
     tags: dict[str, set[str]] = {}
-    for case in ElementTree.parse(path).iter("testcase"):
+    for case in ET.parse(path).iter("testcase"):
         tags.setdefault(f"{case.get('classname')}::{case.get('name')}", set()).update(child.tag for child in case)
     outcome = Outcome()
     for name, found in tags.items():

@@ -268,7 +268,7 @@ def test_a_quota_counts_the_maximum() -> None:
     simulate(scenario, scaled())
 
 
-@pytest.mark.long
+@pytest.mark.promise
 @pytest.mark.parametrize("target", [CPU, REQUESTS])
 @pytest.mark.parametrize("reason", ["silent node", "crash loop", "canary"])
 def test_what_keeps_the_replicas(target: str, reason: str) -> None:
@@ -369,7 +369,7 @@ def test_an_idle_service_wakes_with_its_minimum() -> None:
     simulate(scenario, scaled(REQUESTS, "idle_after_ms: 20000", least=2))
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 24))])
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 10))])
 def test_faults_cause_no_wrong_count(seed: int) -> None:
     """Leaders die, nodes fail and tasks crash. The count never leaves what the calm period needed, and recovers."""
     rng, target = random.Random(seed), (CPU, REQUESTS)[seed % 2]

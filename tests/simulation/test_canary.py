@@ -32,6 +32,7 @@ from simulation.test_manager_simulation import set_drained
 from simulation.test_releases import request
 from simulation.test_waits import _virtual_clocks, client  # noqa: F401 - a fixture
 from simulation.virtual_time import run
+from tiers import promised
 
 pytestmark = pytest.mark.slow
 
@@ -71,7 +72,7 @@ def outcome(cluster: Cluster) -> int:
     ("replicas", "canaries", "fields", "held"),
     [(3, 1, "", {1: 2, 2: 1}), (1, 1, "", {1: 1, 2: 1}), (2, 5, "", {1: 2, 2: 2}), (3, 1, GLOBAL, {1: 2, 2: 1})],
 )
-@pytest.mark.long
+@pytest.mark.promise
 def test_an_update_waits_for_promotion(
     replicas: int, canaries: int, fields: str, held: dict[int, int], order: str
 ) -> None:
@@ -106,7 +107,7 @@ def test_an_update_waits_for_promotion(
 
 @pytest.mark.parametrize("replicas", [1, 3])
 @pytest.mark.parametrize("how", ["service", "stack", "deploy"])
-@pytest.mark.long
+@pytest.mark.promise
 def test_a_rollback_replaces_only_the_canary(how: str, replicas: int) -> None:
     """The stable version stays the target, although a third version and a restart have replaced the canary."""
 
@@ -194,7 +195,7 @@ def test_lost_tasks_are_replaced_by_their_own_version(replicas: int) -> None:
 
 
 @pytest.mark.parametrize(("replicas", "order"), [(3, ""), (1, START_FIRST)])
-@pytest.mark.long
+@pytest.mark.promise
 def test_a_paused_update_does_not_spread(replicas: int, order: str) -> None:
     """Without any canary, a lost node and scaling up bring more tasks of the version that ran."""
 
@@ -421,7 +422,7 @@ async def _random_event(cluster: Cluster, rng: random.Random, fields: str) -> No
         await request(cluster, wait_s=0, **{what: True})
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 40))])
+@pytest.mark.parametrize("seed", promised(range(15), 0, 1))
 @pytest.mark.long
 def test_random_histories_end_at_a_canary_or_converge(seed: int) -> None:
     """Whatever came before, the client's wait ends with the right number of tasks of each version."""

@@ -218,7 +218,7 @@ def with_extras(content: bytes = b"one") -> StackSpec:
     return spec
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_prune_removes_secrets_configs_and_networks() -> None:
     """Contents stay for as long as the history has them. Only the stack can roll back to a pruned network."""
 

@@ -166,7 +166,7 @@ def test_retries_back_off_and_clear_the_mark(monkeypatch: pytest.MonkeyPatch) ->
     run(scenario())
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_a_task_too_large_to_store_marks_its_service(monkeypatch: pytest.MonkeyPatch) -> None:
     """The store's refusal of the whole step is traced to the largest object."""
     new_task = task_states.new_task

@@ -33,7 +33,7 @@ from simulation.virtual_time import run
 
 pytestmark = pytest.mark.slow
 
-long = partial(pytest.param, marks=pytest.mark.long)
+promise = partial(pytest.param, marks=pytest.mark.promise)
 
 ONE = "mode {replicated {replicas: 1}}"
 V3 = 'task {container {env: "V=3"}}'
@@ -104,7 +104,7 @@ def beside_a_crowd(fields: str) -> StackSpec:
     return spec
 
 
-@pytest.mark.parametrize("fields", ["", long("update {parallelism: 2}"), long(ALL_AT_ONCE)])
+@pytest.mark.parametrize("fields", ["", promise("update {parallelism: 2}"), promise(ALL_AT_ONCE)])
 def test_start_first_keeps_the_spread(fields: str) -> None:
     """Each node has one replica after every update, after a rollback, and after an update that overtakes another."""
     fields += START_FIRST + BACK_FIRST
@@ -163,12 +163,12 @@ def test_a_failed_update_ends_the_handover() -> None:
     [
         (ONE_PER_NODE, "max replicas per node reached", 2),
         (ONE_PER_NODE + ALL_AT_ONCE, "max replicas per node reached", 1),
-        long(HOST_PORT, "host port 80 in use", 2),
+        promise(HOST_PORT, "host port 80 in use", 2),
         (LARGE, "insufficient memory", 2),
         (GLOBAL + HOST_PORT, "host port 80 in use", 2),
-        long(GLOBAL + LARGE + ALL_AT_ONCE, "insufficient memory", 1),
+        promise(GLOBAL + LARGE + ALL_AT_ONCE, "insufficient memory", 1),
         (ONE + VOLUME + ONE_PER_NODE, "max replicas per node reached", 0),
-        long(ONE + VOLUME + HOST_PORT, "host port 80 in use", 0),
+        promise(ONE + VOLUME + HOST_PORT, "host port 80 in use", 0),
     ],
 )
 def test_start_first_without_room_stops_first(fields: str, reason: str, fewest_serving: int) -> None:
@@ -222,7 +222,7 @@ def test_start_first_waits_for_room_that_is_coming() -> None:
     run(scenario())
 
 
-@pytest.mark.parametrize("leave", [drain, long(shut_down)])
+@pytest.mark.parametrize("leave", [drain, promise(shut_down)])
 @pytest.mark.parametrize(
     ("fields", "fewest_serving"),
     [(START_FIRST, 3), ("", 2), (START_FIRST + ONE_PER_NODE, 2), (START_FIRST + GLOBAL, 2), (START_FIRST + VOLUME, 2)],
@@ -240,7 +240,7 @@ def test_a_drain_follows_the_update_order(leave: Callable[[Node], None], fields:
     run(scenario())
 
 
-@pytest.mark.parametrize(("leave", "fields", "deadline_s"), [(drain, SHORT_DEADLINE, 20), long(shut_down, "", 60)])
+@pytest.mark.parametrize(("leave", "fields", "deadline_s"), [(drain, SHORT_DEADLINE, 20), promise(shut_down, "", 60)])
 def test_a_handover_has_a_deadline(leave: Callable[[Node], None], fields: str, deadline_s: int) -> None:
     """Replacements that keep failing are retried with backoff, and the old task serves until the deadline."""
 

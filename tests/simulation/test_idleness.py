@@ -135,7 +135,7 @@ def test_a_service_sleeps_and_wakes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("reason", ["requests", "in_flight", "silent node", "slow start", "crash loop", "update"])
-@pytest.mark.long
+@pytest.mark.promise
 def test_what_keeps_a_service_awake(reason: str) -> None:
     """Once the reason has gone, the service becomes idle."""
 

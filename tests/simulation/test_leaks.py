@@ -13,7 +13,7 @@ from simulation.test_idleness import HOST, Routed, simulate
 from simulation.test_notifications import BAD, outside_of_cluster
 from simulation.virtual_time import run
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.promise
 
 
 @in_child

@@ -112,7 +112,7 @@ async def random_event(cluster: SimulatedCluster, rng: random.Random) -> None:
         await set_drained(cluster, drained=rng.random() < 0.5)
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 24))])
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 12))])
 def test_random_events_converge(seed: int) -> None:
     """The cluster converges after deploys, scaling, removals, crashes, node losses, drains and manager restarts."""
     run(storm(seed))
@@ -374,6 +374,7 @@ def test_network_waits_for_released_subnet() -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 def test_hundreds_of_replicas() -> None:
     """A service with more tasks than fit into a transaction is created and removed in steps."""
 

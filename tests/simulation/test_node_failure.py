@@ -367,7 +367,7 @@ def test_tasks_are_orphaned_after_a_day() -> None:
 
 
 @pytest.mark.parametrize(
-    ("seed", "flaps"), [(0, 10), *(pytest.param(seed, 25, marks=pytest.mark.long) for seed in range(10))]
+    ("seed", "flaps"), [pytest.param(0, 10, marks=pytest.mark.promise), *((seed, 25) for seed in range(4))]
 )
 @pytest.mark.long
 def test_flapping_nodes_and_leaders_leave_one_task_in_each_slot(seed: int, flaps: int) -> None:

@@ -68,8 +68,8 @@ async def outside_of_cluster() -> AsyncIterator[Outside]:
         await cluster.finish()
 
 
-@pytest.mark.parametrize("changes_leader", [pytest.param(False, marks=pytest.mark.long), True])
-@pytest.mark.long
+@pytest.mark.parametrize("changes_leader", [pytest.param(False, marks=pytest.mark.promise), True])
+@pytest.mark.promise
 def test_a_power_cut_and_the_return_are_two_messages(*, changes_leader: bool) -> None:
     async def scenario() -> None:
         async with outside_of_cluster() as outside:
@@ -127,7 +127,7 @@ def test_retries_end(monkeypatch: pytest.MonkeyPatch) -> None:
     run(scenario())
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_a_full_datastore_stops_the_heartbeats_but_no_message() -> None:
     async def scenario() -> None:
         async with outside_of_cluster() as outside:

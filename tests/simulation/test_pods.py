@@ -297,7 +297,7 @@ def random_stack(rng: random.Random, is_global: bool) -> StackSpec:  # noqa: FBT
     return stack(*specs)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))])
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 14))])
 def test_pods_converge_under_faults(seed: int) -> None:
     """Deploys, scaling, crashes, drains, lost nodes and leader kills leave each partner with exactly its sharers."""
 

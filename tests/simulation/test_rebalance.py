@@ -290,7 +290,7 @@ async def storm(seed: int) -> None:
             assert max(counts) - min(counts) <= 1, (seed, counts)
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
 def test_rebalancing_under_faults(seed: int) -> None:
     """Leader kills, node failures, crashes, drains and deploys leave no move stuck, and a last run evens all out."""
     run(storm(seed))

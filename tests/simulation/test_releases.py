@@ -39,7 +39,7 @@ def environment(cluster: Cluster) -> list[str]:
 
 @pytest.mark.parametrize("failed", [BROKEN, BROKEN + CONTINUE, NOWHERE])
 @pytest.mark.parametrize("automatic", [True, False])
-@pytest.mark.long
+@pytest.mark.promise
 def test_a_rollback_skips_a_version_that_never_ran(failed: str, *, automatic: bool) -> None:
     """Whether its update paused, went on without a running task or is stuck, a version is no rollback target."""
 

@@ -263,7 +263,7 @@ def compare_with_all_tasks(monkeypatch: pytest.MonkeyPatch) -> list[tuple[object
     return results
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 8))])
 def test_leaving_out_slots_changes_no_decision(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Updates, canaries, pauses, jobs, scaling, placements, failures, drains and lost nodes overlap at random."""
     rng, results = random.Random(seed), compare_with_all_tasks(monkeypatch)

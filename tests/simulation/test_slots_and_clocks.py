@@ -120,7 +120,7 @@ def test_an_update_survives_a_clock_step(monkeypatch: pytest.MonkeyPatch, offset
     run(scenario())
 
 
-@pytest.mark.long
+@pytest.mark.promise
 @pytest.mark.parametrize("offset_ms", [HOUR_MS, -HOUR_MS])
 def test_the_clock_may_step_inside_a_transaction(monkeypatch: pytest.MonkeyPatch, offset_ms: int) -> None:
     """Between whichever two readings the clock steps as an update starts, the new task waits for the old one."""

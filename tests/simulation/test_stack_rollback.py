@@ -139,7 +139,7 @@ def test_scaling_and_labels_neither_use_up_the_step_nor_are_undone() -> None:
     run(scenario())
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_failed_deploys_do_not_push_out_the_last_good_version_or_its_images() -> None:
     """The history stays bounded, and so do the secrets and images that it keeps."""
 

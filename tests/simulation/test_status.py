@@ -168,7 +168,7 @@ def test_an_automatic_rollback_needs_attention_until_the_next_deploy() -> None:
     run(scenario())
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_what_is_not_restarted_is_a_problem_only_if_it_failed() -> None:
     """This holds for jobs and for services."""
 

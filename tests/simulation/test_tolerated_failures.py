@@ -33,7 +33,7 @@ def verdict(cluster: Cluster) -> ServiceConvergence:
         ("", HALF + ROLL_BACK + NOWHERE, "ROLLBACK_COMPLETED", 1),
     ],
 )
-@pytest.mark.long
+@pytest.mark.promise
 def test_a_failed_slot_does_not_stall_the_update(mode: str, change: str, state: str, kept: int) -> None:
     """The update reaches its end or its failure action, and is never reported as converged."""
 

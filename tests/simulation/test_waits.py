@@ -166,7 +166,7 @@ def test_tasks_on_a_node_that_is_down_do_not_count() -> None:
     [("", 0, orch.Outcome.UNREACHABLE), (GRACE, 60, orch.Outcome.UNREACHABLE), ("", 60, CONVERGED)],
     ids=["goes down", "in its grace period", "given up before"],
 )
-@pytest.mark.long
+@pytest.mark.promise
 def test_a_stop_that_cannot_be_confirmed_is_reported(how: str, fields: str, down_s: int, outcome: orch.Outcome) -> None:
     """The result names the node. It is a failure unless the cluster had already given the task up."""
 

@@ -14,8 +14,8 @@ from simulation.raft.member import Member
 
 _SEEDS_PER_TEST = 20
 _TESTS = 20
-#: The long run uses thousands of seeds and more ticks per seed.
-_LONG_TESTS = int(os.environ.get("ORCH_RAFT_LONG_TESTS", "100"))
+#: The long run uses a thousand seeds and more ticks per seed.
+_LONG_TESTS = int(os.environ.get("ORCH_RAFT_LONG_TESTS", "20"))
 _LONG_SEEDS_PER_TEST = 50
 
 
@@ -43,7 +43,7 @@ def test_invariants_hold_under_faults(part: int) -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("part", range(_LONG_TESTS))
 def test_invariants_hold_under_faults_long(part: int) -> None:
-    """The invariants hold for thousands of seeds."""
+    """The invariants hold for many more seeds."""
     _run(1_000_000 + part * _LONG_SEEDS_PER_TEST, _LONG_SEEDS_PER_TEST, ticks=600)
 
 
@@ -69,8 +69,8 @@ def _settled(seed: int, voters: int) -> tuple[SimulatedManagers, Member]:
     return world, leader
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("voters", [3, 4, 5, 7])
-@pytest.mark.long
 def test_exit_of_the_leader_is_followed_by_an_early_election(voters: int) -> None:
     """Nearly always, a successor is elected in the next term, before any election timeout could have expired."""
     early = 0

@@ -21,7 +21,7 @@ from orch_rpc.channels import unix_channel
 LONGEST_MS = defaults.HEARTBEAT_PERIOD_MAX_MS
 
 
-async def run_until_heard(tmp_path: Path, leader: Any, traffic: Any = None) -> None:
+async def run_until_heard(tmp_path: Path, leader: Any, traffic: Any = None) -> SessionClient:
     server, applied = grpc.aio.server(), asyncio.Queue[str]()
     add_DispatcherServicer_to_server(leader, server)
     server.add_insecure_port(f"unix:{tmp_path}/s")
@@ -48,6 +48,7 @@ async def run_until_heard(tmp_path: Path, leader: Any, traffic: Any = None) -> N
             running.cancel()
             await asyncio.gather(running, return_exceptions=True)
             await server.stop(None)
+    return client
 
 
 class ChangingLeader(DispatcherServicer):
@@ -125,3 +126,27 @@ def test_late_counts_of_requests_do_not_wait_for_the_next_period(tmp_path: Path)
     """The leader takes a report to cover the time until it arrives, and might scale a busy service to zero."""
     leader = CountingLeader()
     asyncio.run(run_until_heard(tmp_path, leader, Mock(report=leader.report, next_held=asyncio.Event().wait)))
+
+
+class DeposedLeader(DispatcherServicer):
+    """Opens the first session in term 5, and the second in term 4."""
+
+    def __init__(self) -> None:
+        self.highest_terms: list[int] = []
+        self.heard = asyncio.Event()
+
+    async def Attach(self, _requests: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802 - named by gRPC
+        self.highest_terms.append((await context.read()).open.highest_term)
+        if len(self.highest_terms) == 3:
+            self.heard.set()
+        is_first = len(self.highest_terms) == 1
+        await context.write(ManagerMessage(term=5 if is_first else 4, opened={"heartbeat_period_ms": LONGEST_MS}))
+        await context.read()  # An agent that accepts a session reports at once, and one that refuses it hangs up.
+
+
+def test_the_agent_refuses_a_leader_of_an_older_term(tmp_path: Path) -> None:
+    """It opens no session with it, and keeps the newer term."""
+    leader = DeposedLeader()
+    client = asyncio.run(run_until_heard(tmp_path, leader))
+    assert leader.highest_terms[:3] == [0, 5, 5]
+    assert client.status.sessions == 1

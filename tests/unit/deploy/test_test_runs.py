@@ -1,0 +1,78 @@
+"""A run of the tests reports what happened: hangs stay alone, and the summary hides no failure."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[3]
+HANGING = """
+import contextlib, pathlib, time, pytest
+
+leftovers = []
+
+@pytest.fixture(scope="session")
+def shared():
+    yield
+    pathlib.Path(__file__).with_name("torn-down").touch()
+
+@pytest.mark.timeout(2, func_only=True)
+def test_hangs(shared):
+    leftovers.append(1)
+    with contextlib.suppress({caught}):
+        time.sleep(100)
+    time.sleep(100)
+
+def test_next():
+    assert not leftovers
+
+def test_last():
+    pass
+"""
+
+
+def run_groups(directory: Path, tests: str, script: str) -> tuple[int, list[str]]:
+    """Runs groups on a file of tests, which is $1. Returns the status, and the lines after the summary's table."""
+    (directory / "pytest.ini").write_text("[pytest]\naddopts = -p hangs -p tiers -p xdist.plugin -p pytest_timeout\n")
+    (directory / "test_it.py").write_text(tests)
+    env = {
+        "PATH": f"{Path(sys.executable).parent}:{os.defpath}",
+        "PYTHONPATH": str(ROOT / "tests"),
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        "TMPDIR": str(directory),
+    }
+    command = ["bash", "-euc", f"source tests/groups.sh; {script}; summarise", "bash", str(directory / "test_it.py")]
+    result = subprocess.run(command, cwd=ROOT, env=env, stdout=subprocess.PIPE, text=True, check=False)
+    print(result.stdout)
+    summary = result.stdout.rpartition("Summary, after")[2].splitlines()[1:]
+    return result.returncode, [line for line in summary if not line.startswith(" ")]
+
+
+@pytest.mark.parametrize("distribution", ["loadfile", "worksteal"])
+def test_a_hang_fails_only_its_own_test(tmp_path: Path, distribution: str) -> None:
+    """Its shared fixtures are torn down, and the other tests run in a new process."""
+    result = run_groups(tmp_path, HANGING.format(caught=""), f"test_group one $1 -n 1 --dist {distribution}")
+    assert result == (1, ["FAILED test_it::test_hangs", "FAILED: 2 passed, 1 failed, 0 skipped"])
+    assert (tmp_path / "torn-down").exists()
+
+
+def test_a_hang_that_survives_its_interruption_ends_too(tmp_path: Path) -> None:
+    """An event loop can swallow the exception with which pytest-timeout interrupts a test."""
+    result = run_groups(tmp_path, HANGING.format(caught="BaseException"), "test_group one $1 -n 1 -o timeout_grace=1")
+    assert result == (1, ["FAILED test_it::test_hangs", "FAILED: 2 passed, 1 failed, 0 skipped"])
+
+
+def test_the_last_line_counts_every_group(tmp_path: Path) -> None:
+    """That includes a command without tests, a group in the background, and a promise that was skipped."""
+    tests = "import pytest\ndef test_good(): pass\ndef test_skipped(): pytest.skip('no browser')\n"
+    script = "group lint false; in_background test_group one $1 --forbid-skips; test_group two $1; finish_background"
+    assert run_groups(tmp_path, tests, script) == (
+        1,
+        ["FAILED lint (exit status 1)", "FAILED test_it::test_skipped", "FAILED: 2 passed, 2 failed, 1 skipped"],
+    )
