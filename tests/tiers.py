@@ -1,4 +1,7 @@
-"""A pytest plugin that puts each test in one tier, and selects a tier with ``--tier``. See docs/development.md."""
+"""A pytest plugin that puts each test in one tier, and selects a tier with ``--tier``. See docs/development.md.
+
+PYTEST_DONT_REWRITE, because check_collected.py imports it before pytest starts.
+"""
 
 from __future__ import annotations
 
