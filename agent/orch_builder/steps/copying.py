@@ -15,10 +15,15 @@ from orch_images.layers.merged import Attributes, LayerWriter, MergedTree, Node,
 from orch_images.layers.unpack import Extractor
 from orch_images.limits import UnpackLimits
 from orch_images.tar.compression import open_decompressed
-from orch_images.tar.reader import TarStream
+from orch_images.tar.reader import BLOCK_BYTES, TarStream, is_header
 from orch_support.text import is_decimal
 
 _ACCOUNTS_BYTES_MAX = 4 * 1024 * 1024
+
+#: The largest zstd frame without content: a header, an empty block and a checksum (RFC 8878, section 3.1.1).
+_EMPTY_ZSTD_BYTES = 25
+#: bzip2 returns a damaged block of about 900 kB as garbage, and reports the damage only at its end.
+_BZIP2_SAMPLE_BYTES = 4 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,12 +75,26 @@ def owner(text: str, tree: MergedTree) -> tuple[int, int]:
 
 
 def is_archive(node: Node) -> bool:
-    """Returns whether a file is a non-empty, possibly compressed tar archive, judging by its first header."""
+    """Returns whether a file is a non-empty, possibly compressed tar archive, judging by its first header.
+
+    Raises:
+        ArchiveRefused: the file's compression is too damaged to tell.
+    """
+    start = b""
     try:
         with node.open() as file:
-            return next(iter(TarStream(open_decompressed(file)[1], UnpackLimits())), None) is not None
-    except (ArchiveRefused, PathProblem):
+            compression, content = open_decompressed(file)
+            wanted = _BZIP2_SAMPLE_BYTES if compression == "bzip2" else BLOCK_BYTES
+            while len(start) < wanted and (data := content.read(wanted - len(start))):
+                start += data
+    except PathProblem:
         return False
+    except ArchiveRefused as error:
+        raise ArchiveRefused(f"{error}, or use COPY to add the file as it is") from error
+    if compression == "zstd" and not start:
+        # The library reports no truncation: it returns nothing. Unpacking then fails for the missing end marker.
+        return node.status.st_size > _EMPTY_ZSTD_BYTES
+    return is_header(start[:BLOCK_BYTES])
 
 
 def _destination_is_directory(plan: CopyPlan, writer: LayerWriter) -> bool:

@@ -141,7 +141,7 @@ class LayerStore:
             tree = _new_tree(stage)
             hashing = HashingReader(open_decompressed(source)[1])
             with contextlib.closing(TarRecorder(stage)) as recorder, ReadAhead(hashing) as ahead:
-                stream = TarStream(ahead, limits, rest=recorder.raw)
+                stream = TarStream(ahead, limits, rest=recorder.raw, has_digest=True)
                 lower = [str(self.tree(parent)) for parent in reversed(parents)]
                 unpacked = Extractor(str(tree), limits, whiteouts=True, lower=lower, recorder=recorder).extract(stream)
                 recorder.finish()

@@ -82,16 +82,22 @@ class TarStream:
         limits: UnpackLimits,
         *,
         rest: Callable[[bytes], object] | None = None,
+        has_digest: bool = False,
         strict: bool = False,
     ) -> None:
         """Reads from `source`, which is already decompressed.
 
-        The archive may end after any entry without an end marker, as Docker and containerd allow. With
-        `strict`, it must have the marker, only padding may follow, and times after the year 2262 are kept.
+        The archive must have its end marker, and only padding may follow: otherwise entries may have been lost.
+        It may also end with the last byte of a file, in the middle of a block. That is what the many Go programs
+        send that close their writer too late, whereas an interrupted writer leaves whole blocks.
+
+        With `has_digest`, the caller verifies the content, so the archive may end after any entry, as layers do.
+        With `strict`, there is no exception for Go programs, and times after the year 2262 are kept.
         `rest` receives, in order, every byte that `read` does not return to the caller.
         """
         self._source = source
         self._limits = limits
+        self._has_digest = has_digest
         self._strict = strict
         self._rest = rest or (lambda _data: None)
         self._buffer = b""
@@ -119,6 +125,9 @@ class TarStream:
         long_target: bytes | None = None
         while True:
             self._skip_content()
+            if self._padding and not self._exactly(self._padding) and not self._strict:
+                return  # it ends with the last byte of a file
+            self._padding = 0
             header = self._header()
             if header is None:
                 if pax or long_name is not None or long_target is not None:
@@ -201,15 +210,13 @@ class TarStream:
     def _skip_content(self) -> None:
         while self._content_left:
             self._rest(self.read(CHUNK_BYTES))
-        if self._padding:
-            self._exactly(self._padding)  # some writers omit the padding of the last file
-        self._padding = 0
 
     def _header(self) -> bytes | None:
         block = self._exactly(BLOCK_BYTES)
         if not block:
-            if self._strict:
-                raise _malformed("it is truncated before its end marker" if self._entries else "it is empty")
+            if not self._has_digest:
+                reason = "it is truncated before its end marker, or its writer was not closed"
+                raise _malformed(reason if self._entries else "it is empty")
             return None
         if len(block) < BLOCK_BYTES:
             raise _malformed("it is truncated in the middle of a header")
@@ -229,10 +236,10 @@ class TarStream:
         while True:
             self._rest(rest := self._buffer[self._position :])
             padding_bytes += len(rest)
-            if self._strict and padding_bytes > _MAX_PADDING_BYTES:
+            if not self._has_digest and padding_bytes > _MAX_PADDING_BYTES:
                 raise _malformed("it ends in megabytes of zeros, like a copy that was interrupted")
-            if self._strict and rest.count(0) < len(rest):
-                raise _malformed("data follows its end marker")
+            if not self._has_digest and rest.count(0) < len(rest):
+                raise _malformed("data follows its end marker, so a header was erased or two archives were joined")
             self._fill()
             if not self._buffer:
                 return
@@ -314,6 +321,19 @@ class TarStream:
                 key.removeprefix(XATTR_PREFIX): value for key, value in pax.items() if key.startswith(XATTR_PREFIX)
             },
         )
+
+
+def is_header(block: bytes) -> bool:
+    """Returns whether the first block of a file is a tar header, even a damaged one."""
+    if block[257:].startswith((b"ustar\0", b"ustar  \0")):
+        return True
+    if len(block) < BLOCK_BYTES:
+        return False
+    try:
+        _check_sum(block)  # the format before ustar has no magic bytes
+    except ArchiveRefused:
+        return False
+    return True
 
 
 def _malformed(reason: str) -> ArchiveRefused:

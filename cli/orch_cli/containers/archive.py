@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import shutil
 import stat
@@ -78,6 +79,33 @@ def _attributes(path: str) -> dict[str, str]:
     return {}
 
 
+class _EndChecker(io.RawIOBase):
+    """Passes an archive on to `tarfile`, which takes a damaged or missing header for the end of the archive."""
+
+    def __init__(self, source: BinaryIO) -> None:
+        super().__init__()
+        self._source = source
+        self._offset = 0
+        #: The offset after the last byte that is not zero.
+        self._data_end = 0
+
+    def read(self, size: int = -1, /) -> bytes:
+        data = self._source.read(size)
+        if used := len(data.rstrip(b"\0")):
+            self._data_end = self._offset + used
+        self._offset += len(data)
+        return data
+
+    def require_end_at(self, offset: int) -> None:
+        """Raises `tarfile.ReadError` unless the end marker is at `offset`, and only zeros follow."""
+        while self._data_end <= offset and self.read(COPY_BYTES):
+            pass
+        if self._data_end > offset:
+            raise tarfile.ReadError("a header is damaged")
+        if self._offset < offset + tarfile.BLOCKSIZE:
+            raise tarfile.ReadError("it is truncated")
+
+
 class Unpacker:
     """An extractor for the untrusted archive of one file or directory, as sent by a node.
 
@@ -108,9 +136,11 @@ class Unpacker:
         Raises:
             CliError: the tar is malformed or unsafe, or an entry cannot be written. Earlier entries stay.
         """
+        checker = _EndChecker(source)
         try:
-            with tarfile.open(fileobj=source, mode="r|", bufsize=COPY_BYTES) as tar:
+            with tarfile.open(fileobj=checker, mode="r|", bufsize=COPY_BYTES) as tar:
                 self._extract(tar)
+                checker.require_end_at(tar.offset)
         except (tarfile.TarError, ValueError, OverflowError, IndexError, RecursionError) as error:
             raise CliError("cannot copy", f"the node sent a malformed archive: {error}", "try again") from error
 

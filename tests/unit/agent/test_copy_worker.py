@@ -20,6 +20,8 @@ from orch_agent.containers.copy_worker import (
     copy_out,
 )
 from orch_images.layers.size_limit import LayerLimit
+from orch_images.limits import UnpackLimits
+from orch_images.tar.reader import TarStream
 from unit.images import archives
 
 JOB: dict[str, Any] = {"source_name": "", "contents_only": False, "source_is_directory": False, "keep_owners": True}
@@ -152,7 +154,7 @@ def test_directory_is_archived_completely(root: tuple[Path, int]) -> None:
 def test_invalid_archive_is_reported(root: tuple[Path, int]) -> None:
     """Input that is not a tar archive is refused with a clear error."""
     _, descriptor = root
-    with pytest.raises(CopyFailedError, match="not a valid tar"):
+    with pytest.raises(CopyFailedError, match="tar archive is malformed"):
         copy_in(descriptor, {**JOB, "path": "/data"}, io.BytesIO(b"nonsense" * 200))
 
 
@@ -167,7 +169,8 @@ def test_file_swapped_for_a_fifo_is_not_written(root: tuple[Path, int]) -> None:
     os.mkfifo(directory / "data/f")
     reader = os.open(directory / "data/f", os.O_RDONLY | os.O_NONBLOCK)
     unpacker = ContainerUnpacker(descriptor, Destination("/data/f", "f", in_place=True), keep_owners=True)
-    with tarfile.open(fileobj=make_tar(("f", b"secret"))) as tar, pytest.raises(CopyFailedError, match="regular file"):
+    tar = TarStream(make_tar(("f", b"secret")), UnpackLimits())
+    with pytest.raises(CopyFailedError, match="regular file"):
         unpacker.extract_all(tar)
     assert os.read(reader, 10) == b""
     os.close(reader)
