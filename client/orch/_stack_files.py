@@ -1,4 +1,4 @@
-"""Reads stack files from the disk and hands them to the Compose loader."""
+"""Hands stack files from the disk to the Compose loader."""
 
 from __future__ import annotations
 
@@ -7,13 +7,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, BinaryIO
 
-from orch._objects import require_lists
+from orch._stack_sources import read_sources
 from orch_compose import loader
-from orch_compose.loader import LoadedStack, LoadOptions, SourceFile
-from orch_compose.syntax.encoding import decode
+from orch_compose.loader import LoadedStack
 from orch_compose.syntax.nodes import to_plain
 from orch_compose.syntax.report import ComposeError, Problem
-from orch_proto import defaults
 from orch_rpc.errors import InvalidArgument
 
 
@@ -41,22 +39,24 @@ def load_stack(
 
     Args:
         *files: paths or open binary files; later ones override earlier ones. Relative paths inside them start from the
-            directory of the first path.
+            directory of the first path. The default is ``COMPOSE_FILE``, or the file that ``orch deploy`` would find.
         name: the stack's name. `NameSource` lists the defaults.
-        profiles: the profiles whose services are included. ``*`` selects all.
-        env_files: files with variables for interpolation. The default is ``.env`` next to the first file.
+        profiles: the profiles whose services are included. ``*`` selects all. The default is ``COMPOSE_PROFILES``.
+        env_files: files with variables for interpolation. The default is ``COMPOSE_ENV_FILES``, or ``.env`` next to the
+            first file.
         environment: variables that take precedence over those files. The default is this process's environment.
         check_only: a secret or config without content is only a warning. Do not deploy the result.
 
     Raises:
         StackFileError: the stack is not valid.
         InvalidArgument: a file cannot be read, or is too large.
+        NotFound: no file was given, and there is no default file.
     """
     with _compose_errors():
-        sources, options = _read_all(files, name, profiles, env_files, environment)
+        sources, options, former_name = read_sources(files, name, profiles, env_files, environment)
         if check_only:
             return loader.build_stack(loader.load_model(sources, options), "", check_only=True)
-        return loader.load_stack(sources, options)
+        return loader.load_stack(sources, options)._replace(former_name=former_name)
 
 
 def check_stack(
@@ -72,7 +72,8 @@ def check_stack(
         The merged and interpolated file as plain values, and the warnings.
     """
     with _compose_errors():
-        model = loader.load_model(*_read_all(files, name, profiles, env_files, environment))
+        sources, options, _ = read_sources(files, name, profiles, env_files, environment)
+        model = loader.load_model(sources, options)
         warnings = loader.build_stack(model, "", check_only=True).warnings
     plain = to_plain(model.root)
     assert isinstance(plain, dict)
@@ -86,34 +87,3 @@ def _compose_errors() -> Iterator[None]:
         yield
     except ComposeError as error:
         raise StackFileError(error.problems) from error
-
-
-def _read_all(
-    files: Sequence[str | os.PathLike[str] | BinaryIO],
-    name: str,
-    profiles: Iterable[str],
-    env_files: Iterable[str | os.PathLike[str] | BinaryIO],
-    environment: Mapping[str, str] | None,
-) -> tuple[list[SourceFile], LoadOptions]:
-    require_lists(profiles=profiles, env_files=env_files)
-    first = next((file for file in files if isinstance(file, str | os.PathLike)), "")
-    return [_read(file) for file in files], LoadOptions(
-        directory=os.path.dirname(os.path.abspath(first)) if first else os.getcwd(),
-        environment=dict(os.environ if environment is None else environment),
-        stack=name,
-        profiles=frozenset(profiles),
-        env_files=tuple(map(_read, env_files)),
-    )
-
-
-def _read(file: str | os.PathLike[str] | BinaryIO) -> SourceFile:
-    limit = defaults.STACK_FILE_BYTES
-    name = os.fspath(file) if isinstance(file, str | os.PathLike) else str(getattr(file, "name", "<stream>"))
-    try:
-        data = loader.read_from_disk(name, limit) if isinstance(file, str | os.PathLike) else file.read(limit + 1)
-    except OSError as error:
-        advice = "check the path; it is relative to the current directory"
-        raise InvalidArgument(f"cannot read {name}", error.strerror or str(error), advice) from error
-    if len(data) > limit:
-        raise InvalidArgument(f"{name} is too large", f"the limit is {limit} bytes", "split the stack")
-    return SourceFile(name, decode(data))

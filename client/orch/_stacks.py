@@ -105,7 +105,8 @@ class Stacks(Objects[Stack]):
 
         Args:
             stack: the path of a stack file, whose warnings become notices, or the result of `load_stack`.
-            prune: remove the stack's services, networks, secrets and configs that are not in the file.
+            prune: remove the stack's services, networks, secrets and configs that are not in the file. Services of
+                inactive profiles are kept.
             build: also build the images that already exist.
             resolve_image: when to resolve image tags to digests.
             registry_auth: send the credentials of ``docker login`` for the stack's registries to the nodes.
@@ -123,6 +124,7 @@ class Stacks(Objects[Stack]):
         """
         started_at_unix_ms = now_unix_ms()
         loaded = await self._loaded(stack)
+        await self._refuse_renaming(loaded)
         request = await _request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         await Images(self._connection).build_and_deliver(loaded.builds, always=build, on_progress=on_build)
         spec, deadline_s = request.spec, time.monotonic() + timeout_s
@@ -223,6 +225,7 @@ class Stacks(Objects[Stack]):
     ) -> PlanStackResponse:
         """Returns what `deploy` would change and where new tasks would run. It has the same arguments and errors."""
         loaded = await self._loaded(stack)
+        await self._refuse_renaming(loaded)
         request = await _request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         builds = await Images(self._connection).needed_builds(loaded.builds, always=build)
         request.images_to_build.extend(each.image for each in builds)
@@ -385,6 +388,19 @@ class Stacks(Objects[Stack]):
             self._connection.on_notice(Notice(str(warning)))
         return loaded
 
+    async def _refuse_renaming(self, stack: LoadedStack) -> None:
+        """Keeps a command that deployed a stack with orch 0.1.0 from starting a second one, with empty volumes."""
+        old, new = stack.former_name, stack.spec.name
+        if not old:
+            return
+        existing = {item.annotations.name for item in await self.list(brief=True)}
+        if old in existing and new not in existing:
+            raise FailedPrecondition(
+                f"cannot deploy stack {new}",
+                f"only a COMPOSE_ variable gives it that name, and it may already run as {old}",
+                f"update that stack with --stack {old}, or create a second one with --stack {new}",
+            )
+
     async def _apply(self, request: ApplyStackRequest, deadline_s: float) -> ApplyStackResponse:
         """Applies the stack, retrying if no manager is available or the response was lost.
 
@@ -414,6 +430,7 @@ async def _request(stack: LoadedStack, *, prune: bool, resolve_image: str, regis
         spec=stack.spec,
         source=stack.source if len(stack.source.encode()) <= _SOURCE_BYTES else "# too large to be kept",
         prune=prune,
+        inactive_services=stack.inactive_services,
         resolve_image=resolve_image,
         request_id=os.urandom(16).hex(),
     )

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from orch_compose import project as projects
+from orch_compose.predefined import listed, warn_about_ignored
 from orch_compose.project import ReadFile
 from orch_compose.service.pods import join_pods
 from orch_compose.service.relations import read_relations
@@ -37,6 +38,7 @@ __all__ = [
     "load_model",
     "load_stack",
     "read_from_disk",
+    "read_stack_name",
 ]
 
 
@@ -49,6 +51,7 @@ class Model(NamedTuple):
     variables: Mapping[str, str]
     warnings: tuple[Problem, ...]
     name_source: NameSource
+    inactive_services: tuple[str, ...]
 
 
 class LoadedStack(NamedTuple):
@@ -64,6 +67,10 @@ class LoadedStack(NamedTuple):
     source: str
     #: Where the name in `spec` comes from.
     name_source: NameSource
+    #: The full names of the services whose profiles are not active. A deploy neither changes nor prunes them.
+    inactive_services: tuple[str, ...] = ()
+    #: The name that the stack would have without Compose's variables that select files, if it differs.
+    former_name: str = ""
 
 
 class LoadOptions(NamedTuple):
@@ -73,8 +80,10 @@ class LoadOptions(NamedTuple):
         directory: The base for relative paths, normally the directory of the first file.
         environment: The client's environment.
         stack: The name from the command line. If empty, `NameSource` lists the fallbacks.
-        profiles: The active profiles. ``*`` activates all.
+        profiles: The active profiles. ``*`` activates all. Defaults to ``COMPOSE_PROFILES``.
         env_files: The ``--env-file`` files in order. Defaults to ``.env`` in the base directory, if present.
+        names_after_file: Whether the first file's name can become the stack's name.
+        warnings: The warnings from choosing the files.
     """
 
     directory: str
@@ -82,6 +91,8 @@ class LoadOptions(NamedTuple):
     stack: str = ""
     profiles: frozenset[str] = frozenset()
     env_files: tuple[SourceFile, ...] = ()
+    names_after_file: bool = True
+    warnings: tuple[Problem, ...] = ()
 
 
 def read_from_disk(path: str, limit: int) -> bytes:
@@ -96,7 +107,7 @@ def load_model(files: Sequence[SourceFile], options: LoadOptions, read_file: Rea
     Raises:
         ComposeError: The stack is invalid. The error lists every problem found.
     """
-    report = Report()
+    report = Report(warnings=list(options.warnings))
     reader = SourceReader(read_file, report)
     variables = reader.variables(options.directory, options.env_files, options.environment)
     raw = [root for file in files if (root := reader.parse(file)) is not None]
@@ -105,9 +116,24 @@ def load_model(files: Sequence[SourceFile], options: LoadOptions, read_file: Rea
         raise ComposeError([Problem(None, "", "no stack file was specified", "", "pass one as an argument or with -c")])
     name, name_source = _stack_name(raw, files[0].name, options, variables, report)
     variables = {"COMPOSE_PROJECT_NAME": name, "STACK": name, **variables}
-    merged = _active_services(reader.combine(raw, options.directory, variables), options.profiles, report)
+    warn_about_ignored(variables, report)
+    _warn_about_project_name(name, name_source, variables["COMPOSE_PROJECT_NAME"], files, report)
+    combined = reader.combine(raw, options.directory, variables)
+    merged, skipped = _active_services(combined, options.profiles, variables, report)
     report.raise_if_problems()
-    return Model(name, merged, options.directory, variables, tuple(report.warnings), name_source)
+    inactive = tuple(f"{name}_{key}" for key in skipped)
+    return Model(name, merged, options.directory, variables, tuple(report.warnings), name_source, inactive)
+
+
+def read_stack_name(files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk) -> str:
+    """Returns the name that `load_model` would choose. Raises `ComposeError` if there is no valid one."""
+    report = Report()
+    reader = SourceReader(read_file, report)
+    variables = reader.variables(options.directory, options.env_files, options.environment)
+    raw = [root for file in files if (root := reader.parse(file)) is not None]
+    name, _ = _stack_name(raw, files[0].name, options, variables, report)
+    report.raise_if_problems()
+    return name
 
 
 def load_stack(files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk) -> LoadedStack:
@@ -161,7 +187,7 @@ def build_stack(
     spec.external_configs.extend(sorted(item.name for item in project.configs.values() if item.external))
     _check_names(spec, report)
     report.raise_if_problems()
-    return LoadedStack(spec, tuple(builds), tuple(report.warnings), source, model.name_source)
+    return LoadedStack(spec, tuple(builds), tuple(report.warnings), source, model.name_source, model.inactive_services)
 
 
 def _check_names(spec: StackSpec, report: Report) -> None:
@@ -197,7 +223,7 @@ def _stack_name(
         NameSource.COMMAND_LINE: options.stack,
         NameSource.KEY: normalize_stack_name(written) or written,
         NameSource.VARIABLE: variables.get("COMPOSE_PROJECT_NAME", ""),
-        NameSource.FILE: file_stack_name(first_file),
+        NameSource.FILE: file_stack_name(first_file) if options.names_after_file else "",
         NameSource.DIRECTORY: directory_stack_name(options.directory),
     }
     source = next((source for source in NameSource if candidates[source]), NameSource.DIRECTORY)
@@ -208,16 +234,35 @@ def _stack_name(
     return name, source
 
 
-def _active_services(root: MapNode, profiles: frozenset[str], report: Report) -> MapNode:
-    """Returns the file without services whose profiles are inactive, and lists them in one warning."""
+def _warn_about_project_name(
+    name: str, source: NameSource, variable: str, files: Sequence[SourceFile], report: Report
+) -> None:
+    """Reports where Compose would use another name. Following it would rename running stacks and their volumes."""
+    if variable in ("", name):
+        return
+    if source is NameSource.KEY and normalize_stack_name(variable) != name:
+        why = "name: in the file takes precedence, unlike in Compose"
+        report.warn(
+            None, NameSource.VARIABLE, f"the stack is named {name}", why, f"for {variable}, use --stack {variable}"
+        )
+    elif any(NameSource.VARIABLE in file.text for file in files):
+        what = f"it expands to {variable}, although the stack is named {name}"
+        report.warn(None, NameSource.VARIABLE, what, "", "write ${STACK} for the stack's name")
+
+
+def _active_services(
+    root: MapNode, requested: frozenset[str], variables: Mapping[str, str], report: Report
+) -> tuple[MapNode, list[str]]:
+    """Returns the file without the services whose profiles are inactive, and their keys. One warning lists them."""
+    profiles = requested or frozenset(listed(variables, "COMPOSE_PROFILES"))
     top = MappingView(root, "", report)
     services = top.view("services").node
     if not services.entries and any(top.view(key) for key in ("networks", "volumes", "secrets", "configs")):
         top.warn("services", "there are no services", "only secrets and configs are created, as in Swarm")
-        return root
+        return root, []
     active: dict[str, Node] = {}
     known: set[str] = set()
-    skipped = []
+    skipped: dict[str, str] = {}
     for key, node in services.entries.items():
         if key.startswith("x-"):
             continue
@@ -235,18 +280,21 @@ def _active_services(root: MapNode, profiles: frozenset[str], report: Report) ->
         if not service_profiles or "*" in profiles or profiles & set(service_profiles):
             active[key] = node
         else:
-            skipped.append(f"{key} ({', '.join(service_profiles)})")
-    for profile in sorted(profiles - known - {"*"}):
-        report.error(
-            None,
-            "--profile",
-            f"no service has the profile {profile!r}",
-            "",
-            did_you_mean(profile, known) or "check profiles: in the file",
-        )
+            skipped[key] = f"{key} ({', '.join(service_profiles)})"
+    for profile in sorted(profiles - known - {"*", ""}):
+        what = f"no service has the profile {profile!r}"
+        advice = did_you_mean(profile, known) or "check profiles: in the file"
+        if requested:
+            report.error(None, "--profile", what, "", advice)
+        else:  # one environment often serves several stacks
+            report.warn(None, "COMPOSE_PROFILES", what, "", advice)
     if skipped:
         report.warn(
-            None, "profiles", f"left out: {', '.join(skipped)}", "their profiles are not active", "use --profile NAME"
+            None,
+            "profiles",
+            f"left out: {', '.join(skipped.values())}",
+            "their profiles are not active",
+            "use --profile NAME",
         )
     if not active:
         report.error(
@@ -256,6 +304,5 @@ def _active_services(root: MapNode, profiles: frozenset[str], report: Report) ->
             "all of them belong to inactive profiles" if skipped else "",
             "add one, or use --profile",
         )
-    return MapNode(
-        {**root.entries, "services": MapNode(active, services.mark, services.key_marks)}, root.mark, root.key_marks
-    )
+    entries = {**root.entries, "services": MapNode(active, services.mark, services.key_marks)}
+    return MapNode(entries, root.mark, root.key_marks), list(skipped)

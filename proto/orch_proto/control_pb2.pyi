@@ -190,6 +190,7 @@ class ApplyStackRequest(_message.Message):
     CONFIRM_GRANTS_FIELD_NUMBER: _builtins.int
     ROLLBACK_FIELD_NUMBER: _builtins.int
     IF_ABSENT_FIELD_NUMBER: _builtins.int
+    INACTIVE_SERVICES_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     author: _builtins.str
     """The manager sets this to the caller's name."""
@@ -215,6 +216,10 @@ class ApplyStackRequest(_message.Message):
     def rollback(self) -> Global___StackRollback:
         """Deploy a version from the stack's history. Of `spec`, only the name counts."""
 
+    @_builtins.property
+    def inactive_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the services that are in the file, but in no active profile. `prune` keeps them and what they use."""
+
     def __init__(
         self,
         *,
@@ -229,10 +234,11 @@ class ApplyStackRequest(_message.Message):
         confirm_grants: _builtins.bool = ...,
         rollback: Global___StackRollback | None = ...,
         if_absent: _builtins.bool = ...,
+        inactive_services: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["rollback", b"rollback", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "confirm_grants", b"confirm_grants", "if_absent", b"if_absent", "if_version", b"if_version", "images_to_build", b"images_to_build", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "confirm_grants", b"confirm_grants", "if_absent", b"if_absent", "if_version", b"if_version", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

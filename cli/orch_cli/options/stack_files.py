@@ -3,23 +3,14 @@
 from __future__ import annotations
 
 import argparse
-import os
 import sys
 from collections.abc import Callable
-from typing import BinaryIO, Final, TypeVar
+from typing import BinaryIO, TypeVar
 
 import orch
 from orch_cli.errors import CliError, UsageError, note
 
 T = TypeVar("T")
-DEFAULT_FILES: Final = (
-    "stack.yml",
-    "stack.yaml",
-    "compose.yaml",
-    "compose.yml",
-    "docker-compose.yml",
-    "docker-compose.yaml",
-)
 
 
 def add_file_options(parser: argparse.ArgumentParser) -> None:
@@ -28,7 +19,7 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
         "words",
         nargs="*",
         metavar="FILE|STACK",
-        help="stack file (default: stack.yml or compose.yaml); with -c, the stack name, as in Docker",
+        help="stack file (default: COMPOSE_FILE, stack.yml or compose.yaml); with -c, the stack name, as in Docker",
     )
     parser.add_argument(
         "-c",
@@ -54,7 +45,11 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
         help="variables for interpolation (default: .env next to the file); the environment takes precedence",
     )
     parser.add_argument(
-        "--profile", action="append", default=[], metavar="NAME", help="enable the services of a profile; * enables all"
+        "--profile",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="enable the services of a profile; * enables all (default: COMPOSE_PROFILES)",
     )
 
 
@@ -73,14 +68,6 @@ def read_files(arguments: argparse.Namespace, load: Callable[..., T]) -> T:
             raise UsageError("more than one stack name was given", f"{' '.join(words)!r}", "specify a single name")
         stack = words.pop()
     paths += words
-    if not paths:
-        paths = [next((name for name in DEFAULT_FILES if os.path.isfile(name)), "")]
-        if not paths[0]:
-            raise UsageError(
-                "no stack file was given",
-                f"the current directory contains none of {', '.join(DEFAULT_FILES)}",
-                "for example: `orch deploy FILE`",
-            )
     try:
         return load(
             *map(_source, paths),
@@ -88,6 +75,8 @@ def read_files(arguments: argparse.Namespace, load: Callable[..., T]) -> T:
             profiles=[name for item in arguments.profile for name in item.split(",")],
             env_files=[*map(_source, arguments.env_file)],
         )
+    except orch.NotFound as error:
+        raise UsageError(error.what, error.why, "for example: `orch deploy FILE`") from error
     except orch.StackFileError as error:
         for problem in error.problems:
             note(str(problem))

@@ -274,7 +274,9 @@ SERVICE: Final[Table] = {
     ),
     "pre_stop": supported(Shape.ENTRIES, "run before the stop signal, within stop_grace_period", HOOK),
     "privileged": supported(note="needs the privilege `privileged`"),
-    "profiles": supported(Shape.LIST, "the service is skipped with a warning unless --profile activates it"),
+    "profiles": supported(
+        Shape.LIST, "the service is skipped with a warning unless --profile or COMPOSE_PROFILES activates it"
+    ),
     "provider": reject("providers are not part of orch"),
     "pull_policy": supported(
         note=(

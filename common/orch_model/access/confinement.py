@@ -274,7 +274,7 @@ _OTHER_SPECS: Final[_Table] = {
 _REQUESTS: Final[_Table] = {
     "ApplyStackRequest": {
         **_allowed("spec source author prune if_version resolve_image images_to_build request_id"),
-        **_allowed("confirm_grants rollback if_absent"),
+        **_allowed("confirm_grants rollback if_absent inactive_services"),
     },
     "StackSpec": {
         **_allowed("name external_networks external_secrets external_configs kept_secrets kept_configs"),

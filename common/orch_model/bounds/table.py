@@ -49,7 +49,7 @@ _CONTROL: Final[Table] = {
         "author": REFERENCE,
         "if_version": SERIAL,
         **fields(WORD, "resolve_image request_id"),
-        "images_to_build": Many(defaults.STACK_OBJECTS, REFERENCE),
+        **fields(Many(defaults.STACK_OBJECTS, REFERENCE), "images_to_build inactive_services"),
     },
     "StackRollback": {"to_version": SERIAL},
     "DiffStackRequest": {"name": REFERENCE, **fields(SERIAL, "from_version to_version")},

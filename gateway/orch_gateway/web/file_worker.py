@@ -27,7 +27,11 @@ def _run(job: dict[str, Any]) -> dict[str, Any]:
         return {"problems": error.problems}
     if too_large := next(stack_size_problems(loaded.spec), ""):
         return {"problems": [Problem(None, "", too_large)]}
-    return {"spec": base64.b64encode(loaded.spec.SerializeToString()).decode(), "warnings": loaded.warnings}
+    return {
+        "spec": base64.b64encode(loaded.spec.SerializeToString()).decode(),
+        "warnings": loaded.warnings,
+        "inactive_services": loaded.inactive_services,
+    }
 
 
 if __name__ == "__main__":

@@ -53,7 +53,8 @@ async def load(user: str, stored: StackSpec, text: str) -> LoadedStack:
     if "problems" in result:
         raise StackFileError(_problems(result["problems"]))
     spec = StackSpec.FromString(base64.b64decode(result["spec"]))
-    return LoadedStack(spec, (), _problems(result["warnings"]), text, NameSource.COMMAND_LINE)
+    inactive = tuple(result["inactive_services"])
+    return LoadedStack(spec, (), _problems(result["warnings"]), text, NameSource.COMMAND_LINE, inactive)
 
 
 def _problems(rows: list[Any]) -> tuple[Problem, ...]:

@@ -45,3 +45,9 @@ def test_a_child_has_no_environment_and_is_killed_when_its_time_is_up(
     asyncio.run(scenario())
     for pid, path in map(str.split, log.read_text().splitlines() if log.exists() else ()):
         assert (Path("/proc", pid).exists(), path) == (False, "None")
+
+
+def test_the_page_knows_the_services_of_inactive_profiles() -> None:
+    """Pruning from the page keeps them too."""
+    loaded = asyncio.run(stack_files.load("eve", NEW, "services: {web: {image: x}, db: {image: x, profiles: [p]}}"))
+    assert loaded.inactive_services == (f"{NEW.name}_db",)

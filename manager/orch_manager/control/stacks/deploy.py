@@ -145,7 +145,7 @@ class DeploymentPlanner:
 
     def _context(self) -> RequestContext:
         secrets = {item.id: item for item in self._result.creates if isinstance(item, Secret)}
-        pruned = {service.spec.annotations.name for service in self._undeclared() if self._request.prune}
+        pruned = {service.spec.annotations.name for service in self._undeclared() if self._is_pruned(service)}
         return RequestContext(self._now_ms, self._restored is not None, self._spec.name, secrets, pruned)
 
     # ---- the stack itself ----------------------------------------------------------------------------
@@ -320,13 +320,22 @@ class DeploymentPlanner:
             and not service.spec.task.standalone.like_service_id
         ]
 
+    def _is_pruned(self, undeclared: Service) -> bool:
+        return self._request.prune and name_of(undeclared) not in self._request.inactive_services
+
+    def _kept_warning(self, name: str) -> str:
+        if name in self._request.inactive_services:
+            return f"service {name} is in no active profile and keeps running: `orch service rm {name}` removes it"
+        return f"service {name} is not in the file and keeps running: --prune removes it"
+
     def _handle_undeclared(self) -> None:
         if self._stack is None:
             return
+        kept: set[str] = set()
         for service in self._undeclared():
-            name = service.spec.annotations.name
-            if not self._request.prune:
-                self._result.warnings.append(f"service {name} is not in the file and keeps running: --prune removes it")
+            if not self._is_pruned(service):
+                kept.add(service.id)
+                self._result.warnings.append(self._kept_warning(name_of(service)))
                 self._result.warnings += two_writers(service, self._result.creates)
                 continue
             edited = copy_of(service)
@@ -335,4 +344,4 @@ class DeploymentPlanner:
             self._result.updates.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_REMOVE, edited, route_changes(service.spec, None))
         if self._request.prune:
-            self._parts.prune()
+            self._parts.prune(kept)

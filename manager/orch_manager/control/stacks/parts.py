@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -248,10 +248,10 @@ class StackParts:
         self._result.warnings.append(f"service {service} gets the current {label} {name}: the earlier one is gone")
         return known[name], name
 
-    def prune(self) -> None:
-        """Marks the networks, secrets and configs that are no longer in the file."""
+    def prune(self, kept_service_ids: Collection[str]) -> None:
+        """Marks the networks, secrets and configs that are no longer in the file, unless a kept service uses them."""
         stack_id = self._result.stack_id
-        users = pruning.outside_users(self._reader, stack_id)
+        users = pruning.outside_users(self._reader, stack_id, kept_service_ids)
         marked: list[Network | Secret | Config] = [
             *pruning.marked_networks(self._reader, stack_id, self.networks),
             *pruning.marked_contents(self._reader.find(Secret, stack_id=stack_id), self._secrets),

@@ -68,11 +68,16 @@ def marked_contents(owned: Collection[Secret | Config], declared: Collection[str
         yield marked(item, keep_for_rollback=True)
 
 
-def outside_users(reader: StoreReader, stack_id: str) -> dict[str, str]:
-    """Names a user for each object ID that other stacks or the one-off containers of this one use."""
+def outside_users(reader: StoreReader, stack_id: str, kept_service_ids: Collection[str] = ()) -> dict[str, str]:
+    """Names a user for each object ID that other stacks use, or the one-off containers or kept services of this one."""
     return {
         object_id: mention(service.spec) if is_visible(reader, service) else HIDDEN_SERVICE
         for service in reader.all(Service)
-        if (service.stack_id != stack_id or service.spec.task.standalone.like_service_id) and not service.pending_delete
+        if (
+            service.stack_id != stack_id
+            or service.spec.task.standalone.like_service_id
+            or service.id in kept_service_ids
+        )
+        and not service.pending_delete
         for object_id in used_ids(service.spec)
     }

@@ -1,0 +1,144 @@
+"""Chooses and reads a stack's files and env files: those that the caller names, or else as Docker Compose does."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from typing import BinaryIO, Final, NamedTuple
+
+from orch._objects import require_lists
+from orch_compose import loader
+from orch_compose.loader import LoadOptions, SourceFile
+from orch_compose.predefined import is_dotenv_disabled, listed
+from orch_compose.sources import DOTENV, SourceReader
+from orch_compose.syntax.encoding import decode
+from orch_compose.syntax.report import ComposeError, Report
+from orch_proto import defaults
+from orch_rpc.errors import InvalidArgument, NotFound
+
+File = str | os.PathLike[str] | BinaryIO
+_OWN_FILES: Final = ("stack.yml", "stack.yaml")
+_COMPOSE_FILES: Final = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
+_DEFAULT_FILES: Final = (*_OWN_FILES, *_COMPOSE_FILES)
+
+
+class StackSources(NamedTuple):
+    """The input of the loader, and `LoadedStack.former_name`."""
+
+    files: list[SourceFile]
+    options: LoadOptions
+    former_name: str
+
+
+def read_sources(
+    files: Sequence[File],
+    name: str,
+    profiles: Iterable[str],
+    env_files: Iterable[File],
+    environment: Mapping[str, str] | None,
+) -> StackSources:
+    """Reads what the arguments of `load_stack` select. Raises `ComposeError`, `InvalidArgument` or `NotFound`."""
+    require_lists(profiles=profiles, env_files=env_files)
+    report = Report()
+    given = LoadOptions(
+        directory=_directory(files),
+        environment=dict(os.environ if environment is None else environment),
+        stack=name,
+        profiles=frozenset(profiles),
+        env_files=tuple(map(_read, env_files)),
+    )
+    options = _with_env_files(given, report)
+    if files:
+        sources = [_read(file) for file in files]
+    else:
+        sources, options = _find_files(options, report)
+    former_name = ""
+    if not name and options != given:
+        former = _name_without_variables(sources, given, were_named=bool(files))
+        if former and former != loader.read_stack_name(sources, options):
+            former_name = former
+            why = f"without COMPOSE_FILE, COMPOSE_ENV_FILES and COMPOSE_DISABLE_ENV_FILE, it is {former}"
+            advice = f"keep that with --stack {former}, or pass the new name"
+            report.warn(None, "name", "a variable changes the stack's name", why, advice)
+    return StackSources(sources, options._replace(warnings=tuple(report.warnings)), former_name)
+
+
+def _with_env_files(options: LoadOptions, report: Report) -> LoadOptions:
+    """Applies ``COMPOSE_ENV_FILES`` and ``COMPOSE_DISABLE_ENV_FILE``."""
+    if options.env_files:
+        return options
+    if paths := listed(options.environment, "COMPOSE_ENV_FILES"):
+        return options._replace(env_files=tuple(_read(path, "COMPOSE_ENV_FILES") for path in paths))
+    without_dotenv = options._replace(env_files=(SourceFile(DOTENV, ""),))
+    if is_dotenv_disabled(options.environment):
+        return without_dotenv
+    variables = _variables(options, report)
+    if is_dotenv_disabled(variables):  # Compose still takes its own settings from a .env that disables itself.
+        settings = {name: value for name, value in variables.items() if name.startswith("COMPOSE_")}
+        return without_dotenv._replace(environment={**settings, **options.environment})
+    return options
+
+
+def _find_files(options: LoadOptions, report: Report) -> tuple[list[SourceFile], LoadOptions]:
+    """Reads the files in ``COMPOSE_FILE``, or else the default file of the current directory."""
+    variables = _variables(options, report)
+    paths = listed(variables, "COMPOSE_FILE", variables.get("COMPOSE_PATH_SEPARATOR") or os.pathsep)
+    default = _first_existing(_DEFAULT_FILES)
+    omits_own_file = default in _OWN_FILES and os.path.abspath(default) not in map(os.path.abspath, paths)
+    if paths and omits_own_file and "COMPOSE_FILE" not in options.environment:
+        # Such a project has stack.yml for the cluster, and other files for development with Compose.
+        why = f"it comes from an env file and does not list {default}"
+        report.warn(None, "COMPOSE_FILE", f"{default} is used instead", why, "name the files with -c")
+    elif paths:
+        # As in Compose, the variables read so far take precedence over the .env next to the first file.
+        options = options._replace(directory=_directory(paths), environment=variables, names_after_file=False)
+        return [_read(path, "COMPOSE_FILE") for path in paths], options
+    if not default:
+        why = f"the current directory contains none of {', '.join(_DEFAULT_FILES)}"
+        raise NotFound("no stack file was given", why, "name one, or set COMPOSE_FILE")
+    override = _first_existing(name.replace(".", ".override.") for name in _COMPOSE_FILES)
+    if override and default in _COMPOSE_FILES:
+        advice = f"use -c {default} -c {override}, or only -c {default}"
+        report.warn(None, override, "it is not merged, unlike in Compose", "", advice)
+    return [_read(default)], options
+
+
+def _name_without_variables(sources: list[SourceFile], given: LoadOptions, *, were_named: bool) -> str:
+    """Returns the stack's name in orch 0.1.0, where no variable selected files, or an empty string if it had none."""
+    try:
+        if were_named:
+            return loader.read_stack_name(sources, given)
+        default = _first_existing(_DEFAULT_FILES)
+        return loader.read_stack_name([_read(default)], given) if default else ""
+    except (ComposeError, InvalidArgument):
+        return ""
+
+
+def _variables(options: LoadOptions, report: Report) -> dict[str, str]:
+    reader = SourceReader(loader.read_from_disk, report)
+    variables = reader.variables(options.directory, options.env_files, options.environment)
+    report.raise_if_problems()
+    return variables
+
+
+def _first_existing(names: Iterable[str]) -> str:
+    return next(filter(os.path.isfile, names), "")
+
+
+def _directory(files: Sequence[File]) -> str:
+    first = next((file for file in files if isinstance(file, str | os.PathLike)), "")
+    return os.path.dirname(os.path.abspath(first)) if first else os.getcwd()
+
+
+def _read(file: File, variable: str = "") -> SourceFile:
+    limit = defaults.STACK_FILE_BYTES
+    name = os.fspath(file) if isinstance(file, str | os.PathLike) else str(getattr(file, "name", "<stream>"))
+    try:
+        data = loader.read_from_disk(name, limit) if isinstance(file, str | os.PathLike) else file.read(limit + 1)
+    except OSError as error:
+        where = f" in {variable}" if variable else ""
+        advice = f"check the path{where}; it is relative to the current directory"
+        raise InvalidArgument(f"cannot read {name}", error.strerror or str(error), advice) from error
+    if len(data) > limit:
+        raise InvalidArgument(f"{name} is too large", f"the limit is {limit} bytes", "split the stack")
+    return SourceFile(name, decode(data))
