@@ -298,3 +298,14 @@ def test_simultaneous_copies_share_the_limit(docker: DockerCli, api: ApiClient, 
         first.sendall(rest)
         assert b" 200 " in first.recv(4096)
         assert b"storage_opt.size" in second.result().body
+
+
+@pytest.mark.promise
+def test_a_damaged_archive_is_never_a_success(docker: DockerCli, api: ApiClient) -> None:
+    """Copies, builds, imports and loads report a damaged, erased or missing header."""
+    docker("create", "--name=files", "test:1", "true")
+    first, second = archive_of("Dockerfile", b"FROM test:1")[:1024], archive_of("b", b"b")
+    for rest in (b"X" + second[1:], bytes(512) + second[512:], b""):
+        assert api.request("PUT", "/containers/files/archive?path=/", first + rest).status == 400
+        for url in ("/build", "/images/create?fromSrc=-", "/images/load"):
+            assert b"tar archive is malformed" in api.request("POST", url, first + rest).body
