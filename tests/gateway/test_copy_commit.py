@@ -279,7 +279,7 @@ def test_a_copy_stops_at_the_limit_of_the_layer(docker: DockerCli, api: ApiClien
     docker("create", "--name=files", "-v", "/data", "test:1", "ls", "/")
     info = tarfile.TarInfo("huge")
     info.size = defaults.STORAGE_SIZE_BYTES
-    for path, reason in (("/", b"storage_opt.size"), ("/data", b"not a valid tar archive")):
+    for path, reason in (("/", b"storage_opt.size"), ("/data", b"it is truncated")):
         assert reason in api.request("PUT", f"/containers/files/archive?path={path}", info.tobuf() + bytes(9999)).body
     assert "huge" not in docker("start", "-a", "files").stdout
 
