@@ -285,6 +285,46 @@ async def test_a_stack_grant_serves_its_deployers(cluster: GrantCluster) -> None
         await cluster.update(DEPLOYER, "shop_a", restart=True)
 
 
+def on_host_network(*capabilities: str) -> StackSpec:
+    spec = mounting("vpn")
+    spec.task.container.namespaces.network = "host"
+    spec.task.container.cap_add.extend(capabilities)
+    del spec.task.networks[:]
+    return stack(spec)
+
+
+@simulated
+async def test_seeing_the_nodes_traffic_amounts_to_root(cluster: GrantCluster) -> None:
+    """`host-network` does not include the capabilities that read or divert packets. The advice grants them."""
+    for added, privilege in (("cap_net_raw", "cap:NET_RAW"), ("NET_ADMIN", "cap:NET_ADMIN"), ("ALL", "cap:ALL")):
+        await cluster.set_policy(stack_grants=[{"stack": "shop", "privileges": ["host-network"]}])
+        for caller in (DEPLOYER, LIMITED):
+            with pytest.raises((PolicyRefusal, PermissionDenied), match=f"grant shop {privilege}.*become root"):
+                await cluster.deploy(caller, on_host_network(added))
+        asked = await cluster.deploy(LOCAL, on_host_network(added), confirm_grants=True)
+        assert [grant.privilege for grant in asked.grants if grant.needs_confirmation] == [privilege]
+        await cluster.set_policy(stack_grants=[{"stack": "shop", "privileges": ["host-network", privilege]}])
+        await cluster.deploy(LIMITED, on_host_network(added))
+        await cluster.deploy(LIMITED, on_host_network())
+
+
+@simulated
+async def test_an_administrators_service_of_0_1_0_keeps_its_network_capabilities(cluster: GrantCluster) -> None:
+    """It was granted only `host-network`. It gets new tasks, is protected, and is deployed again without a change."""
+    await cluster.set_policy(allow=["host-network"])
+    with mock.patch("orch_manager.admission.policies.PolicyCheck._grants", return_value=["host-network"]):
+        await cluster.deploy(LOCAL, on_host_network("NET_ADMIN"))
+    await cluster.converge()
+    with pytest.raises(PermissionDenied, match="cap:NET_ADMIN"):
+        await cluster.update(DEPLOYER, "shop_vpn", restart=True)
+    before = cluster.stored("shop_vpn")
+    again = await cluster.deploy(LOCAL, on_host_network("NET_ADMIN"), confirm_grants=True)
+    assert not any(grant.is_new for grant in again.grants)
+    assert cluster.stored("shop_vpn") == before
+    await cluster.update(LOCAL, "shop_vpn", restart=True)
+    await cluster.converge()
+
+
 @simulated
 async def test_a_run_needs_the_rights_of_a_restart(cluster: GrantCluster) -> None:
     """A deployer runs a job only while the policy allows its privileges, and never an administrator's."""

@@ -25,7 +25,13 @@ from orch_kernel.private_root import outside
 from orch_proto import defaults
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.client import RuntimeClient
-from orch_runtime.config import DEFAULT_CAPABILITIES, DEFAULT_MOUNTS, compile_config, default_config
+from orch_runtime.config import (
+    DEFAULT_CAPABILITIES,
+    DEFAULT_MOUNTS,
+    HOST_NETWORK_CAPABILITIES,
+    compile_config,
+    default_config,
+)
 from orch_runtime.config.default_seccomp import default_profile
 from orch_runtime.config.mounts import NO_SYMLINKS_OPTION
 from orch_runtime.config.seccomp_profile import Host, resolve_profile
@@ -172,8 +178,7 @@ def _check_space(limit: LayerLimit) -> None:
 def _capabilities(command: StepCommand) -> tuple[str, ...]:
     if command.is_insecure:
         return tuple(NUMBERS)
-    # On the host's network, raw sockets could read and forge the traffic of every task on the node.
-    return tuple(name for name in DEFAULT_CAPABILITIES if name != "CAP_NET_RAW" or not command.host_network)
+    return HOST_NETWORK_CAPABILITIES if command.host_network else DEFAULT_CAPABILITIES
 
 
 def _plan(command: StepCommand, container_id: str) -> Plan:

@@ -8,6 +8,7 @@ from orch_runtime.config.defaults import (
     DEFAULT_MOUNTS,
     DEFAULT_READONLY_PATHS,
     DEFAULT_SYSCTLS,
+    HOST_NETWORK_CAPABILITIES,
     default_config,
 )
 
@@ -18,6 +19,7 @@ __all__ = [
     "DEFAULT_MOUNTS",
     "DEFAULT_READONLY_PATHS",
     "DEFAULT_SYSCTLS",
+    "HOST_NETWORK_CAPABILITIES",
     "compile_config",
     "default_config",
 ]

@@ -25,6 +25,8 @@ DEFAULT_CAPABILITIES: tuple[str, ...] = (
     "CAP_KILL",
     "CAP_AUDIT_WRITE",
 )
+#: On the host's network, raw sockets could read and forge all of the node's traffic, including that on loopback.
+HOST_NETWORK_CAPABILITIES: tuple[str, ...] = tuple(name for name in DEFAULT_CAPABILITIES if name != "CAP_NET_RAW")
 
 DEFAULT_MASKED_PATHS: tuple[str, ...] = (
     "/proc/asound",

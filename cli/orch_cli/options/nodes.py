@@ -7,6 +7,7 @@ from typing import Final
 
 import orch
 from orch_cli.errors import UsageError, warn
+from orch_model.access.grants import grants_of
 from orch_model.access.node_policy import Policy
 from orch_model.access.privileges import normalize, required_by_container
 from orch_model.labels import NAMESPACE_LABEL
@@ -91,7 +92,8 @@ async def warn_about_refused_services(cluster: orch.Client) -> None:
     for service in await cluster.services.list():
         task, annotations = service.spec.task, service.spec.annotations
         required = sorted({*task.grants, *required_by_container(task.container)})
-        granted = (policy.with_grants(annotations.labels.get(NAMESPACE_LABEL, ""), task.grants) for policy in policies)
+        stack = annotations.labels.get(NAMESPACE_LABEL, "")
+        granted = (policy.with_grants(stack, grants_of(task)) for policy in policies)
         if refused := min((policy.refused(required) for policy in granted), key=len, default=[]):
             names = ", ".join(refused)
             warn(f"service {annotations.name} keeps its tasks, but gets no new ones: no node allows {names}")

@@ -19,11 +19,15 @@ from orch_model.access.privileges import (
     CDI,
     DEVICE,
     DEVICE_RULES,
+    HOST_NETWORK,
+    HOST_TRAFFIC,
     PRIVILEGED,
     is_below,
     normal_path,
+    required_by_container,
     split_path,
 )
+from orch_proto.specs_pb2 import TaskSpec
 
 _ROOT: Final = frozenset({PRIVILEGED, "host-pid", DEVICE_RULES, ADMIN_SOCKET})
 #: Devices that give no access to disks or memory, by the start of their path.
@@ -53,6 +57,17 @@ _PUBLIC_PATHS: Final = (
 )  # fmt: skip
 #: Deeper paths are compared by this many leading names, so that the work stays linear.
 _DEPTH: Final = 16
+
+
+def grants_of(task: TaskSpec) -> tuple[str, ...]:
+    """Returns the grants of an admitted spec.
+
+    0.1.0 recorded only ``host-network`` when an administrator also added the capabilities for that network.
+    Recording them now would replace the service's tasks.
+    """
+    if HOST_NETWORK not in task.grants:
+        return tuple(task.grants)
+    return tuple(sorted({*task.grants, *HOST_TRAFFIC.intersection(required_by_container(task.container))}))
 
 
 def amounts_to_root(privilege: str) -> bool:
@@ -128,8 +143,11 @@ def risk_of(rules: Iterable[str]) -> str:
     rules = list(rules)
     if dangerous := [rule for rule in rules if amounts_to_root(rule)]:
         return f"become root on the nodes (through {', '.join(dangerous)})"
+    risks = []
     if any(rule.startswith(BIND) for rule in rules):
-        return "read and change all files in those directories, and leave setuid programs there"
-    if any(rule.startswith(BIND_READ_ONLY) for rule in rules):
-        return "read all files in those directories"
-    return "use those privileges in any container"
+        risks.append("read and change all files in those directories, and leave setuid programs there")
+    elif any(rule.startswith(BIND_READ_ONLY) for rule in rules):
+        risks.append("read all files in those directories")
+    if HOST_NETWORK in rules:
+        risks.append("reach the services on the nodes' loopback, and pose as one that is down, such as the web page")
+    return ", and also ".join(risks) or "use those privileges in any container"

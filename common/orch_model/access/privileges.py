@@ -55,6 +55,8 @@ _DANGEROUS_CAPABILITIES: Final = frozenset(
         "SYS_ADMIN", "SYS_BOOT", "SYS_MODULE", "SYS_PTRACE", "SYS_RAWIO", "SYS_TIME", "SYSLOG",
     ]
 )  # fmt: skip
+#: On the host's network, these capabilities read or divert the node's traffic, such as the tokens of the web page.
+HOST_TRAFFIC: Final = frozenset({f"{CAPABILITY}NET_ADMIN", f"{CAPABILITY}NET_RAW"})
 #: The network features (see `orch_model.network.features`) that are also privileges.
 _NETWORK_PRIVILEGES: Final = (*DIRECT_DRIVERS, CLOUD_METADATA)
 _PLAIN: Final = frozenset(
@@ -110,8 +112,8 @@ def required_by_container(container: ContainerSpec, network_needs: Iterable[str]
         required.append(SECCOMP)
     if container.privileges.apparmor not in ("", APPARMOR_PROFILE):
         required.append(APPARMOR)
-    added = map(capability_name, container.cap_add)
-    required += [f"{CAPABILITY}{name}" for name in added if name in _DANGEROUS_CAPABILITIES]
+    for capability in container.cap_add:
+        required += required_to_add(capability, container)
     if container.device_cgroup_rules:
         required.append(DEVICE_RULES)
     required += [_device_privilege(device.host_path) for device in container.devices]
@@ -126,6 +128,13 @@ def required_by_container(container: ContainerSpec, network_needs: Iterable[str]
     for file_system in filter(None, map(file_system_of, container.mounts)):
         required += required_to_mount(file_system)
     return tuple(dict.fromkeys(required))
+
+
+def required_to_add(capability: str, container: ContainerSpec) -> list[str]:
+    """Returns the privileges that a container needs for one entry of ``cap_add``."""
+    name = capability_name(capability)
+    sees_host_traffic = container.namespaces.network == "host" and CAPABILITY + name in HOST_TRAFFIC
+    return [CAPABILITY + name] if sees_host_traffic or name in _DANGEROUS_CAPABILITIES else []
 
 
 def required_to_mount(file_system: FileSystem) -> list[str]:
@@ -156,7 +165,7 @@ def bind_privilege(source: str, *, read_only: bool) -> str:
 
 def privilege_problem(privilege: str) -> str:
     """Returns why `privilege` is not a valid privilege, or an empty string."""
-    if privilege in _PLAIN or (
+    if privilege in _PLAIN | HOST_TRAFFIC or (
         privilege.startswith(CAPABILITY) and privilege.removeprefix(CAPABILITY) in _DANGEROUS_CAPABILITIES
     ):
         return ""

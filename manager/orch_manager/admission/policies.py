@@ -12,7 +12,7 @@ from orch_manager.state.queries import name_of
 from orch_manager.state.volume_options import inherit_drivers
 from orch_manager.store.tables import StoreReader
 from orch_model.access import privileges
-from orch_model.access.grants import amounts_to_root, fewest_rules, rule_for
+from orch_model.access.grants import amounts_to_root, fewest_rules, grants_of, rule_for
 from orch_model.access.node_policy import DEFAULT_RULES, Rules, how_to_allow, how_to_grant
 from orch_model.images.image_mounts import image_mounts
 from orch_model.labels import NAMESPACE_LABEL
@@ -69,7 +69,8 @@ class PolicyCheck:
         required = self._required(spec)
         if from_file:
             # A change of grants replaces the tasks, so make none that is not needed.
-            policies = (policy.with_grants(stack_label(spec), stored) for policy in self._policies.nodes)
+            granted = grants_of(current.spec.task)
+            policies = (policy.with_grants(stack_label(spec), granted) for policy in self._policies.nodes)
             is_enough = is_unchanged and not any(policy.first_refused(required) for policy in policies)
             return stored if is_enough else sorted(set(map(rule_for, required)))
         # Editing, restarting or rolling back what a deployer wrote does not adopt it.
@@ -79,7 +80,7 @@ class PolicyCheck:
         base = copy_spec(restored or (current.previous_spec if is_rollback else current.spec))
         with suppress(InvalidArgument):
             inherit_drivers(self._reader, base.task.container)  # a deployer may have given its volumes options since
-        ungranted = set(map(rule_for, self._required(base))) - set(base.task.grants)
+        ungranted = set(map(rule_for, self._required(base))) - set(grants_of(base.task))
         return sorted(set(map(rule_for, required)) - ungranted)
 
     def check(self, services: Iterable[tuple[ServiceSpec, Service | None]], what: str) -> None:
@@ -96,7 +97,7 @@ class PolicyCheck:
         protected: list[tuple[ServiceSpec, list[str]]] = []
         for spec, current in services:
             if current is None or not (grants := self._policies.missing_grants(self._caller, spec.annotations.name)):
-                if refused := self._refused(spec, spec.task.grants):
+                if refused := self._refused(spec, grants_of(spec.task)):
                     missing.append((spec, refused))
             elif _comparable(spec.task, pins=False) != _comparable(current.spec.task, pins=False):
                 protected.append((spec, sorted({*grants, *self._refused(spec, ())})))
@@ -176,8 +177,8 @@ def describe_grants(reader: StoreReader, services: Iterable[tuple[ServiceSpec, S
         return
     policies = NodePolicies(reader)
     for spec, current in services:
-        stored = set(current.spec.task.grants if current else ())
-        for privilege in spec.task.grants:
+        stored = set(grants_of(current.spec.task) if current else ())
+        for privilege in grants_of(spec.task):
             if DEFAULT_RULES.verdict(privilege):
                 continue
             is_new, is_root = privilege not in stored, amounts_to_root(privilege)

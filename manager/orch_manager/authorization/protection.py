@@ -17,6 +17,7 @@ from orch_manager.state.pods import pod_services, pod_tasks
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
+from orch_model.access.grants import grants_of
 from orch_model.access.image_scope import repository_of, tagged_name
 from orch_model.access.node_policy import Policy, how_to_grant
 from orch_model.access.privileges import ADMIN_SOCKET, required_by_task
@@ -96,7 +97,7 @@ class NodePolicies:
         """Returns the grants of a service that deployers lack on one of the nodes where it can run."""
         if not spec.task.grants:
             return set()
-        stack, grants = stack_label(spec), tuple(spec.task.grants)
+        stack, grants = stack_label(spec), grants_of(spec.task)
         refused = {policy: _refused(policy.with_grants(stack), grants) for policy in self.nodes}
         relevant = list(refused)
         if allowing := [policy for policy in refused if not refused[policy]]:

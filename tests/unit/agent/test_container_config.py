@@ -68,6 +68,22 @@ def test_capabilities_are_added_and_dropped() -> None:
         capabilities(["NET_SPELL"], [])
 
 
+def test_raw_sockets_on_the_hosts_network_must_be_asked_for() -> None:
+    """They would show a task all of the node's traffic, such as the tokens of the web page."""
+
+    def has_raw_sockets(**container: object) -> bool:
+        sets = container_config(task(**container), IMAGE, ["x"], [], NODE)["process"]["capabilities"]
+        return any("CAP_NET_RAW" in names for names in sets.values())
+
+    host = {"network": "host"}
+    assert has_raw_sockets()
+    assert not has_raw_sockets(namespaces=host)
+    assert not has_raw_sockets(namespaces=host, cap_add=["SYS_NICE"])
+    assert has_raw_sockets(namespaces=host, cap_add=["net_raw"])
+    assert has_raw_sockets(namespaces=host, cap_add=["ALL"])
+    assert has_raw_sockets(namespaces=host, privileges={"privileged": True})
+
+
 def test_limits_become_quota_shares_and_memory() -> None:
     """Half a CPU is 50 ms per 100 ms, a reserved CPU is 1024 shares, and memory is passed unchanged."""
     desired = resources(

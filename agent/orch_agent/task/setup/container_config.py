@@ -25,7 +25,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 from orch_proto import types_pb2 as types
 from orch_runtime.capabilities import NUMBERS
-from orch_runtime.config import DEFAULT_CAPABILITIES, DEFAULT_SYSCTLS, default_config
+from orch_runtime.config import DEFAULT_CAPABILITIES, DEFAULT_SYSCTLS, HOST_NETWORK_CAPABILITIES, default_config
 from orch_runtime.config.default_seccomp import default_profile
 from orch_runtime.config.seccomp_profile import UNCONFINED, Host, read_profile, resolve_profile
 from orch_runtime.errors import InvalidConfig
@@ -56,13 +56,14 @@ def container_config(
     spec = task.spec.container
     host_network = spec.namespaces.network == "host"
     limits = task.spec.resources.limits
+    added = ["ALL"] if spec.privileges.privileged else spec.cap_add
     config = default_config(
         args=list(arguments),
         env=process.environment(task, image, node),
         cwd=posixpath.normpath(posixpath.join("/", spec.working_dir or image.working_dir or "")),
         hostname=task_hostname(task, node),
         readonly_rootfs=spec.read_only_root,
-        capabilities=capabilities(["ALL"] if spec.privileges.privileged else spec.cap_add, spec.cap_drop),
+        capabilities=capabilities(added, spec.cap_drop, host_network=host_network),
         sysctls=_sysctls(spec, shares_network=host_network or bool(task.partner_task_id)),
         pids_limit=pids_limit(limits),
         host_network=host_network,
@@ -87,20 +88,21 @@ def pids_limit(limits: types.Limits) -> int:
     return (limits.pids or -1) if limits.HasField("pids") else defaults.PIDS_LIMIT
 
 
-def capabilities(added: Sequence[str], dropped: Sequence[str]) -> list[str]:
+def capabilities(added: Sequence[str], dropped: Sequence[str], *, host_network: bool = False) -> list[str]:
     """Returns the default capabilities with additions and removals. Accepts ``ALL``; the ``CAP_`` prefix is optional.
 
     As in Docker, dropping ALL keeps only the added capabilities, and adding ALL keeps all but the dropped ones. A
     capability that is both added and dropped is kept.
     """
-    return list(_chosen_capabilities(tuple(added), tuple(dropped)))
+    default = HOST_NETWORK_CAPABILITIES if host_network else DEFAULT_CAPABILITIES
+    return list(_chosen_capabilities(default, tuple(added), tuple(dropped)))
 
 
 @lru_cache(maxsize=64)
-def _chosen_capabilities(added: tuple[str, ...], dropped: tuple[str, ...]) -> tuple[str, ...]:
+def _chosen_capabilities(default: tuple[str, ...], added: tuple[str, ...], dropped: tuple[str, ...]) -> tuple[str, ...]:
     add = {_capability(name) for name in added}
     drop = {_capability(name) for name in dropped}
-    base = set() if "ALL" in drop else set(DEFAULT_CAPABILITIES)
+    base = set() if "ALL" in drop else set(default)
     chosen = set(NUMBERS) - drop if "ALL" in add else (base - drop) | add
     return tuple(sorted(chosen, key=lambda name: NUMBERS[name]))
 

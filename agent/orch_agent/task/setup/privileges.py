@@ -11,6 +11,7 @@ from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.binds import BindRefused, BindSource, check_source
 from orch_agent.task.setup.mounts import expanded_file_system
 from orch_model.access import privileges
+from orch_model.access.grants import grants_of
 from orch_model.access.node_policy import Policy, how_to_allow
 from orch_model.access.task_access import is_api_socket
 from orch_model.compatibility import has_unknown_fields
@@ -52,7 +53,7 @@ def check_policy(
             "the task uses settings that this node's version of orch does not support; upgrade the node",
             types.FAILURE_REASON_START,
         )
-    policy, grants = policy.with_grants(task.service_labels.get(NAMESPACE_LABEL, "")), task.spec.grants
+    policy, grants = policy.with_grants(task.service_labels.get(NAMESPACE_LABEL, "")), grants_of(task.spec)
     if refused := policy.with_grants("", grants).first_refused(required):
         raise _refusal(f"{refused}; {how_to_allow([refused])}")
     try:

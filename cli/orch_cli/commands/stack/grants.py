@@ -10,7 +10,7 @@ from orch_cli.errors import EXIT_OK, CliError, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import warn_about_refused_services
 from orch_cli.output.listing import table_lines
-from orch_model.access.grants import amounts_to_root, risk_of
+from orch_model.access.grants import amounts_to_root, grants_of, risk_of
 from orch_model.access.node_policy import DEFAULT_RULES
 from orch_model.access.privileges import normalize
 
@@ -43,7 +43,8 @@ async def _run_grant(arguments: argparse.Namespace) -> int:
             raise CliError(what, "the policy is strict, so grants have no effect", advice)
         privileges = set(map(normalize, arguments.privileges))
         if not privileges:
-            grants = (item for service in await cluster.services.list(stack=name) for item in service.spec.task.grants)
+            services = await cluster.services.list(stack=name)
+            grants = (item for service in services for item in grants_of(service.spec.task))
             privileges = {privilege for privilege in grants if not DEFAULT_RULES.verdict(privilege)}
         if not privileges:
             raise CliError(what, "none of its services has a grant", f"name them: orch stack grant {name} PRIVILEGE...")

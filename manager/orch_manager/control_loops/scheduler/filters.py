@@ -10,6 +10,7 @@ from typing import Final
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, host_ports
 from orch_manager.state import task_states
 from orch_model.access import privileges
+from orch_model.access.grants import grants_of
 from orch_model.compatibility import is_older_than, required_protocol
 from orch_model.devices import claim
 from orch_model.generic_resources import demands
@@ -80,7 +81,7 @@ class Requirements:
             max_replicas_per_node=placement.max_replicas_per_node,
             image_architecture=normal_architecture(placement.image_architecture),
             privileges=privileges.required_by_task(task),
-            grants=tuple(task.spec.grants),
+            grants=grants_of(task.spec),
             stack=task.service_labels.get(NAMESPACE_LABEL, ""),
             protocol=required_protocol(task),
             volume_plugin=missing_plugin(task.spec.container),
