@@ -94,8 +94,18 @@ remove_processes() {
   for group in "${groups[@]}"; do find "$group" -depth -type d -delete 2>/dev/null || [ ! -d "$group" ] || fail "cannot remove the cgroup $group"; done
 }
 
+# Without orch's rules, forwarding that served only orch would serve every neighbour. Other NAT rules may need it.
+remove_table() {
+  local family=$1 sysctl=$2 rules
+  rules=$(nft list chain "$family" orch forward 2>/dev/null || true)
+  nft delete table "$family" orch 2>/dev/null || true
+  if grep -Eqx '\s*drop' <<<"$rules" && [[ $(nft list chains "$family"; nft list chains inet) != *'nat hook postrouting'* ]]; then
+    echo 0 >"/proc/sys/net/$sysctl"
+  fi
+}
+
 remove_kernel_state() {
-  local target link family
+  local target link
   # A disk that is mounted on the state directory, or on a directory directly in it, is the administrator's.
   findmnt -rn -o TARGET | sort -r | while read -r target; do
     target=$(printf '%b' "$target")
@@ -104,7 +114,8 @@ remove_kernel_state() {
   for link in /sys/class/net/*; do
     if [[ ${link##*/} == orn-* ]] || grep -qsx 'orch' "$link/ifalias"; then ip link delete "${link##*/}" 2>/dev/null || true; fi
   done
-  for family in ip ip6; do nft delete table "$family" orch 2>/dev/null || true; done
+  remove_table ip ipv4/ip_forward
+  remove_table ip6 ipv6/conf/all/forwarding
   { printf orch-default >/sys/kernel/security/apparmor/.remove; } 2>/dev/null || true
 }
 

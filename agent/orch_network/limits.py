@@ -89,6 +89,8 @@ TABLE: Final = "orch"
 USER_CHAIN: Final = "user"
 #: The name prefix of the node's end of an uplink.
 UPLINK_PREFIX: Final = "orn-"
+#: The name prefix of the link to a playground on the same host.
+PLAYGROUND_PREFIX: Final = "orb-"
 #: The router's end of its uplink.
 ROUTER_UPLINK: Final = "up0"
 #: The router's VXLAN device.

@@ -16,6 +16,7 @@ import json
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, is_dataclass, replace
+from enum import StrEnum
 from itertools import filterfalse
 from typing import Any, TypeVar
 
@@ -41,6 +42,7 @@ OP_PORT_REMOVE = "port_remove"
 OP_PORTS_TRY = "ports_try"
 OP_TARGETS_SET = "route_targets_set"
 OP_TARGETS_KEEP = "route_targets_keep"
+OP_FORWARDING_SET = "forwarding_set"
 OP_HAPROXY = "haproxy"
 OP_FLOWS_SETTLE = "flows_settle"
 OP_KEY = "encryption_key"
@@ -53,6 +55,17 @@ OP_SHUTDOWN = "shutdown"
 
 
 T = TypeVar("T")
+
+
+class ForwardingMode(StrEnum):
+    """Whose packets the host forwards."""
+
+    #: `OWN` if orch has turned forwarding on, and otherwise `ALL`.
+    AUTO = "auto"
+    #: Only those from and to orch's links.
+    OWN = "own"
+    #: Whatever the host's firewall allows.
+    ALL = "all"
 
 
 @dataclass(frozen=True, slots=True)

@@ -97,12 +97,14 @@ def create_switch(layout: Layout) -> None:
     tools.run("ip", "address", "add", f"{layout.gateway}/{layout.subnet.prefixlen}", "dev", layout.host_link)
     tools.run("ip", "link", "set", layout.host_link, "up")
     tools.run("nft", "-f", "-", stdin=_nat_rules(layout))
-    _claim_forwarding(layout.name)
+    _claim_forwarding(layout)
 
 
 def create_node(layout: Layout, node: NodeLayout) -> None:
     """Creates a node's namespace and connects it to the switch."""
     tools.run("ip", "netns", "add", node.namespace)
+    # A namespace inherits the host's setting, and its node would take itself for a router.
+    tools.inside(node.namespace_path, "sh", "-c", f"echo 0 > {_FORWARD}")
     commands = (
         "link set lo up",
         f"link add eth0 address {node.hardware_address} type veth peer name {node.port} netns {layout.switch}",
@@ -135,6 +137,25 @@ table ip {layout.table} {{
 """
 
 
+def _forward_rules(layout: Layout) -> str:
+    """Returns rules that forward only for playgrounds (orb-*), for a node on this host (orn-*), and within a bridge."""
+    return f"""\
+table ip {layout.table} {{
+  set bridges {{ type ifname . ifname; flags dynamic, timeout; timeout 1m; }}
+  chain forward {{
+    type filter hook forward priority filter; policy accept;
+    iifname "orb-*" accept
+    oifname "orb-*" ct direction reply accept
+    iifname "orn-*" accept
+    oifname "orn-*" accept
+    meta iifkind "bridge" update @bridges {{ iifname . iifname }}
+    iifname . oifname @bridges accept
+    drop
+  }}
+}}
+"""
+
+
 def remove(layout: Layout) -> None:
     """Removes whatever remains of the network. The nodes' processes must have exited."""
     for node in layout.hosts:
@@ -143,10 +164,10 @@ def remove(layout: Layout) -> None:
         tools.run("ip", "link", "delete", layout.host_link)
     if layout.switch_path.exists():
         tools.run("ip", "netns", "delete", layout.switch)
+    _release_forwarding(layout.name)
     # Adding first makes the removal succeed whether or not the table is there. Without nft there can be no table.
     if shutil.which("nft", path="/usr/sbin:/sbin:/usr/bin:/bin") is not None:
         tools.run("nft", "-f", "-", stdin=f"add table ip {layout.table}\ndelete table ip {layout.table}\n")
-    _release_forwarding(layout.name)
 
 
 @contextmanager
@@ -185,10 +206,12 @@ def _write_state(file: TextIO, before: str, users: list[str]) -> None:
         _FORWARD_USERS.unlink()
 
 
-def _claim_forwarding(name: str) -> None:
+def _claim_forwarding(layout: Layout) -> None:
     with _forwarding_state() as file:
         before, users = _read_state(file)
-        _write_state(file, before, sorted({*users, name}))
+        _write_state(file, before, sorted({*users, layout.name}))
+        if before == "0":
+            tools.run("nft", "-f", "-", stdin=_forward_rules(layout))
         _FORWARD.write_text("1", encoding="ascii")
 
 

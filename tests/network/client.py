@@ -24,6 +24,10 @@ class NetworkClient(client.NetworkClient):
         """Replaces the cluster's subnets, which routers never forward to the node."""
         self.call(protocol.OP_SUBNETS_SET, subnets=list(subnets))
 
+    def forwarding_set(self, mode: str) -> None:
+        """Sets whose packets the host forwards."""
+        self.call(protocol.OP_FORWARDING_SET, mode=mode)
+
     def services_set(self, network_id: str, services: Sequence[Service]) -> None:
         """Replaces all services of a network."""
         self.call(protocol.OP_SERVICES_KEEP, network_id=network_id, ids=[service.id for service in services])

@@ -195,3 +195,22 @@ def service(name: str, vip: str, *members: tuple[str, str], aliases: tuple[str, 
         Endpoint(task_id, slot, address, (f"host-{task_id}",)) for slot, (task_id, address) in enumerate(members, 1)
     )
     return Service(f"id-{name}", name, aliases, vip, endpoints)
+
+
+def route_loopback(path: str, gateway: str) -> None:
+    """Makes a namespace send its packets for 127.0.0.0/8 to a gateway, as an attacker would."""
+    script = "ip address flush dev lo; echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet"
+    tool(path, "sh", "-ec", f"{script}; ip route add 127.0.0.0/8 via {gateway}")
+
+
+def arrives(sender: str, target: tuple[str, int], receiver: str, *, source: str = "") -> str:
+    """Sends a datagram. Returns its source as the same port of `receiver` sees it, or "" if it does not arrive."""
+    family = family_of(target[0])
+    with udp_socket(receiver, 0.1, family) as server, udp_socket(sender, family=family) as client:
+        server.bind(("", target[1]))
+        client.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)  # allows any source
+        client.bind((source, 0))
+        client.sendto(b"?", target)
+        with contextlib.suppress(TimeoutError):
+            return str(server.recvfrom(1)[1][0])
+    return ""

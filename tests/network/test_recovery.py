@@ -199,7 +199,10 @@ def test_attach_and_detach_leak_nothing(lab: Lab, net: NetworkClient) -> None:
     assert net.reconcile() == []
     until(lambda: _links(lab.router_path("net1")) == base)
     assert [path.name for path in (lab.root / "netns").iterdir()] == ["net-net1"]
-    assert DesiredStateStore(str(lab.root / "desired"), lambda _line, _failure: None).names() == ["network+net1"]
+    assert DesiredStateStore(str(lab.root / "desired"), lambda _line, _failure: None).names() == [
+        "forwarding+node",
+        "network+net1",
+    ]
 
 
 def test_address_can_be_reused_immediately(lab: Lab, net: NetworkClient) -> None:

@@ -218,7 +218,7 @@ class Agent:
         self._worker: Worker = Worker(context, self._reporter, self._network, self._group)
         self._runtime_link.on_event = self._worker.runtime_event
         self._runtime_link.on_connected = self._worker.runtime_connected
-        self._network_link.on_connected = self._network.connected
+        self._network_link.on_connected = self._network_connected
         callback_socket = options.runtime_root / CALLBACK_SOCKET
         self._build_callbacks = BuildCallbacks(membership.node_id, callback_socket, lambda: self._session.channel)
         self._builds = BuildServer(
@@ -458,6 +458,10 @@ class Agent:
         await self._data_path.refresh_key()
         await self._ingress.process.check()
         await self._session.run()
+
+    async def _network_connected(self) -> None:
+        await self._network.set_forwarding(self._options.forwarding)
+        await self._network.connected()
 
     def _data_path_changed(self, local_node: LocalNode) -> None:
         self._network.set_local_node(local_node)

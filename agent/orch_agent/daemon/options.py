@@ -19,6 +19,7 @@ from orch_agent.image_jobs.gc import Watermarks
 from orch_agent.rootless import directories
 from orch_model.access import privileges
 from orch_model.generic_resources import parse_offers
+from orch_network.protocol import ForwardingMode
 from orch_proto import defaults
 from orch_proto.types_pb2 import GenericResource
 from orch_rpc.addresses import Address, parse_address
@@ -30,6 +31,7 @@ CDI_DIRS_VARIABLE = "ORCHD_CDI_DIRS"
 ALLOW_VARIABLE = "ORCHD_ALLOW"
 DOCKER_TLS_VARIABLE = "ORCHD_DOCKER_TLS"
 DOCKER_TLS_NAMES_VARIABLE = "ORCHD_DOCKER_TLS_NAMES"
+FORWARDING_VARIABLE = "ORCHD_FORWARDING"
 USERNS_VARIABLE = "ORCHD_USERNS"
 
 
@@ -56,6 +58,7 @@ class DaemonOptions:
     scope: ContainerScope | None = None
     docker_tls: Address | None = None
     docker_tls_names: tuple[str, ...] = ()
+    forwarding: ForwardingMode = ForwardingMode.AUTO
     page: PageOptions = field(default_factory=PageOptions)
 
     @property
@@ -91,6 +94,13 @@ def _watermarks(text: str) -> Watermarks | None:
         return Watermarks.read(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from error
+
+
+def _forwarding_mode(text: str) -> ForwardingMode:
+    try:
+        return ForwardingMode(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(f"{text!r} is not valid; use one of {', '.join(ForwardingMode)}") from error
 
 
 def _listen_address(text: str, default_port: int = defaults.DOCKER_TLS_PORT) -> Address:
@@ -240,6 +250,14 @@ def read_options(arguments: list[str]) -> DaemonOptions:
             "remove unused images when disk usage exceeds HIGH per cent, until it falls to LOW; or 'off' "
             f"(default {defaults.IMAGE_GC_HIGH_PERCENT},{defaults.IMAGE_GC_LOW_PERCENT})"
         ),
+    )
+    parser.add_argument(
+        "--forwarding",
+        type=_forwarding_mode,
+        default=os.environ.get(FORWARDING_VARIABLE) or ForwardingMode.AUTO,
+        metavar="MODE",
+        help="whose packets the host forwards: orch's 'own', or 'all' on a router; the default, 'auto', means 'own' "
+        f"if orch has turned forwarding on; also set by {FORWARDING_VARIABLE}",
     )
     _add_docker_options(parser)
     _add_page_options(parser)

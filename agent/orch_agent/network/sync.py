@@ -116,6 +116,10 @@ class NetworkSync:
                     await self._send_full_state()
             self._has_flushed.set()
 
+    async def set_forwarding(self, mode: protocol.ForwardingMode) -> None:
+        """Tells the network process whose packets the host forwards. Raises `LinkLost`."""
+        await self._send(protocol.OP_FORWARDING_SET, mode=mode.value)
+
     async def _send_full_state(self) -> None:
         self._all_dirty = self._was_refused = False
         assigned = self._assigned_objects

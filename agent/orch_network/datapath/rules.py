@@ -4,6 +4,7 @@ The node and each router have one table per address family in use, with the same
 
     node    published, published_at              -> the router of the port's network
             route_users                          who may connect to the routers' addresses for routes
+            bridges    (link . link)             bridges in use, each paired with itself
     router  backends   (VIP . slot)              -> task address
             published  (protocol . port . slot)  -> task address . port
             routes     (protocol . port)         -> task address . port
@@ -32,6 +33,7 @@ from orch_network.kernel.nftables import (
     PRIORITY_MANGLE,
     PRIORITY_RAW,
     PRIORITY_SRCNAT,
+    TYPE_IFNAME,
     TYPE_INET_PROTO,
     TYPE_INET_SERVICE,
     TYPE_IPV4_ADDR,
@@ -59,6 +61,7 @@ _METADATA = [parse_address(text, "metadata") for text in limits.METADATA_ADDRESS
 NODE_PUBLISHED, NODE_PUBLISHED_AT = "published", "published_at"
 #: The node's set with HAProxy's user.
 NODE_ROUTE_USERS = "route_users"
+_NODE_BRIDGES = ElementSet("bridges", (TYPE_IFNAME, TYPE_IFNAME), timeout_ms=60_000)
 #: The names of a router's three maps and its hairpin set.
 ROUTER_BACKENDS, ROUTER_PUBLISHED, ROUTER_ROUTES, ROUTER_HAIRPIN = "backends", "published", "routes", "hairpin"
 
@@ -78,6 +81,7 @@ def _node_sets(family: Family) -> tuple[ElementSet, ...]:
         ElementSet(NODE_PUBLISHED, (TYPE_INET_PROTO, TYPE_INET_SERVICE), (address,)),
         ElementSet(NODE_PUBLISHED_AT, (address, TYPE_INET_PROTO, TYPE_INET_SERVICE), (address,)),
         ElementSet(NODE_ROUTE_USERS, (TYPE_UID,)),
+        _NODE_BRIDGES,
     )
 
 
@@ -117,11 +121,33 @@ def _sibling(uplink_address: bytes, host: int) -> bytes:
     return uplink_address[:-1] + bytes((uplink_address[-1] - ROUTER_HOST + host,))
 
 
-def node_ruleset(family: Family) -> Ruleset:
-    """Returns the node's table: published ports, masquerading, network isolation and the operator's chain."""
+def _only_own_links() -> tuple[NftRule, ...]:
+    """Returns the end of the forward chain for a host that is not a router."""
+    uplink, playground = limits.UPLINK_PREFIX.encode(), limits.PLAYGROUND_PREFIX.encode()
+    return (
+        _rule(x.input_link_name(R0), x.equals(R0, uplink), x.accept()),
+        _rule(x.output_link_name(R0), x.equals(R0, uplink), x.accept()),
+        _rule(x.input_link_name(R0), x.equals(R0, playground), x.accept()),
+        _rule(x.output_link_name(R0), x.equals(R0, playground), x.is_reply(R0), x.accept()),
+        # With br_netfilter, frames that stay on one bridge pass this chain too, although nothing routes them.
+        # nftables cannot compare two links, except through a set.
+        _rule(
+            x.comes_from_bridge(R0), x.input_link_name(R0), x.input_link_name(R[4]), x.remember(_NODE_BRIDGES.name, R0)
+        ),
+        _rule(x.input_link_name(R0), x.output_link_name(R[4]), x.member(_NODE_BRIDGES.name, R0), x.accept()),
+        _rule(x.drop()),
+    )
+
+
+def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
+    """Returns the node's table: published ports, masquerading, network isolation and the operator's chain.
+
+    With ``only_own_links``, it drops what the host would forward between links that are not orch's.
+    """
     after = R[family.words :]
     from_routers = (x.input_link_name(R0), x.equals(R0, limits.UPLINK_PREFIX.encode()))
     to_routers = (x.output_link_name(R0), x.equals(R0, limits.UPLINK_PREFIX.encode()))
+    not_from_routers = (x.input_link_name(R0), x.differs(R0, limits.UPLINK_PREFIX.encode()))
     not_to_routers = (x.output_link_name(R0), x.differs(R0, limits.UPLINK_PREFIX.encode()))
     pool, length = (limits.UPLINK_POOL, limits.UPLINK_PREFIX_LENGTH)
     if family is IPV6:
@@ -165,6 +191,19 @@ def node_ruleset(family: Family) -> Ruleset:
         x.is_new_connection(R0),
         x.drop(),
     )
+    forward: tuple[NftRule, ...] = (
+        _rule(*to_route_address, x.drop()),
+        # Published ports are the only way into a network, from outside or from another network.
+        _rule(*to_routers, x.is_new_connection(R0), x.is_untranslated(R0), x.drop()),
+        _rule(*to_routers, x.has_no_connection(R0), x.drop()),
+        # The translation hides a loopback destination from the kernel's check. The node's own packets do not pass here.
+        _rule(*to_routers, x.original_destination(family, R0), x.in_subnet(R0, *loopback_pool), x.drop()),
+        # A stranger with such a source would pass for the node or one of its tasks.
+        _rule(*to_routers, *not_from_routers, *from_uplink_pool, x.drop()),
+        _rule(x.jump(limits.USER_CHAIN)),
+    )
+    if only_own_links:
+        forward += _only_own_links()
     return Ruleset(
         chains=(
             (Chain(limits.USER_CHAIN), None),
@@ -172,15 +211,7 @@ def node_ruleset(family: Family) -> Ruleset:
             (_nat("output", HOOK_OUTPUT, PRIORITY_DSTNAT), publish),
             (_filter("routes", HOOK_OUTPUT), only_haproxy),
             *(((_filter("input", HOOK_INPUT), (keep_loopback_closed,)),) if family is IPV4 else ()),
-            (
-                _filter("forward", HOOK_FORWARD),
-                (
-                    _rule(*to_route_address, x.drop()),
-                    _rule(x.jump(limits.USER_CHAIN)),
-                    # Published ports are the only way into a network, from outside or from another network.
-                    _rule(*to_routers, x.is_new_connection(R0), x.is_untranslated(R0), x.drop()),
-                ),
-            ),
+            (_filter("forward", HOOK_FORWARD), forward),
             (
                 _nat("postrouting", HOOK_POSTROUTING, PRIORITY_SRCNAT),
                 (
@@ -188,7 +219,7 @@ def node_ruleset(family: Family) -> Ruleset:
                     _rule(*to_routers, x.source_address(family, R0), x.in_subnet(R0, *loopback_pool), x.masquerade()),
                     # Connections from a task to a published port. Its router would see its own address as the source.
                     _rule(*to_routers, *from_uplink_pool, x.masquerade()),
-                    _rule(*not_to_routers, *from_uplink_pool, x.masquerade()),
+                    _rule(*from_routers, *not_to_routers, *from_uplink_pool, x.masquerade()),
                 ),
             ),
         ),

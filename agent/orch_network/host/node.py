@@ -1,12 +1,8 @@
 """Manages the host namespace: uplinks to the routers, published ports and masquerading."""
 
-# pathlib is avoided to save memory.
-# ruff: noqa: PTH123
-
 from __future__ import annotations
 
 import errno
-import socket
 import sys
 from collections.abc import Callable, Collection, Iterable, Mapping
 
@@ -20,19 +16,20 @@ from orch_network.datapath.rules import (
     NODE_PUBLISHED,
     NODE_PUBLISHED_AT,
     NODE_ROUTE_USERS,
-    Ruleset,
     node_ruleset,
     port_words,
 )
 from orch_network.datapath.tables import change_elements, repair_elements, repair_ruleset
 from orch_network.errors import NetworkLimitExceeded
+from orch_network.host.forwarding import SYSCTLS, HostForwarding, legacy_tables, turn_on
 from orch_network.host.port_reservations import PortReservations
 from orch_network.kernel import conntrack, netns, vxlan
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 from orch_network.kernel.nftables import HOOK_FORWARD, Chain, Nftables
-from orch_network.protocol import PublishedPort
+from orch_network.protocol import ForwardingMode, PublishedPort
 from orch_network.proxy.config import is_fully_proxied
+from orch_network.store import DesiredStateStore
 
 _FAMILY_NAMES = {1: "inet", 2: "ip", 10: "ip6"}
 _LOOPBACK6 = bytes(15) + b"\1"
@@ -60,11 +57,11 @@ def free_uplink(used: Collection[int]) -> Uplink:
 class NodeTable:
     """The node's ``orch`` table for one address family, including its published ports."""
 
-    def __init__(self, nftables: Nftables, route_users: Mapping[bytes, bytes]) -> None:
+    def __init__(self, nftables: Nftables, route_users: Mapping[bytes, bytes], forwarding: HostForwarding) -> None:
         self._nftables = nftables
         self._route_users = route_users
         self._family = nftables.family
-        self._ruleset: Ruleset = node_ruleset(self._family)
+        self._forwarding = forwarding
         self._elements: dict[str, dict[bytes, bytes]] = _empty_maps()
         #: UDP ports that were opened, closed or moved since their flows were last examined.
         self._redirected_ports: set[int] = set()
@@ -136,7 +133,8 @@ class NodeTable:
     def repair(self) -> list[tuple[str, str]]:
         """Repairs the table. Returns the repairs as (kind, detail)."""
         repairs = self._check_user_rules()
-        repairs += [("node-table", text) for text in repair_ruleset(self._nftables, self._ruleset)]
+        ruleset = node_ruleset(self._family, only_own_links=self._forwarding.is_restricted(self._family))
+        repairs += [("node-table", text) for text in repair_ruleset(self._nftables, ruleset)]
         desired = {**self._elements, NODE_ROUTE_USERS: self._route_users}
         repairs += [("node-elements", text) for text in repair_elements(self._nftables, desired)]
         if repairs:
@@ -205,14 +203,17 @@ def _empty_maps() -> dict[str, dict[bytes, bytes]]:
 class HostNetwork:
     """The uplinks and ``orch`` tables in the namespace where the process was started.
 
-    IPv6 is set up when the first network needs it.
+    IPv6 is set up when the first network needs it, or when its forwarding is restricted.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, store: DesiredStateStore) -> None:
         self._link = NetlinkSocket(NETLINK_ROUTE)
         self._nftables = Nftables()
         self._route_users: dict[bytes, bytes] = {}
-        self._tables = {IPV4: NodeTable(self._nftables, self._route_users)}
+        self._forwarding = HostForwarding(store, self._nftables)
+        self._tables = {IPV4: NodeTable(self._nftables, self._route_users, self._forwarding)}
+        if self._forwarding.is_restricted(IPV6):
+            self._add_ipv6()
         self.reservations = PortReservations()
 
     def close(self) -> None:
@@ -220,13 +221,33 @@ class HostNetwork:
         self._link.close()
         self._nftables.close()
 
+    # ---- forwarding ------------------------------------------------------------------------------------------------
+    def set_forwarding(self, mode: ForwardingMode) -> None:
+        """Applies the operator's choice of whose packets the host forwards."""
+        self._forwarding.set_mode(mode)
+        if self._forwarding.is_restricted(IPV6):
+            self._add_ipv6()
+        self._nftables.invalidate()
+        self.repair_table()
+
+    def _ensure_forwarding(self, family: Family) -> bool:
+        """Turns on forwarding, after the rules that restrict it. Returns whether it was off."""
+        if netns.read_sysctl(SYSCTLS[family]) == "1":
+            return False
+        self._forwarding.claim(family)
+        self._nftables.invalidate()
+        self._tables[family].repair()
+        turn_on(family)
+        return True
+
     # ---- uplinks ---------------------------------------------------------------------------------------------------
     def connect(self, router: Router) -> None:
         """Creates a router's uplink, replacing any leftover link of the same name."""
         if router.has_ipv6 and IPV6 not in self._tables:
             self._add_ipv6()
             self._tables[IPV6].repair()
-            forward_ipv6()
+        if router.has_ipv6:
+            self._ensure_forwarding(IPV6)
         near = rt.LinkEnd(router.link_name, router.uplink.node_mac)
         far = rt.LinkEnd(limits.ROUTER_UPLINK, router.uplink.router_mac, netns_fd=router.fd)
         create = rt.create_veth(near, far, router.network.mtu)
@@ -239,8 +260,9 @@ class HostNetwork:
         self._configure(router, self._index(router.link_name))
 
     def _add_ipv6(self) -> None:
-        self._tables[IPV6] = NodeTable(self._nftables.for_family(IPV6), self._route_users)
-        self._nftables.invalidate()
+        if IPV6 not in self._tables:
+            self._tables[IPV6] = NodeTable(self._nftables.for_family(IPV6), self._route_users, self._forwarding)
+            self._nftables.invalidate()
 
     def create_vxlan(self, router: Router, vxlan_netlink: NetlinkSocket | None = None) -> None:
         """Creates or replaces a router's VXLAN device.
@@ -291,13 +313,12 @@ class HostNetwork:
             ]
         )
 
-    def repair_uplinks(self, routers: Iterable[Router]) -> list[tuple[str, str]]:
+    def repair_uplinks(self, routers: Collection[Router]) -> list[tuple[str, str]]:
         """Repairs the uplinks of all routers. Returns the repairs as (kind, detail)."""
         repairs: list[tuple[str, str]] = []
-        if netns.read_sysctl("ipv4/ip_forward") != "1":
-            netns.write_sysctl("ipv4/ip_forward", "1")
+        if self._ensure_forwarding(IPV4):
             repairs.append(("node-sysctl", "net.ipv4.ip_forward was off"))
-        if IPV6 in self._tables and forward_ipv6():
+        if any(router.has_ipv6 for router in routers) and self._ensure_forwarding(IPV6):
             repairs.append(("node-sysctl", "net.ipv6.conf.all.forwarding was off"))
         repairs += [("node-sysctl", f"{name} was too short") for name in raise_timeouts()]
         links = rt.links_by_name(self._link)
@@ -398,7 +419,8 @@ class HostNetwork:
             return [repair for table in self._tables.values() for repair in table.repair()]
 
     def remove_table(self) -> None:
-        """Removes the ``orch`` tables, including the operator's chains."""
+        """Removes the ``orch`` tables, including the operator's chains, and the forwarding that they restrict."""
+        self._forwarding.release()
         for nftables in (self._nftables, self._nftables.for_family(IPV6)):
             if limits.TABLE in nftables.tables():
                 batch = nftables.batch("remove the node's table")
@@ -428,12 +450,15 @@ class HostNetwork:
             if chain.hook == HOOK_FORWARD and policy == _POLICY_DROP and table != limits.TABLE
         ]
         warnings += [_lost_rules_warning(family) for family, table in self._tables.items() if table.has_lost_user_rules]
-        try:
-            with open("/proc/net/ip_tables_names", encoding="ascii") as file:
-                has_legacy = "filter" in file.read().split()
-        except OSError:
-            has_legacy = False
-        if has_legacy:
+        for family in filter(self._forwarding.is_restricted, self._tables):
+            if sign := self._forwarding.other_user(family):
+                warnings.append(
+                    (
+                        f"this node forwards {family.name} only for orch, but {sign}",
+                        "if it also routes for Docker, virtual machines or a VPN, run orchd with ORCHD_FORWARDING=all",
+                    )
+                )
+        if "filter" in legacy_tables(IPV4):
             warnings.append(
                 (
                     "legacy iptables has a filter table on this node, which orch cannot read",
@@ -470,19 +495,3 @@ def _uplink_routes(router: Router, index: int) -> list[rt.Route]:
     """Returns a local route for ::1 on the uplink, so that [::1]:PORT works. IPv6 has no route_localnet."""
     desired = rt.Route(_LOOPBACK6, 128, index, table=rt.RT_TABLE_LOCAL, kind=rt.RTN_LOCAL)
     return [desired] if router.has_ipv6 else []
-
-
-def forward_ipv6() -> bool:
-    """Enables IPv6 forwarding on the host. Returns whether it was disabled.
-
-    A forwarding host ignores router advertisements and drops the default route learned from them, unless accept_ra is
-    2.
-    """
-    if netns.read_sysctl("ipv6/conf/all/forwarding") == "1":
-        return False
-    for link_name in ("default", *(name for _, name in socket.if_nameindex())):
-        name = f"ipv6/conf/{link_name}/accept_ra"
-        if netns.read_sysctl(name) == "1":
-            netns.write_sysctl(name, "2")
-    netns.write_sysctl("ipv6/conf/all/forwarding", "1")
-    return True

@@ -56,13 +56,14 @@ _NFPROTO_UNSPEC, NFPROTO_INET = 0, 1
 
 HOOK_PREROUTING, HOOK_INPUT, HOOK_FORWARD, HOOK_OUTPUT, HOOK_POSTROUTING = range(5)
 PRIORITY_RAW, PRIORITY_MANGLE, PRIORITY_DSTNAT, PRIORITY_FILTER, PRIORITY_SRCNAT = -300, -150, -100, 0, 100
-_SET_IS_MAP = 8
+_SET_IS_MAP, _SET_HAS_TIMEOUT, _SET_IS_DYNAMIC = 8, 0x10, 0x20
 _ATTRIBUTE_HEADER = 4
 #: Keeps each list attribute well below the maximum length of 65,535 bytes.
 _ELEMENTS_PER_MESSAGE = 512
 
 #: The data type numbers of the nft tool. The kernel stores them but does not interpret them.
 TYPE_IPV4_ADDR, TYPE_IPV6_ADDR, TYPE_INET_PROTO, TYPE_INET_SERVICE, TYPE_MARK, TYPE_UID = 7, 8, 12, 13, 19, 24
+TYPE_IFNAME = 41
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +83,8 @@ class ElementSet:
     name: str
     key_types: tuple[int, ...]
     data_types: tuple[int, ...] = ()
+    #: If set, rules add the elements, which expire after this time.
+    timeout_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +104,7 @@ def concatenated_type(types: Sequence[int]) -> int:
 
 
 def _size_bytes(types: Sequence[int]) -> int:
-    return sum(16 if kind == TYPE_IPV6_ADDR else 4 for kind in types)
+    return sum(16 if kind in (TYPE_IPV6_ADDR, TYPE_IFNAME) else 4 for kind in types)
 
 
 def _u32(kind: int, value: int) -> bytes:
@@ -155,8 +158,12 @@ class NftBatch:
     def add_set(self, table: str, element_set: ElementSet, set_id: int) -> None:
         """Creates a set or map unless it exists. ``set_id`` must be unique within the batch."""
         keys, data = element_set.key_types, element_set.data_types
-        parts = [text(1, table), text(2, element_set.name), _u32(3, _SET_IS_MAP if data else 0)]
-        parts += [_u32(4, concatenated_type(keys)), _u32(5, _size_bytes(keys))]
+        parts = [text(1, table), text(2, element_set.name)]
+        flags = _SET_IS_MAP if data else 0
+        if element_set.timeout_ms:
+            flags |= _SET_HAS_TIMEOUT | _SET_IS_DYNAMIC
+            parts.append(attribute(11, struct.pack(">Q", element_set.timeout_ms)))
+        parts += [_u32(3, flags), _u32(4, concatenated_type(keys)), _u32(5, _size_bytes(keys))]
         if data:
             parts += [_u32(6, concatenated_type(data)), _u32(7, _size_bytes(data))]
         parts.append(_u32(10, set_id))

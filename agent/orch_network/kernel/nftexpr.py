@@ -95,6 +95,11 @@ def output_link_name(register: int) -> bytes:
     return _expression("meta", _u32(2, 7), _u32(1, register))
 
 
+def comes_from_bridge(register: int) -> bytes:
+    """Matches ``meta iifkind bridge``."""
+    return _expression("meta", _u32(2, 26), _u32(1, register)) + equals(register, b"bridge".ljust(16, b"\0"))
+
+
 def socket_user(register: int) -> bytes:
     """Loads ``meta skuid``. The rule stops if the packet has no local socket."""
     return _expression("meta", _u32(2, 10), _u32(1, register))
@@ -202,6 +207,11 @@ def lookup(set_name: str, key_register: int, data_register: int) -> bytes:
 def member(set_name: str, key_register: int) -> bytes:
     """Matches if the key is in the set."""
     return _expression("lookup", text(1, set_name), _u32(2, key_register))
+
+
+def remember(set_name: str, key_register: int) -> bytes:
+    """Adds the key to a set, or renews its timeout: ``update @set``."""
+    return _expression("dynset", text(1, set_name), _u32(3, 1), _u32(4, key_register))
 
 
 def immediate(register: int, value: bytes) -> bytes:

@@ -107,7 +107,7 @@ class NetworkController:
         self.counters = counters
         self.namespaces = netns.Namespaces()
         self.pool = NamespacePool(self.namespaces)
-        self.node = HostNetwork()
+        self.node = HostNetwork(store)
         self.parents = ParentInterfaces()
         self.encryption = Encryption(self.namespaces, paths.encryption)
         self.routers: dict[str, Router] = {}

@@ -8,6 +8,7 @@ from typing import Any
 
 from orch_network import limits, protocol
 from orch_network.fields import Fields, read_identifier
+from orch_network.host.forwarding import read_mode
 from orch_network.server.control import Operation, OperationResult
 from orch_network.server.controller import NetworkController
 from orch_network.server.reattach import reattach
@@ -54,6 +55,13 @@ def _network_operations(controller: NetworkController) -> dict[str, Operation]:
         controller.cluster_subnets.replace(message)
         return _DONE
 
+    def forwarding_set(message: dict[str, Any]) -> OperationResult:
+        fields = Fields(message, protocol.OP_FORWARDING_SET)
+        mode = fields.value("mode", read_mode)
+        fields.done()
+        controller.node.set_forwarding(mode)
+        return _DONE
+
     def attach(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "attach")
         task = fields.value("task", read_task)
@@ -78,6 +86,7 @@ def _network_operations(controller: NetworkController) -> dict[str, Operation]:
         protocol.OP_NETWORK_SET: network_set,
         protocol.OP_NETWORK_REMOVE: network_remove,
         protocol.OP_SUBNETS_SET: subnets_set,
+        protocol.OP_FORWARDING_SET: forwarding_set,
         protocol.OP_ATTACH: attach,
         protocol.OP_REATTACH: change_networks,
         protocol.OP_DETACH: detach,

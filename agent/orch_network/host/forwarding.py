@@ -1,0 +1,134 @@
+"""Turns on the host's IP forwarding, and decides whether packets other than orch's own may use it.
+
+The kernel's switch makes the host a router for all its neighbours. So orch records that it was the one to turn it on.
+The record and the switch both last until the host reboots.
+"""
+
+# pathlib is avoided to save memory.
+# ruff: noqa: PTH123, PTH208
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Sequence
+
+from orch_network import limits
+from orch_network.addresses import IPV4, IPV6, Family
+from orch_network.errors import InvalidRequest
+from orch_network.fields import Fields
+from orch_network.kernel import netns
+from orch_network.kernel.nftables import HOOK_POSTROUTING, Nftables
+from orch_network.protocol import ForwardingMode
+from orch_network.store import DesiredStateStore
+
+SYSCTLS = {IPV4: "ipv4/ip_forward", IPV6: "ipv6/conf/all/forwarding"}
+_SYSCTL_PATHS = ("/etc/sysctl.conf", "/etc/sysctl.d", "/run/sysctl.d", "/usr/lib/sysctl.d")
+_LEGACY_TABLES = {IPV4: "/proc/net/ip_tables_names", IPV6: "/proc/net/ip6_tables_names"}
+_KIND, _KEY = "forwarding", "node"
+
+
+class HostForwarding:
+    """The operator's mode, and the families in which orch has turned forwarding on."""
+
+    def __init__(self, store: DesiredStateStore, nftables: Nftables) -> None:
+        self._store = store
+        self._nftables = nftables
+        record = next(store.load(_KIND, _read_record), None)
+        self._mode, self._claimed = record or (ForwardingMode.AUTO, self._unrecorded_claims())
+        self._save()
+
+    def _unrecorded_claims(self) -> set[Family]:
+        """0.1.0 kept no record. Where it left a table, forwarding counts as orch's unless something else uses it."""
+        used = (family for family in SYSCTLS if limits.TABLE in self._nftables.for_family(family).tables())
+        return {family for family in used if not self.other_user(family)}
+
+    def _save(self) -> None:
+        claims = {family.name: family in self._claimed for family in SYSCTLS}
+        self._store.save(_KIND, _KEY, {"mode": self._mode.value, **claims})
+
+    def set_mode(self, mode: ForwardingMode) -> None:
+        """Records the operator's mode."""
+        self._mode = mode
+        self._save()
+
+    def claim(self, family: Family) -> None:
+        """Records that orch is about to turn forwarding on."""
+        self._claimed.add(family)
+        self._save()
+
+    def is_restricted(self, family: Family) -> bool:
+        """Returns whether the host forwards only from and to orch's links."""
+        if self._mode is ForwardingMode.AUTO:
+            return family in self._claimed
+        # A kernel without IPv6 lacks the sysctl.
+        return self._mode is ForwardingMode.OWN and bool(netns.read_sysctl(SYSCTLS[family]))
+
+    def release(self) -> None:
+        """Turns off what orch has turned on, unless the host has come to rely on it."""
+        for family in self._claimed:
+            if self.is_restricted(family) and not self.other_user(family):
+                netns.write_sysctl(SYSCTLS[family], "0")
+
+    def other_user(self, family: Family) -> str:
+        """Describes a sign that the host forwards for something else, such as Docker or a VPN, or returns ""."""
+        for _, table, chain, _ in self._nftables.for_family(family).all_chains():
+            if (chain.kind, chain.hook) == ("nat", HOOK_POSTROUTING) and not table.startswith(limits.TABLE):
+                return f"table {table} translates addresses"
+        if "nat" in legacy_tables(family):
+            return "legacy iptables has a nat table"
+        path = enabling_file(family)
+        return f"{path} turns on forwarding" if path else ""
+
+
+def read_mode(value: object, where: str) -> ForwardingMode:
+    """Parses a mode, or raises InvalidRequest."""
+    try:
+        return ForwardingMode(str(value))
+    except ValueError as failure:
+        raise InvalidRequest(f"{where}: {value!r} is not valid; use one of {', '.join(ForwardingMode)}") from failure
+
+
+def _read_record(value: object) -> tuple[ForwardingMode, set[Family]]:
+    fields = Fields(value, "stored forwarding")
+    return fields.value("mode", read_mode), {family for family in SYSCTLS if fields.boolean(family.name)}
+
+
+def turn_on(family: Family) -> None:
+    """Turns on forwarding.
+
+    A host that forwards IPv6 ignores router advertisements and drops their default route, unless accept_ra is 2.
+    """
+    if family is IPV6:
+        for link_name in ("default", *(name for _, name in socket.if_nameindex())):
+            name = f"ipv6/conf/{link_name}/accept_ra"
+            if netns.read_sysctl(name) == "1":
+                netns.write_sysctl(name, "2")
+    netns.write_sysctl(SYSCTLS[family], "1")
+
+
+def legacy_tables(family: Family) -> list[str]:
+    """Returns the names of the tables of legacy iptables, whose rules orch cannot read."""
+    return _lines(_LEGACY_TABLES[family])
+
+
+def enabling_file(family: Family, paths: Sequence[str] = _SYSCTL_PATHS) -> str:
+    """Returns a sysctl.d(5) file at or in `paths` that turns on forwarding at boot, or ""."""
+    settings = {f"net/{SYSCTLS[family]}=1", f"net/{family.name.lower()}/conf/all/forwarding=1"}
+    files = list(paths)
+    for path in paths:
+        with contextlib.suppress(OSError):
+            files += [f"{path}/{name}" for name in os.listdir(path) if name.endswith(".conf")]
+    for path in files:
+        if any("".join(line.split()).replace(".", "/").removeprefix("-") in settings for line in _lines(path)):
+            return path
+    return ""
+
+
+def _lines(path: str) -> list[str]:
+    try:
+        with open(path, encoding="utf-8", errors="replace") as file:
+            return file.read().splitlines()
+    except OSError:
+        return []

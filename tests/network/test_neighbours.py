@@ -1,0 +1,209 @@
+"""A node opens nothing to its neighbours that was not published. The lab's client is the stranger."""
+
+from __future__ import annotations
+
+import json
+import socket
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+from unittest.mock import Mock
+
+import pytest
+
+from network.client import NetworkClient
+from network.conftest import Lab
+from network.netlab import BACK, FRONT, arrives, call_echo, route_loopback, task, tool, until
+from orch_network.addresses import IPV4, IPV6
+from orch_network.host.forwarding import enabling_file
+from orch_network.protocol import PublishedPort, Task, TaskAddress
+from orch_network.store import DesiredStateStore
+from orch_playground.network import _forward_rules
+from process_state import in_network_namespace
+
+DUAL = replace(FRONT, subnet6="fd00:1::/64", gateway6="fd00:1::1")
+WEB, PRIVATE = ("10.0.1.5", "fd00:1::5"), ("198.51.100.2", "2001:db8:1::2")
+ROUTER = ("169.254.64.2", "fd6f:7263:6801::2")
+SYSCTLS = ("net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding")
+OTHER_NAT = "add table inet vpn; add chain inet vpn out { type nat hook postrouting priority 100; }"
+
+no_router = pytest.mark.skipif(
+    bool(enabling_file(IPV4) or enabling_file(IPV6)), reason="this machine's sysctl files turn on forwarding"
+)
+
+
+def ip(path: str, *commands: str) -> None:
+    tool(path, "sh", "-ec", "; ".join(f"ip {command}" for command in commands))
+
+
+@pytest.fixture
+def private(lab: Lab) -> Iterator[str]:
+    """Yields a host on the node's second link. It and the stranger route through the node, which forwards nothing."""
+    other = Lab()
+    try:
+        ip(other.node_path, "link delete out0")
+        lab.link_to(other, "198.51.100.1", PRIVATE[0])
+        for path, link, prefix, gateway in (
+            (lab.client_path, "out0", "2001:db8:", lab.NODE_ADDRESS),
+            (other.node_path, "wire0", "2001:db8:1:", "198.51.100.1"),
+        ):
+            ip(lab.node_path, f"addr add {prefix}:1/64 dev {link} nodad", f"addr add fe80::1/64 dev {link} nodad")
+            routes = (f"route replace default via {address}" for address in (gateway, f"{prefix}:1"))
+            ip(path, f"addr add {prefix}:2/64 dev {link} nodad", *routes)
+        filters = (f"net.ipv4.conf.{link}.rp_filter" for link in ("all", "out0"))
+        tool(lab.node_path, "sysctl", "-qw", *(f"{name}=0" for name in (*SYSCTLS, *filters)))
+        yield other.node_path
+    finally:
+        other.close()
+
+
+def start(lab: Lab) -> NetworkClient:
+    """Starts the network process, with the task `web`."""
+    lab.start()
+    net = lab.connect()
+    net.network_set(DUAL)
+    net.attach(Task("web", (TaskAddress(DUAL.id, *WEB),), DUAL.id))
+    return net
+
+
+def assert_reaches(sender: str, private: str) -> None:
+    for address in PRIVATE:
+        until(partial(arrives, sender, (address, 7), private))
+
+
+def assert_closed(lab: Lab, private: str) -> None:
+    assert [address for address in PRIVATE if arrives(lab.client_path, (address, 8), private)] == []
+
+
+def test_only_the_node_reaches_a_port_on_loopback(lab: Lab, private: str) -> None:
+    """Hosts and other networks reach it neither at a loopback address nor at the router's, whatever `user` accepts."""
+    web, ports = lab.task_path("web"), (("127.0.0.1", 81), ("127.8.9.10", 82), ("::1", 83))
+    with start(lab) as net:
+        net.network_set(BACK)
+        other = net.attach(task("other", "10.0.2.5", BACK))
+        net.ports_set(
+            PublishedPort(kind, port, DUAL.id, "id-web", port, host_ip=address, endpoints=WEB)
+            for kind in ("tcp", "udp")
+            for address, port in ports
+        )
+    for target in ports:
+        until(partial(arrives, lab.node_path, target, web))
+    lab.serve(web, "web", 81)
+    assert call_echo(lab.node_path, *ports[0])["name"] == "web"
+    tool(lab.node_path, "nft", "add rule ip orch user accept; add rule ip6 orch user accept")
+    # A router does not forward to loopback addresses, so it stands in for its tasks.
+    for sender, gateway in ((lab.client_path, lab.NODE_ADDRESS), (lab.router_path(BACK.id), "169.254.64.9")):
+        route_loopback(sender, gateway)
+        assert [target for target in ports[:2] if arrives(sender, target, web)] == []
+    with pytest.raises(TimeoutError):
+        call_echo(lab.client_path, *ports[0], timeout_s=0.1)
+    for target in (ports[2], (ROUTER[0], 81), (ROUTER[1], 83), (WEB[0], 81)):
+        assert not arrives(lab.client_path, target, web), target
+    assert not arrives(other, (ROUTER[0], 81), web)
+    # An echo reply without a request belongs to no connection.
+    icmp = (socket.socket, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP)
+    with in_network_namespace(private, *icmp) as raw, in_network_namespace(lab.router_path(DUAL.id), *icmp) as router:
+        raw.sendto(b"\0\0\xff\xff\0\0\0\0", (ROUTER[0], 0))
+        router.settimeout(0.1)
+        with pytest.raises(TimeoutError):
+            router.recv(100)
+
+
+@no_router
+def test_forwarding_that_orch_turned_on_serves_only_tasks(lab: Lab, private: str) -> None:
+    """That outlasts the last network, a restart, a firewall reload and the node's teardown."""
+    with start(lab) as net:
+        assert_reaches(lab.task_path("web"), private)
+        assert_closed(lab, private)
+        net.detach("web")
+        net.network_remove(DUAL.id)
+    lab.kill()
+    tool(lab.node_path, "nft", "flush ruleset")
+    lab.start()
+    with lab.connect() as net:
+        assert_closed(lab, private)
+        net.shutdown(remove=True)
+    assert lab.netd is not None
+    assert lab.netd.wait() == 0
+    assert_closed(lab, private)
+
+
+def test_a_router_stays_one(lab: Lab, private: str) -> None:
+    """Forwarding that was on is left alone, unless the switch says `own`. A stranger never gets the node's address."""
+    tool(lab.node_path, "sysctl", "-qw", *(f"{name}=1" for name in SYSCTLS))
+    start(lab).close()
+    lab.kill()
+    with start(lab) as net:
+        assert_reaches(lab.client_path, private)
+        assert until(lambda: arrives(lab.client_path, (PRIVATE[0], 9), private, source=ROUTER[0])) == ROUTER[0]
+        net.port_patch(PublishedPort("udp", 80, DUAL.id, "id-web", 80, endpoints=WEB))
+        assert not arrives(lab.client_path, (lab.NODE_ADDRESS, 80), lab.task_path("web"), source="169.254.99.2")
+        net.forwarding_set("own")
+        assert_closed(lab, private)
+        net.shutdown(remove=True)
+    assert lab.netd is not None
+    assert lab.netd.wait() == 0
+    assert_reaches(lab.client_path, private)
+
+
+def test_another_program_that_forwards_is_reported_and_can_be_allowed(lab: Lab, private: str) -> None:
+    """Both remedies work: a rule in the chain `user`, and the switch, which outlasts a restart."""
+    with start(lab) as net:
+        tool(lab.node_path, "nft", OTHER_NAT)
+        assert "ORCHD_FORWARDING=all" in json.dumps(net.status()["notes"])
+        for family in ("ip", "ip6"):
+            tool(lab.node_path, "nft", f"add rule {family} orch user iifname out0 accept")
+        assert_reaches(lab.client_path, private)
+        tool(lab.node_path, "nft", "flush chain ip orch user; flush chain ip6 orch user")
+        net.forwarding_set("all")
+        assert "ORCHD_FORWARDING" not in json.dumps(net.status()["notes"])
+        assert_reaches(lab.client_path, private)
+    lab.kill()
+    with start(lab):
+        assert_reaches(lab.client_path, private)
+
+
+@no_router
+@pytest.mark.parametrize("has_vpn", [False, True])
+def test_an_upgrade_closes_a_node_unless_it_routes(lab: Lab, private: str, *, has_vpn: bool) -> None:
+    """0.1.0 leaves its tables and forwarding, but no record of who turned that on."""
+    start(lab).close()
+    lab.kill()
+    store = DesiredStateStore(str(lab.root / "desired"), lambda _line, _failure: None)
+    store.remove("forwarding", "node")
+    store.close()
+    if has_vpn:
+        tool(lab.node_path, "nft", OTHER_NAT)
+    with start(lab):
+        assert_reaches(lab.task_path("web"), private)
+        if has_vpn:
+            assert_reaches(lab.client_path, private)
+        else:
+            assert_closed(lab, private)
+
+
+def test_bridges_keep_switching_but_do_not_route(lab: Lab, private: str) -> None:
+    """br_netfilter shows a bridge's frames to the forward chain. They pass, but packets between two bridges do not."""
+    for link, address in (("out0", lab.NODE_ADDRESS), ("wire0", "198.51.100.1")):
+        create = (f"link add br-{link} up type bridge nf_call_iptables 1", f"link set {link} master br-{link}")
+        ip(lab.node_path, *create, f"addr flush dev {link}", f"addr add {address}/24 dev br-{link}")
+    with start(lab):
+        until(lambda: arrives(lab.task_path("web"), (PRIVATE[0], 7), private))
+        until(lambda: arrives(lab.client_path, (lab.NODE_ADDRESS, 7), lab.node_path))
+        assert not arrives(lab.client_path, (PRIVATE[0], 8), private)
+        ip(lab.node_path, "link set wire0 master br-out0")
+        ip(private, "addr add 192.0.2.3/24 dev wire0")
+        until(lambda: arrives(lab.client_path, ("192.0.2.3", 7), private))
+
+
+def test_a_host_forwards_for_its_playground_only(lab: Lab, private: str) -> None:
+    """The playground's rules and a node's rules let each other's packets out, and nobody else in."""
+    rules = _forward_rules(Mock(table="orch_playground_test"))
+    with start(lab) as net:
+        tool(lab.node_path, "nft", rules)
+        assert_reaches(lab.task_path("web"), private)
+        ip(lab.node_path, "link set wire0 down", "link set wire0 name orb-test", "link set orb-test up")
+        lab.serve(lab.client_path, "lan", 80)
+        assert call_echo(private, lab.CLIENT_ADDRESS, 80)["name"] == "lan"
+        net.forwarding_set("all")
+        assert not arrives(lab.client_path, (PRIVATE[0], 8), private)
