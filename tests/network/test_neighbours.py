@@ -14,8 +14,6 @@ import pytest
 from network.client import NetworkClient
 from network.conftest import Lab
 from network.netlab import BACK, FRONT, arrives, call_echo, route_loopback, task, tool, until
-from orch_network.addresses import IPV4, IPV6
-from orch_network.host.forwarding import enabling_file
 from orch_network.protocol import PublishedPort, Task, TaskAddress
 from orch_network.store import DesiredStateStore
 from orch_playground.network import _forward_rules
@@ -26,10 +24,6 @@ WEB, PRIVATE = ("10.0.1.5", "fd00:1::5"), ("198.51.100.2", "2001:db8:1::2")
 ROUTER = ("169.254.64.2", "fd6f:7263:6801::2")
 SYSCTLS = ("net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding")
 OTHER_NAT = "add table inet vpn; add chain inet vpn out { type nat hook postrouting priority 100; }"
-
-no_router = pytest.mark.skipif(
-    bool(enabling_file(IPV4) or enabling_file(IPV6)), reason="this machine's sysctl files turn on forwarding"
-)
 
 
 def ip(path: str, *commands: str) -> None:
@@ -109,7 +103,6 @@ def test_only_the_node_reaches_a_port_on_loopback(lab: Lab, private: str) -> Non
             router.recv(100)
 
 
-@no_router
 def test_forwarding_that_orch_turned_on_serves_only_tasks(lab: Lab, private: str) -> None:
     """That outlasts the last network, a restart, a firewall reload and the node's teardown."""
     with start(lab) as net:
@@ -163,7 +156,6 @@ def test_another_program_that_forwards_is_reported_and_can_be_allowed(lab: Lab, 
         assert_reaches(lab.client_path, private)
 
 
-@no_router
 @pytest.mark.parametrize("has_vpn", [False, True])
 def test_an_upgrade_closes_a_node_unless_it_routes(lab: Lab, private: str, *, has_vpn: bool) -> None:
     """0.1.0 leaves its tables and forwarding, but no record of who turned that on."""

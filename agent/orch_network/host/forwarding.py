@@ -5,7 +5,7 @@ The record and the switch both last until the host reboots.
 """
 
 # pathlib is avoided to save memory.
-# ruff: noqa: PTH123, PTH208
+# ruff: noqa: PTH121, PTH123, PTH208
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import os
 import socket
 from collections.abc import Sequence
 
+from orch_kernel.user_namespace import in_user_namespace
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Family
 from orch_network.errors import InvalidRequest
@@ -78,7 +79,7 @@ class HostForwarding:
                 return f"table {table} translates addresses"
         if "nat" in legacy_tables(family):
             return "legacy iptables has a nat table"
-        path = enabling_file(family)
+        path = enabling_file(family) if _has_boot_settings() else ""
         return f"{path} turns on forwarding" if path else ""
 
 
@@ -111,6 +112,14 @@ def turn_on(family: Family) -> None:
 def legacy_tables(family: Family) -> list[str]:
     """Returns the names of the tables of legacy iptables, whose rules orch cannot read."""
     return _lines(_LEGACY_TABLES[family])
+
+
+def _has_boot_settings() -> bool:
+    """Returns whether sysctl files apply here. A rootless node and a playground's nodes have their own namespace."""
+    try:
+        return not in_user_namespace() and os.path.samefile("/proc/1/ns/net", "/proc/self/ns/net")
+    except OSError:
+        return True
 
 
 def enabling_file(family: Family, paths: Sequence[str] = _SYSCTL_PATHS) -> str:
