@@ -1,20 +1,73 @@
-"""Rules for clusters whose nodes run different versions: no node may silently ignore part of a task."""
+"""Rules for clusters whose nodes run different versions. `docs/compatibility.md` has the promises."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from google.protobuf.message import Message
 
-from orch_proto.objects_pb2 import EngineDescription, Task
+from orch_proto.objects_pb2 import Cluster, EngineDescription, Node, Task
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 
-#: The format version of snapshots and log entries. A manager rejects newer versions.
-SCHEMA_VERSION: Final = 1
+#: The form of the state that this version writes. A manager converts older forms, and rejects newer ones.
+SCHEMA_VERSION: Final = 2
+#: The first version of orch that reads `SCHEMA_VERSION`. Change them together.
+SCHEMA_RELEASE: Final = "0.2.0.dev0"
 #: The version that agents report when they connect. Increase it when their session or `_FEATURES` changes.
 AGENT_PROTOCOL_VERSION: Final = 2
 #: The first protocol version that implements a feature, the feature's name, and whether a task uses it. Newest first.
 _FEATURES: Final[tuple[tuple[int, str, Callable[[Task], bool]], ...]] = ()
+_PHASES: Final = ("dev", "a", "b", "rc", "", "post")
+_NAMED_NODES: Final = 7
+
+UPGRADE_ADVICE: Final = (
+    "continue with `orch node upgrade` of the new version; "
+    "remove a node that is lost for good with `orch node rm --force NODE`"
+)
+CONVERSION_ADVICE: Final = "if this lasts, look for upgrade.conversion_failed in the leader's log"
+
+
+def is_newer(version: str, than: str) -> bool:
+    """Compares two versions by their leading numbers, and then by a suffix such as ``rc1``."""
+
+    def rank(text: str) -> tuple[list[int], int, int]:
+        numbers, phase, count = re.findall(r"^([0-9.]*)(dev|a|b|rc|post|)([0-9]{0,9})", text)[0]
+        return [int(part[:9]) for part in numbers.split(".") if part], _PHASES.index(phase), int(count or 0)
+
+    return rank(version) > rank(than)
+
+
+def schema_of(cluster: Cluster) -> int:
+    """Returns the form of a cluster's state. An empty store has nothing to convert."""
+    return cluster.schema_version or SCHEMA_VERSION
+
+
+def is_converted(cluster: Cluster) -> bool:
+    """Returns whether the state has the form of this version. Until then, nothing may write that form."""
+    return schema_of(cluster) >= SCHEMA_VERSION
+
+
+def reads_schema(version: str) -> bool:
+    """Returns whether a version of orch can read converted state. An empty version cannot."""
+    return not is_newer(SCHEMA_RELEASE, version)
+
+
+def old_managers(nodes: Iterable[Node]) -> list[Node]:
+    """Returns the managers that are not known to read converted state, including those that are joining or leaving."""
+    managers = (node for node in nodes if NODE_ROLE_MANAGER in (node.role, node.spec.desired_role))
+    return [node for node in managers if not reads_schema(node.description.engine.version)]
+
+
+def with_versions(nodes: Sequence[Node]) -> str:
+    """Names nodes for a message, as in "node-1 (0.1.0), node-2 (0.1.0)"."""
+    names = sorted(
+        f"{node.description.hostname or node.id} ({node.description.engine.version or 'never connected'})"
+        for node in nodes
+    )
+    rest = f" and {len(names) - _NAMED_NODES} more" if len(names) > _NAMED_NODES else ""
+    return ", ".join(names[:_NAMED_NODES]) + rest
 
 
 def required_protocol(task: Task) -> tuple[int, str]:

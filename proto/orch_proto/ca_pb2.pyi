@@ -112,12 +112,15 @@ class IssueNodeCertificateRequest(_message.Message):
     AVAILABILITY_FIELD_NUMBER: _builtins.int
     PREVIOUS_CERTIFICATE_PEM_FIELD_NUMBER: _builtins.int
     HOSTNAME_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
     csr_pem: _builtins.bytes
     token: _builtins.str
     availability: _specs_pb2.NodeAvailability.ValueType
     previous_certificate_pem: _builtins.bytes
     """Lets a rejoining node keep its ID. The certificate may have expired, but the CSR must be signed with its key."""
     hostname: _builtins.str
+    version: _builtins.str
+    """The node's version of orch. 0.1.0 sends none."""
     def __init__(
         self,
         *,
@@ -126,10 +129,11 @@ class IssueNodeCertificateRequest(_message.Message):
         availability: _specs_pb2.NodeAvailability.ValueType = ...,
         previous_certificate_pem: _builtins.bytes = ...,
         hostname: _builtins.str = ...,
+        version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability", b"availability", "csr_pem", b"csr_pem", "hostname", b"hostname", "previous_certificate_pem", b"previous_certificate_pem", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability", b"availability", "csr_pem", b"csr_pem", "hostname", b"hostname", "previous_certificate_pem", b"previous_certificate_pem", "token", b"token", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -534,6 +534,7 @@ class RaftJoinRequest(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     RAFT_ID_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     address: _builtins.str
     """`HOST:PORT`. The leader replaces a host of 0.0.0.0 or :: with the request's source address."""
@@ -541,16 +542,19 @@ class RaftJoinRequest(_message.Message):
     """The joining manager stores this ID before sending the request, so retries are safe. A node that lost its state
     sends a new ID, and its old member is removed.
     """
+    version: _builtins.str
+    """The node's version of orch. 0.1.0 sends none."""
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         address: _builtins.str = ...,
         raft_id: _builtins.int = ...,
+        version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "raft_id", b"raft_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "raft_id", b"raft_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,6 +23,7 @@ from orch_proto.dispatcher_pb2 import AssignmentAction, AssignmentChange, Replac
 from orch_proto.node_pb2 import NodeCall, NodeCallResult, VolumeListResult
 from orch_proto.objects_pb2 import EngineDescription, NodeDescription, Task
 from orch_proto.types_pb2 import Platform, Resources, TaskState, TaskStatus
+from orch_proto.version import VERSION
 from orch_rpc.errors import OrchError
 
 STEPS = (
@@ -74,7 +75,7 @@ class SimulatedAgent:
             hostname=node_id,
             platform=Platform(os="linux", architecture="amd64"),
             resources=Resources(nano_cpus=4_000_000_000, memory_bytes=memory_bytes),
-            engine=EngineDescription(version="simulation", protocol_version=AGENT_PROTOCOL_VERSION),
+            engine=EngineDescription(version=VERSION, protocol_version=AGENT_PROTOCOL_VERSION),
         )
         #: The programs that listen on the node, by port.
         self.port_holders: dict[int, str] = {}

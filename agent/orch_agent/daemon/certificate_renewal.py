@@ -17,6 +17,7 @@ from orch_proto import ca_pb2 as ca
 from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import CAStub
 from orch_proto.specs_pb2 import NodeAvailability
+from orch_proto.version import VERSION
 from orch_rpc import certificates
 from orch_rpc.addresses import Address
 from orch_rpc.errors import Internal, OrchError, Unauthenticated, Unavailable, rpc_errors
@@ -79,6 +80,7 @@ async def join(
         availability=availability,
         previous_certificate_pem=previous.certificate_pem if previous is not None else b"",
         hostname=hostname,
+        version=VERSION,
     )
     for attempt in range(1, _JOIN_ATTEMPTS + 1):
         try:

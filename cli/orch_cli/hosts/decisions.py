@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -10,6 +9,7 @@ from orch_cli.errors import CliError
 from orch_cli.hosts.facts import HostFacts
 from orch_cli.output.listing import natural_key
 from orch_cli.output.units import format_size
+from orch_model.compatibility import is_newer
 from orch_model.nodes import node_problems, node_status
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.objects_pb2 import Node
@@ -18,7 +18,6 @@ from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 #: Where a node's ssh server is. Only administrators can set a node's labels.
 SSH_LABEL: Final = "orch.ssh"
 _OLDEST_RELEASES: Final = {"debian": "12", "ubuntu": "22.04"}
-_PHASES: Final = ("dev", "a", "b", "rc", "", "post")
 _INSTALLATION_BYTES: Final = 10**9
 _CLOCK_OFFSET_S: Final = 60
 
@@ -28,16 +27,6 @@ class Refusal(NamedTuple):
 
     why: str
     advice: str
-
-
-def is_newer(version: str, than: str) -> bool:
-    """Compares two versions by their leading numbers, and then by a suffix such as ``rc1``."""
-
-    def rank(text: str) -> tuple[list[int], int, int]:
-        numbers, phase, count = re.findall(r"^([0-9.]*)(dev|a|b|rc|post|)([0-9]{0,9})", text)[0]
-        return [int(part[:9]) for part in numbers.split(".") if part], _PHASES.index(phase), int(count or 0)
-
-    return rank(version) > rank(than)
 
 
 def is_manager(node: Node) -> bool:

@@ -321,7 +321,7 @@ _MEMBERSHIP: Final[Table] = {
     "GetRootCertificateRequest": {"digest": WORD},
     "IssueNodeCertificateRequest": {
         **fields(PEM, "csr_pem previous_certificate_pem"),
-        **fields(NAME, "token hostname"),
+        **fields(NAME, "token hostname version"),
     },
     "IssueUserCertificateRequest": {
         "csr_pem": PEM,
@@ -361,7 +361,7 @@ _MEMBERSHIP: Final[Table] = {
     "RaftSnapshotMeta": fields(UINT64, "index term"),
     "RaftMembership": {"members": Many(1000), "removed": Many(100_000, UINT64)},
     "RaftMember": {"raft_id": UINT64, "node_id": WORD, "address": REFERENCE},
-    "RaftJoinRequest": {"node_id": WORD, "address": REFERENCE, "raft_id": UINT64},
+    "RaftJoinRequest": {"node_id": WORD, "address": REFERENCE, "raft_id": UINT64, "version": NAME},
     "MigrationPlan": fields(UINT64, "index term"),
     "DatastoreAccess": {"state_id": WORD, "sealing_key": PATH, "known_term": UINT64},
     "RaftProbeRequest": {"raft_id": UINT64},

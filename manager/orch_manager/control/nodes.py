@@ -14,6 +14,7 @@ from orch_manager.state import task_states
 from orch_manager.state.node_names import check_node_name, rename_notice
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
+from orch_manager.upgrade.converter import check_manager_version
 from orch_proto.objects_pb2 import Cluster, Node
 from orch_proto.specs_pb2 import NodeRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
@@ -41,7 +42,7 @@ class NodeRules:
         Raises:
             InvalidArgument: the role or name is not valid.
             PermissionDenied: the name belongs to another node.
-            FailedPrecondition: the remaining managers would lose quorum.
+            FailedPrecondition: the remaining managers would lose quorum, or the node is too old to be one.
         """
         name = spec.annotations.name = spec.annotations.name or node.spec.annotations.name
         if name != node.spec.annotations.name:
@@ -53,6 +54,10 @@ class NodeRules:
             spec.desired_role = node.spec.desired_role or node.role
         if spec.desired_role not in (NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER):
             raise InvalidArgument(what, "the role must be manager or worker")
+        # A node that has never connected is checked when it asks to join the managers.
+        version = node.description.engine.version
+        if spec.desired_role == NodeRole.NODE_ROLE_MANAGER and not should_be_manager(node) and version:
+            check_manager_version(reader, version, what)
         if spec.desired_role == NodeRole.NODE_ROLE_WORKER and should_be_manager(node):
             reason = self._roles.removal_problem(reader, node.id)
             if reason:

@@ -15,6 +15,7 @@ from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.members.changes import MembershipChanger
 from orch_manager.members.roles import Roles, should_be_manager
 from orch_manager.store.store import Store
+from orch_manager.upgrade.converter import check_manager_version
 from orch_proto import defaults
 from orch_proto import raft_pb2 as raft
 from orch_proto.objects_pb2 import Node
@@ -110,7 +111,7 @@ class MembershipHandler(RaftServicer):
         """Adds a manager as a learner. The reconciler promotes it to voter once it has caught up.
 
         Raises:
-            OrchError: the node has not been promoted, is unreachable, or has an unusable member ID.
+            OrchError: the node has not been promoted, is too old or unreachable, or has an unusable member ID.
         """
         what = f"cannot admit node {request.node_id} to the managers"
         current_call().require_node(request.node_id)
@@ -121,6 +122,7 @@ class MembershipHandler(RaftServicer):
         node = self._store.get(Node, request.node_id)
         if not should_be_manager(node):
             raise FailedPrecondition(what, "its desired role is not manager", f"orch node promote {request.node_id}")
+        check_manager_version(self._store, request.version, what)
         address = _reachable_address(request.address, context, what)
         member = Member(request.raft_id, request.node_id, str(address), Suffrage.LEARNER)
         with translate_errors(what):

@@ -12,6 +12,7 @@ from orch_manager.members.view import own_member
 from orch_proto import defaults
 from orch_proto.raft_pb2 import GetDatastoreRequest, GetDatastoreResponse, RaftJoinRequest
 from orch_proto.raft_pb2_grpc import RaftStub
+from orch_proto.version import VERSION
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import OrchError, rpc_errors
 from orch_rpc.identity import IdentitySource
@@ -116,7 +117,7 @@ class JoinClient:
 
     async def _request_join(self, address: Address) -> None:
         request = RaftJoinRequest(
-            node_id=self._node_id, address=str(self._address), raft_id=self._engine.status().member_id
+            node_id=self._node_id, address=str(self._address), raft_id=self._engine.status().member_id, version=VERSION
         )
         with rpc_errors(f"join the managers through {address}"):
             response = await RaftStub(self._channels.get(address)).Join(request, timeout=_CALL_TIMEOUT_S)

@@ -72,6 +72,8 @@ from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions
 from orch_manager.server.readiness import ProblemFile, StateRequired, wait_for_state
 from orch_manager.state.census import Census
 from orch_manager.store.store import Store
+from orch_manager.upgrade.converter import Converter
+from orch_manager.upgrade.gate import UpgradeGate
 from orch_model.cluster_settings import ACME_OFF
 from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
 from orch_proto.control_pb2_grpc import add_ControlServicer_to_server
@@ -197,6 +199,7 @@ class Manager:
         events = EventReader(self.store, self.events, self._clock, options.node_id)
         self.notifier = Notifier(self.store, cluster.leader_view, events, self.metrics, self._clock)
         self.issuer = Issuer(self.store, self.metrics, self._clock, options.acme_directory)
+        self._converter = Converter(self.store, options.node_id)
         self.leader_services = LeaderServices(
             self.store,
             self.registry,
@@ -205,6 +208,7 @@ class Manager:
             ids=self._ids,
             extra_services={
                 "managers": reconciler.run,
+                "upgrade": self._converter.run,
                 "volume-holds": transfers.holds.release_abandoned,
                 "volume-inventory": inventory.run,
                 "notifications": self.notifier.run,
@@ -284,7 +288,7 @@ class Manager:
 
     def _servers(self) -> Listeners:
         identity = self._options.identity
-        interceptors: list[object] = [Authorization(self.policy())]
+        interceptors: list[object] = [Authorization(self.policy()), UpgradeGate(self.store, self._converter)]
         if self._channels is not None:
             forwarder = Forwarder(self.leader, self._channels, on_call=self.metrics.call_forwarded)
             leader_check = LeaderCheck(self.store.engine.status, self.store.read_barrier)

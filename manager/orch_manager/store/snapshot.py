@@ -8,8 +8,8 @@ from google.protobuf.message import DecodeError
 
 from orch_manager.store.errors import SnapshotUnreadable
 from orch_manager.store.schema import StoreObject, unwrap, wrap
-from orch_manager.store.tables import State
-from orch_model.compatibility import SCHEMA_VERSION
+from orch_manager.store.tables import State, cluster_of
+from orch_model.compatibility import SCHEMA_VERSION, schema_of
 from orch_proto.defaults import TRANSACTION_BYTES
 from orch_proto.objects_pb2 import Object, StoreSnapshotHeader
 
@@ -26,10 +26,12 @@ def snapshot_writer(
     Stored objects are immutable, so a list of them is a consistent view.
     """
     items: list[StoreObject] = [item for table in state.tables.values() for item in table.objects.values()]
+    # Until the state is converted, managers of the earlier release must be able to read its snapshots and backups.
+    schema_version = schema_of(cluster_of(state))
 
     def write(stream: BinaryIO) -> None:
         header = StoreSnapshotHeader(
-            schema_version=SCHEMA_VERSION,
+            schema_version=schema_version,
             applied_index=applied_index,
             object_count=len(items),
             fragments=fragments,

@@ -1,0 +1,117 @@
+"""Pauses changes through the API until the state is converted, so that no handler asks which form is stored."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, closing, suppress
+from typing import Any, Final
+
+import grpc
+
+from orch_manager.forwarding.methods import METHODS, ServedBy
+from orch_manager.store.store import Store
+from orch_manager.store.tables import cluster_of
+from orch_manager.upgrade.converter import Converter
+from orch_model.compatibility import CONVERSION_ADVICE, UPGRADE_ADVICE, is_converted, with_versions
+from orch_model.nodes import READ_ONLY_CALLS
+from orch_proto import defaults
+from orch_proto.control_pb2 import CallNodesRequest, RemoveRequest, UpdateRequest
+from orch_proto.objects_pb2 import Cluster
+from orch_proto.specs_pb2 import ClusterSpec
+from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_NODE
+from orch_rpc.authorization import wait_for_first_request
+from orch_rpc.errors import FailedPrecondition
+from orch_rpc.servers import Interceptor, with_behaviour
+
+#: The leader's writes that go on. They must work on the old form of the state, and must not write the new one.
+_OPEN_METHODS: Final = (
+    # To renew certificates, and to replace a manager.
+    "CA/IssueNodeCertificate",
+    "CA/JoinTokens",
+    "Raft/Join",
+    # To look around.
+    "CA/IssueSignInCode",
+    "CA/SignIn",
+    "CA/SignOut",
+    "Control/Exec",
+    # A stolen certificate cannot wait.
+    "CA/RemoveUser",
+)
+
+
+def is_paused(path: str, request: object, cluster: Cluster) -> bool:
+    """Returns whether a call must wait for the conversion. A new write does, unless it is listed here."""
+    method = METHODS.get(path)
+    if method is None or method.served_by is ServedBy.HERE or method.repeatable or path.endswith(_OPEN_METHODS):
+        return False
+    if isinstance(request, CallNodesRequest):
+        return request.call.WhichOneof("call") not in READ_ONLY_CALLS
+    if isinstance(request, UpdateRequest) and request.kind == OBJECT_KIND_CLUSTER:
+        # A slow node may need a longer heartbeat period for its upgrade.
+        return _without_heartbeat(request.spec.cluster) != _without_heartbeat(cluster.spec)
+    if isinstance(request, UpdateRequest | RemoveRequest):
+        return request.kind != OBJECT_KIND_NODE
+    return True
+
+
+def _without_heartbeat(spec: ClusterSpec) -> ClusterSpec:
+    rest = ClusterSpec()
+    rest.CopyFrom(spec)
+    rest.dispatcher.heartbeat_period_ms = 0
+    return rest
+
+
+class UpgradeGate(Interceptor):
+    """The interceptor that refuses paused calls. It runs after forwarding and authorisation."""
+
+    def __init__(self, store: Store, converter: Converter) -> None:
+        self._store = store
+        self._converter = converter
+
+    async def intercept_service(
+        self,
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
+        handler_call_details: grpc.HandlerCallDetails,
+    ) -> Any:
+        """Returns the handler that serves the call."""
+        handler = await continuation(handler_call_details)
+        if handler is None or is_converted(cluster_of(self._store)):
+            return handler
+
+        async def admit(request: Any) -> None:
+            if is_paused(str(handler_call_details.method), request, cluster_of(self._store)):
+                refusal = await self._refusal()
+                if refusal is not None:
+                    if handler.request_streaming:
+                        await wait_for_first_request(request)
+                    raise refusal
+
+        def wrap(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+            async def single(request: Any, context: Any) -> Any:
+                await admit(request)
+                return await behaviour(request, context)
+
+            async def stream(request: Any, context: Any) -> AsyncIterator[Any]:
+                await admit(request)
+                async with aclosing(behaviour(request, context)) as responses:
+                    async for response in responses:
+                        yield response
+
+            return stream if inspect.isasyncgenfunction(behaviour) else single
+
+        return with_behaviour(handler, wrap)
+
+    async def _refusal(self) -> FailedPrecondition | None:
+        """Returns why changes are paused, if they still are after a short wait for a conversion that is due."""
+        what = "changes are paused until the upgrade is finished"
+        with closing(self._store.signal(Cluster)) as signal, suppress(TimeoutError):
+            async with asyncio.timeout(defaults.LEADER_WAIT_MS / 1000):
+                while not is_converted(cluster_of(self._store)):
+                    if awaited := self._converter.awaited_managers(self._store):
+                        why = f"these managers are not upgraded yet: {with_versions(awaited)}"
+                        return FailedPrecondition(what, why, UPGRADE_ADVICE)
+                    await signal.wait()
+                return None
+        return FailedPrecondition(what, "the leader has not converted the state yet", CONVERSION_ADVICE)
