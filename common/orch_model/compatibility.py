@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 
 from orch_proto.objects_pb2 import Cluster, EngineDescription, Node, Task
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
+from orch_proto.version import VERSION
 
 #: The form of the state that this version writes. A manager converts older forms, and rejects newer ones.
 SCHEMA_VERSION: Final = 2
@@ -22,21 +23,23 @@ _FEATURES: Final[tuple[tuple[int, str, Callable[[Task], bool]], ...]] = ()
 _PHASES: Final = ("dev", "a", "b", "rc", "", "post")
 _NAMED_NODES: Final = 7
 
+PAUSED: Final = "changes are paused until the upgrade is finished"
+CLIENT_ADVICE: Final = f"this client is too old or too new: use orch {VERSION}, which the server runs"
 UPGRADE_ADVICE: Final = (
     "continue with `orch node upgrade` of the new version; "
     "remove a node that is lost for good with `orch node rm --force NODE`"
 )
-CONVERSION_ADVICE: Final = "if this lasts, look for upgrade.conversion_failed in the leader's log"
+
+
+def version_key(version: str) -> tuple[list[int], int, int]:
+    """Returns what orders versions: their leading numbers, and then a suffix such as ``rc1``."""
+    numbers, phase, count = re.findall(r"^([0-9.]*)(dev|a|b|rc|post|)([0-9]{0,9})", version)[0]
+    return [int(part[:9]) for part in numbers.split(".") if part], _PHASES.index(phase), int(count or 0)
 
 
 def is_newer(version: str, than: str) -> bool:
-    """Compares two versions by their leading numbers, and then by a suffix such as ``rc1``."""
-
-    def rank(text: str) -> tuple[list[int], int, int]:
-        numbers, phase, count = re.findall(r"^([0-9.]*)(dev|a|b|rc|post|)([0-9]{0,9})", text)[0]
-        return [int(part[:9]) for part in numbers.split(".") if part], _PHASES.index(phase), int(count or 0)
-
-    return rank(version) > rank(than)
+    """Returns whether one version comes after another."""
+    return version_key(version) > version_key(than)
 
 
 def schema_of(cluster: Cluster) -> int:
@@ -58,6 +61,13 @@ def old_managers(nodes: Iterable[Node]) -> list[Node]:
     """Returns the managers that are not known to read converted state, including those that are joining or leaving."""
     managers = (node for node in nodes if NODE_ROLE_MANAGER in (node.role, node.spec.desired_role))
     return [node for node in managers if not reads_schema(node.description.engine.version)]
+
+
+def pause_reason(awaited: Sequence[Node]) -> tuple[str, str]:
+    """Returns why the state is not converted and what to do about it, given the managers that are still old."""
+    if awaited:
+        return f"these managers are not upgraded yet: {with_versions(awaited)}", UPGRADE_ADVICE
+    return "the leader has not converted the state yet", "if this lasts, look for upgrade.conversion_failed in its log"
 
 
 def with_versions(nodes: Sequence[Node]) -> str:

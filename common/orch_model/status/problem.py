@@ -62,6 +62,11 @@ def with_causes(problems: Sequence[ClusterProblem], matches: Callable[[ClusterPr
     return [each for each in problems if each.key in keys]
 
 
+def sentence(advice: str) -> str:
+    """Turns the advice of an error into a sentence."""
+    return f"{advice[:1].upper()}{advice[1:]}."
+
+
 def duration(length_ms: int) -> str:
     """Formats a duration for the middle of a sentence."""
     return format_duration(length_ms / 1000).lower()

@@ -10,10 +10,11 @@ from typing import Final, get_args
 from orch_model.nodes import node_problems
 from orch_model.services.releases import version_has_run
 from orch_model.status.findings import FAULT_ADVICE
-from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, duration
+from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, duration, sentence
 from orch_model.status.route_problems import route_problems
 from orch_model.status.service_problems import service_problems
 from orch_model.status.snapshot import Snapshot
+from orch_model.status.upgrade_problems import upgrade_problems
 from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import defaults
 from orch_proto.objects_pb2 import NODE_STOP_REASON_LEAVE, RELEASE_OUTCOME_FAILED, Node
@@ -57,6 +58,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
     services = service_problems(snapshot, nodes, settled.services)
     found = [
         *_managers(snapshot, nodes),
+        *upgrade_problems(snapshot),
         *nodes.values(),
         *_certificates(snapshot, nodes),
         *services,
@@ -123,7 +125,7 @@ def _managers(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterat
             "cluster",
             "has no leader: tasks keep running, but nothing can be changed",
             f"{info.no_leader_reason} ({available})" if lost else info.no_leader_reason,
-            _sentence(info.no_leader_advice),
+            sentence(info.no_leader_advice),
             "orch --stale cluster info",
             since_unix_ms=snapshot.now_unix_ms - info.no_leader_for_ms,
         )
@@ -149,13 +151,9 @@ def _managers(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterat
             "etcd",
             "is full" if is_full else f"needs attention ({subject})",
             "; ".join(each.what for each in found),
-            _sentence(found[0].advice),
+            sentence(found[0].advice),
             "orch doctor etcd",
         )
-
-
-def _sentence(advice: str) -> str:
-    return f"{advice[:1].upper()}{advice[1:]}."
 
 
 def _certificates(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterator[ClusterProblem]:

@@ -14,7 +14,7 @@ from orch_manager.forwarding.methods import METHODS, ServedBy
 from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
 from orch_manager.upgrade.converter import Converter
-from orch_model.compatibility import CONVERSION_ADVICE, UPGRADE_ADVICE, is_converted, with_versions
+from orch_model.compatibility import PAUSED, is_converted, pause_reason
 from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import defaults
 from orch_proto.control_pb2 import CallNodesRequest, RemoveRequest, UpdateRequest
@@ -25,6 +25,7 @@ from orch_rpc.authorization import wait_for_first_request
 from orch_rpc.errors import FailedPrecondition
 from orch_rpc.servers import Interceptor, with_behaviour
 
+_CONVERSION_WAIT_S: Final = defaults.LEADER_WAIT_MS / 1000
 #: The leader's writes that go on. They must work on the old form of the state, and must not write the new one.
 _OPEN_METHODS: Final = (
     # To renew certificates, and to replace a manager.
@@ -105,13 +106,10 @@ class UpgradeGate(Interceptor):
 
     async def _refusal(self) -> FailedPrecondition | None:
         """Returns why changes are paused, if they still are after a short wait for a conversion that is due."""
-        what = "changes are paused until the upgrade is finished"
         with closing(self._store.signal(Cluster)) as signal, suppress(TimeoutError):
-            async with asyncio.timeout(defaults.LEADER_WAIT_MS / 1000):
-                while not is_converted(cluster_of(self._store)):
-                    if awaited := self._converter.awaited_managers(self._store):
-                        why = f"these managers are not upgraded yet: {with_versions(awaited)}"
-                        return FailedPrecondition(what, why, UPGRADE_ADVICE)
+            async with asyncio.timeout(_CONVERSION_WAIT_S):
+                while not is_converted(cluster_of(self._store)) and not self._converter.awaited_managers(self._store):
                     await signal.wait()
-                return None
-        return FailedPrecondition(what, "the leader has not converted the state yet", CONVERSION_ADVICE)
+        if is_converted(cluster_of(self._store)):
+            return None
+        return FailedPrecondition(PAUSED, *pause_reason(self._converter.awaited_managers(self._store)))

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from orch_model.compatibility import SCHEMA_VERSION
 from orch_model.status.explanation import Kind, explain
 from orch_model.status.problems import NO_LEADER, ClusterProblem, Severity, find_problems
 from orch_model.status.snapshot import Snapshot
@@ -19,7 +20,8 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import EVENT_LEVEL_FAILURE, ClusterEvent, ClusterInfoResponse
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
-from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NODE_ROLE_MANAGER
+from orch_proto.version import VERSION
 
 NOW = 1_800_000_000_000
 MINUTE = 60_000
@@ -67,6 +69,25 @@ def test_one_or_three_managers_are_well_but_two_are_not() -> None:
     """A single manager is a choice, and two are worse than one."""
     assert find_problems(healthy(1)) == find_problems(healthy(3)) == find_problems(Snapshot(0)) == []
     assert only(healthy(2)).key == "cluster/tolerance"
+
+
+def test_an_unfinished_upgrade_is_critical_while_changes_are_paused() -> None:
+    """A cluster whose upgrade has not begun is well."""
+    snapshot = healthy(3)
+    snapshot.info.cluster.schema_version = 1
+    for node in snapshot.nodes.values():
+        node.role, node.description.engine.version = NODE_ROLE_MANAGER, "0.1.0"
+    assert find_problems(snapshot) == []
+    for key, severity, cause in (
+        ("n2", Severity.WARNING, ": node-1 (0.1.0), node-3 (0.1.0)"),
+        ("n1", Severity.CRITICAL, ": node-3 (0.1.0)"),
+        ("n3", Severity.CRITICAL, "has not converted"),
+    ):
+        snapshot.nodes[key].description.engine.version = VERSION
+        assert only(snapshot).severity is severity
+        assert cause in only(snapshot).cause
+    snapshot.info.cluster.schema_version = SCHEMA_VERSION
+    assert find_problems(snapshot) == []
 
 
 def test_a_manager_that_loses_power_keeps_its_key() -> None:
