@@ -17,7 +17,7 @@ from orch_cli.hosts import decisions
 from orch_cli.hosts.decisions import SSH_LABEL, is_manager
 from orch_cli.hosts.facts import ORCH, SYSTEM_HOST, read_facts
 from orch_cli.hosts.shell import RootShell, piped, root_shell, ssh_command, ssh_host
-from orch_cli.hosts.steps import install, refuse, report, wait_until_ready
+from orch_cli.hosts.steps import install, refuse, report, settled_view, wait_until_converted, wait_until_ready
 from orch_cli.options.nodes import add_availability
 from orch_cli.options.values import parse_pairs
 from orch_model.nodes import node_role
@@ -171,7 +171,7 @@ async def _run_upgrade(arguments: argparse.Namespace) -> int:
         shells: dict[str, RootShell] = {}
 
         async def pending() -> list[Node]:
-            nodes, info = await cluster.nodes.list(), await cluster.cluster.info()
+            nodes, info = await settled_view(cluster)
             allowed = {"skip_down": arguments.skip_down, "force": arguments.force}
             refuse("cannot upgrade the cluster", decisions.upgrade_refusals(nodes, info, VERSION, **allowed))
             return decisions.upgrade_order(nodes, info, VERSION, own_id)
@@ -196,10 +196,14 @@ async def _run_upgrade(arguments: argparse.Namespace) -> int:
         # The cluster is judged again before each node: another may have failed, or become the leader.
         while not arguments.dry_run and (plan := [node for node in await pending() if node.id in shells]):
             node, shell = plan[0], shells.pop(plan[0].id)
+            if not is_manager(node):
+                await wait_until_converted(cluster)
             await install(shell, await cluster.cluster.unlock_key() if is_manager(node) else "")
             await wait_until_ready(cluster, shell, node.id, version=VERSION, steady_s=_STEADY_S)
             report(shell, f"{node.description.hostname} is ready")
             refuse("stopped the upgrade", decisions.restart_refusals(node, await cluster.nodes.get(node.id)))
+        if not arguments.dry_run:
+            await wait_until_converted(cluster)
         others = [node for node in await cluster.nodes.list() if node.description.engine.version != VERSION]
     if not others:
         print(f"All nodes run orch {VERSION}.")

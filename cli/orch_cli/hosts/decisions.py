@@ -9,7 +9,7 @@ from orch_cli.errors import CliError
 from orch_cli.hosts.facts import HostFacts
 from orch_cli.output.listing import natural_key
 from orch_cli.output.units import format_size
-from orch_model.compatibility import is_newer
+from orch_model.compatibility import is_converted, is_newer, old_managers
 from orch_model.nodes import node_problems, node_status
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.objects_pb2 import Node
@@ -42,6 +42,11 @@ def trouble(node: Node, info: ClusterInfoResponse) -> str:
     if is_manager(node) and (member is None or member.learner or not member.reachable):
         return "its manager is unreachable, locked or still catching up"
     return ""
+
+
+def may_be_restarting(node: Node, info: ClusterInfoResponse) -> bool:
+    """Returns whether a node's manager is missing, although the node does not count as down."""
+    return node_status(node) == "ready" and bool(trouble(node, info))
 
 
 def installation_refusals(facts: HostFacts, version: str) -> Iterator[Refusal]:
@@ -148,11 +153,16 @@ def upgrade_refusals(
     nodes: Sequence[Node], info: ClusterInfoResponse, version: str, *, skip_down: bool, force: bool
 ) -> Iterator[Refusal]:
     """Yields the reasons not to upgrade the next node now."""
+    awaited = set() if is_converted(info.cluster) else {node.id for node in old_managers(nodes)}
     for node in nodes:
         name, running = node.description.hostname, node.description.engine.version
         if is_manager(node) and is_newer(running, version):
             yield Refusal(f"manager {name} runs {running}, which is newer than {version}", "use that version of orch")
-        if (reason := trouble(node, info)) and not skip_down:
+        reason = trouble(node, info)
+        if reason and node.id in awaited:
+            why = f"{name} is not ready: {reason}; changes are paused while only some managers are upgraded"
+            yield Refusal(why, f"repair it, or run `orch node demote {name}` and leave it out with --skip-down")
+        elif reason and not skip_down:
             yield Refusal(f"{name} is not ready: {reason}", "repair or remove it, or leave it out with --skip-down")
     restarts_manager = any(map(is_manager, upgrade_order(nodes, info, version)))
     # The only manager cannot be upgraded in any other way.

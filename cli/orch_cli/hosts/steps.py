@@ -10,16 +10,20 @@ from functools import cache
 from typing import Final
 
 import orch
-from orch_cli.errors import CliError
-from orch_cli.hosts.decisions import Refusal, trouble
+from orch_cli.errors import CliError, note
+from orch_cli.hosts.decisions import Refusal, may_be_restarting, trouble
 from orch_cli.hosts.facts import ORCH, read_facts
 from orch_cli.hosts.installer import installer_archive
 from orch_cli.hosts.shell import RootShell, piped
+from orch_model.compatibility import PAUSED, is_converted, old_managers, pause_reason
+from orch_proto.control_pb2 import ClusterInfoResponse
+from orch_proto.objects_pb2 import Node
 from orch_proto.version import VERSION
 
 #: Not in /tmp, which may forbid programs. The name is fixed, so the next run removes what a power cut has left.
 _UNPACKED: Final = "/opt/orch-installer"
 _READY_TIMEOUT_S: Final = 300
+_SETTLE_TIMEOUT_S: Final = 60
 _POLL_S: Final = 0.5
 
 
@@ -80,6 +84,33 @@ async def wait_until_ready(
             why = "; ".join(filter(None, (reason, (await read_facts(shell)).daemon.error)))
             advice = "see `orch node info` and `journalctl -u orchd` there, then repeat the command"
             raise CliError(f"{shell.name} is not ready after {_READY_TIMEOUT_S // 60} minutes", why, advice)
+        await asyncio.sleep(_POLL_S)
+
+
+async def settled_view(cluster: orch.Client) -> tuple[list[Node], ClusterInfoResponse]:
+    """Returns the nodes and the cluster, after a limited wait for a manager that an interrupted run has restarted."""
+    deadline_s, noted = time.monotonic() + _SETTLE_TIMEOUT_S, ""
+    while True:
+        nodes, info = await cluster.nodes.list(), await cluster.cluster.info()
+        missing = ", ".join(node.description.hostname for node in nodes if may_be_restarting(node, info))
+        if not missing or time.monotonic() > deadline_s:
+            return nodes, info
+        if missing != noted:
+            note(f"waiting up to {_SETTLE_TIMEOUT_S} s for the manager on {missing}, which may be restarting")
+            noted = missing
+        await asyncio.sleep(_POLL_S)
+
+
+async def wait_until_converted(cluster: orch.Client) -> None:
+    """Waits until the leader has converted the state, and takes changes again.
+
+    Raises:
+        CliError: the time limit has passed.
+    """
+    deadline_s = time.monotonic() + _SETTLE_TIMEOUT_S
+    while not is_converted(await cluster.cluster.get()):
+        if time.monotonic() > deadline_s:
+            raise CliError(PAUSED, *pause_reason(old_managers(await cluster.nodes.list())))
         await asyncio.sleep(_POLL_S)
 
 

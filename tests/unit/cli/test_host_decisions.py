@@ -14,6 +14,7 @@ from orch_cli.errors import CliError
 from orch_cli.hosts import decisions
 from orch_cli.hosts.facts import HostFacts
 from orch_cli.hosts.shell import root_shell, ssh_command
+from orch_model.compatibility import is_newer
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.daemon_pb2 import NodeInfoResponse
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Node
@@ -113,6 +114,18 @@ def test_a_node_that_is_down_stops_the_upgrade_unless_it_is_skipped() -> None:
         assert order(*nodes) == ["m1", "w2"]
 
 
+def test_an_old_manager_cannot_be_skipped_if_the_conversion_needs_it() -> None:
+    """The upgrade would end with changes paused. Once it is demoted, it can be skipped."""
+    nodes = node("m1", "0.1.0"), node("m2", "0.1.0"), node("m3", "0.1.0", is_down=True)
+    info = cluster(*nodes)
+    info.cluster.schema_version = 1
+    (refusal,) = decisions.upgrade_refusals(nodes, info, NEW, skip_down=True, force=True)
+    assert "orch node demote m3" in refusal.advice
+    assert not decisions.may_be_restarting(nodes[2], info)
+    nodes[2].role = NODE_ROLE_WORKER
+    assert not list(decisions.upgrade_refusals(nodes, info, NEW, skip_down=True, force=True))
+
+
 def test_a_manager_counts_only_while_it_votes() -> None:
     """Its agent can be ready while its manager is locked or catching up."""
     info = cluster(manager := node("m1"))
@@ -152,8 +165,8 @@ def test_versions_are_ordered_as_pip_orders_them() -> None:
     """A release candidate must not replace its release."""
     versions = ["0.9.0", "0.10.0.dev3", "0.10.0a2", "0.10.0rc2", "0.10.0rc10", "0.10.0", "0.10.0.post1", "0.10.1rc1"]
     for older, newer in pairwise(versions):
-        assert decisions.is_newer(newer, older)
-        assert not decisions.is_newer(older, newer)
+        assert is_newer(newer, older)
+        assert not is_newer(older, newer)
 
 
 @pytest.mark.parametrize(
