@@ -10,12 +10,15 @@ from typing import Final
 import grpc.aio
 
 from orch_proto import defaults
+from orch_proto.version import VERSION
 from orch_rpc.addresses import Address
 
 #: The server name that clients verify, regardless of the address. Only manager certificates contain it.
 MANAGER_SERVER_NAME: Final = "manager.orch"
 #: The metadata of a call that a manager may serve from its own state, without a quorum.
 STALE_METADATA: Final = (("orch-stale", "1"),)
+#: Clients state their version after this in the header user-agent. 0.1.0 states none.
+USER_AGENT_PREFIX: Final = "orch/"
 #: What a stream may have in flight: 40 MiB a second with a round trip of 100 ms.
 _WINDOW_BYTES: Final = 4 << 20
 #: Options for both clients and servers. Keepalive detects a frozen peer, whose socket stays open.
@@ -38,6 +41,7 @@ CLIENT_OPTIONS: Final[tuple[tuple[str, int | str], ...]] = (
     ("grpc.min_reconnect_backoff_ms", defaults.CONNECT_TIMEOUT_MS),
     ("grpc.max_reconnect_backoff_ms", defaults.AGENT_BACKOFF_LAST_MS),
     ("grpc.enable_http_proxy", 0),
+    ("grpc.secondary_user_agent", USER_AGENT_PREFIX + VERSION),
     ("grpc.default_authority", "orch"),
 )
 #: Overrides for an agent's channel. The session has heartbeats and its own time limits, and a busy manager must not

@@ -9,6 +9,7 @@ from typing import Final
 from google.protobuf.message import DecodeError, Message
 
 from orch_model.bounds.check import Violation, check_in_steps, count_in_steps
+from orch_model.compatibility import CLIENT_ADVICE
 from orch_rpc.errors import InvalidArgument
 
 _REPORTED_VIOLATIONS: Final = 10
@@ -39,7 +40,7 @@ async def parse_request(method: str, request_type: type[Message], data: bytes) -
         raise InvalidArgument(
             "cannot accept the request",
             "it has settings that this version of orch does not know",
-            "upgrade the cluster, or use a client of its version",
+            CLIENT_ADVICE,
         )
     return request
 

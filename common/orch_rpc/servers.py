@@ -16,10 +16,14 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import grpc
 import grpc.aio
 
+from orch_model.compatibility import CLIENT_ADVICE
 from orch_proto import defaults
+from orch_rpc.access import RULES
 from orch_rpc.addresses import Address
+from orch_rpc.authentication import peer_of
+from orch_rpc.callers import CallerKind
 from orch_rpc.channels import COMMON_OPTIONS
-from orch_rpc.errors import AlreadyExists, FailedPrecondition, Internal, OrchError
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, Internal, OrchError, Unimplemented
 from orch_support import loggers
 
 # The class is generic in the type stubs but not at run time.
@@ -110,6 +114,13 @@ class _ErrorMapper:
             self._observer(self._method, code, time.monotonic() - started)
 
 
+async def _refuse_unknown_call(_requests: object, context: Any) -> NoReturn:
+    """Answers a method of another version of orch. A caller without a certificate does not learn this one."""
+    is_anonymous = peer_of(context).kind is CallerKind.ANONYMOUS
+    advice = "use the cluster's version of orch" if is_anonymous else CLIENT_ADVICE
+    raise Unimplemented("cannot accept the request", "it is a call that this version of orch does not know", advice)
+
+
 class ErrorInterceptor(Interceptor):
     """Maps raised `OrchError`s to their statuses, for every method of a server."""
 
@@ -123,9 +134,14 @@ class ErrorInterceptor(Interceptor):
     ) -> Any:
         """Wraps the handler that serves the call, if there is one."""
         handler = await continuation(handler_call_details)
-        if handler is None:
+        path = str(handler_call_details.method)
+        if handler is not None:
+            mapper = _ErrorMapper(path, self._observer)
+        elif path.startswith("/orch.") and path not in RULES:
+            handler = grpc.stream_unary_rpc_method_handler(_refuse_unknown_call)  # on the wire, every call is a stream
+            mapper = _ErrorMapper(path, _ignore_call)  # callers must not invent labels for metrics
+        else:
             return None
-        mapper = _ErrorMapper(str(handler_call_details.method), self._observer)
 
         def wrap(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
             # grpc.aio inspects the type of the function, which a partial would hide.

@@ -43,6 +43,8 @@ class Converter:
             NotLeader, EngineStopped: this manager is no longer the leader.
         """
         with closing(self._store.signal(Node, Cluster)) as signal:
+            while not self._store.all(Cluster):  # it is still being created
+                await signal.wait()
             while not is_converted(cluster_of(self._store)):
                 if self.awaited_managers(self._store):
                     await signal.wait()
