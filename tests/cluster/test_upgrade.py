@@ -1,36 +1,35 @@
-"""An in-place upgrade to the same code under a higher version number, one node at a time."""
+"""`orch node upgrade` takes a cluster of the last release to this tree, although it is interrupted three times."""
 
 from __future__ import annotations
 
 import os
 import shutil
 import signal
-import sysconfig
-import venv
+import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from threading import Event
+from unittest.mock import patch
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
 from cluster import playground_driver
-from cluster.playground_driver import ORCH, Playground, task_processes, unique_subnet, wait_for
+from cluster.old_release import OLD_VERSION, OldHosts
+from cluster.playground_driver import Playground, task_processes, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
+from cluster.web_clients import Site
 from orch_agent.daemon.upgrade import network_process_ids
+from orch_model.compatibility import SCHEMA_VERSION
+from orch_proto.objects_pb2 import Node
+from orch_proto.types_pb2 import OBJECT_KIND_NODE
+from orch_proto.version import VERSION
+from orch_rpc.channels import is_listening
 
-REPOSITORY = Path(__file__).parents[2]
-NEXT_VERSION = "999.0.0"
-#: What the next release appends to its files. Its protocol has one new feature.
-NEXT_RELEASE = {
-    "proto/orch_proto/version.py": f'VERSION = "{NEXT_VERSION}"',
-    "common/orch_model/compatibility.py": """
-AGENT_PROTOCOL_VERSION += 1
-_FEATURES = ((AGENT_PROTOCOL_VERSION, "volume driver_opts", lambda task: bool(task.spec.container.mounts)),)
-""",
-}
+MANAGERS, WORKER = {1, 2, 3}, 4
+HOST = "app.localhost"
 STACK = """
 services:
   web:
@@ -38,79 +37,61 @@ services:
     command: [sh, -c, "echo before; echo hello > /index.html; trap 'exit 23' USR1; httpd -f -h / & wait"]
     ports: ["8080:80"]
     stop_signal: KILL
-    x-orch: {stop_delay: 0s}
-    deploy: {replicas: 2, restart_policy: {delay: 0s}}
+    x-orch: {stop_delay: 0s, routes: [app.localhost]}
+    deploy: {mode: global, restart_policy: {delay: 0s}}
   proxied:
     image: test:1
     ports: ["8081:80"]
     stop_signal: KILL
     x-orch: {stop_delay: 0s, proxy_protocol: v1}
-"""
-NEW_FEATURE = """
-services:
-  scratch:
+  db:
     image: test:1
     stop_signal: KILL
-    volumes: ["scratch:/scratch"]
-    deploy: {placement: {constraints: [node.role == worker]}}
+    volumes: ["data:/data"]
+    deploy: {restart_policy: {delay: 0s}, placement: {constraints: [node.role == worker]}}
 volumes:
-  scratch: {driver_opts: {type: tmpfs, device: tmpfs}}
-networks:
-  default: {name: app_default, external: true}
+  data:
+"""
+READ_BACKUP = """
+import sys, time
+from orch_manager.restore import restore
+from orch_rpc.backups import read_backup
+restore(read_backup(open(sys.argv[1], "rb")), int(time.time() * 1000))
 """
 
 
-class Installation:
-    """A virtual environment with this tree of orch, and the dependencies of the test environment."""
-
-    def __init__(self, directory: Path) -> None:
-        venv.create(directory, symlinks=True)
-        for name in ("orch", "orchd"):
-            script = directory / "bin" / name
-            script.write_text(f"#!{directory}/bin/python\n{ORCH.with_name(name).read_text()}")
-            script.chmod(0o755)
-        self.orch = directory / "bin/orch"
-        self._paths = next(directory.glob("lib/*/site-packages")) / "orch.pth"
-        self._next_tree = directory / "next"
-        self._install(REPOSITORY)
-
-    def upgrade(self) -> None:
-        """Installs a copy of this tree as the next release."""
-        for folder in {package.parent for package in REPOSITORY.glob("*/orch_*")}:
-            shutil.copytree(folder, self._next_tree / folder.name)
-        for name, addition in NEXT_RELEASE.items():
-            with (self._next_tree / name).open("a") as file:
-                file.write(addition)
-        self._install(self._next_tree)
-
-    def _install(self, tree: Path) -> None:
-        """Makes every process that starts from now on run the code of a source tree."""
-        directories = [str(package.parent) for package in tree.glob("*/orch_*") if package.is_dir()]
-        self._paths.write_text("\n".join([*directories, sysconfig.get_path("purelib")]))
+@contextmanager
+def old_command(hosts: OldHosts) -> Iterator[None]:
+    with patch.object(playground_driver, "ORCH", hosts.orch):
+        yield
 
 
 @contextmanager
 def uninterrupted_traffic(playground: Playground) -> Iterator[None]:
-    """Requests the published port on every node while the body runs, and fails if one request does."""
-    done, opener = Event(), build_opener(ProxyHandler({}))
+    """Requests the published port and the route on every node while the body runs, and fails if one request does."""
+    done, opener, root = Event(), build_opener(ProxyHandler({})), playground.folder / "root.pem"
+    root.write_text(playground.orch("route", "ca").stdout)
 
     def request_all() -> bool:
         for node in playground.nodes:
             with opener.open(f"http://{node.address}:8080/", timeout=10) as response:
                 assert response.read() == b"hello\n"
+            with Site(HOST, str(node.address), root).connect() as connection, connection.makefile("rb") as answer:
+                connection.sendall(f"GET / HTTP/1.0\r\nHost: {HOST}\r\n\r\n".encode())
+                assert answer.read().endswith(b"hello\n")
         return True
 
     def is_serving() -> bool:
         try:
             return all(request_all() for _ in range(4))
-        except OSError:
+        except (OSError, AssertionError):
             return False
 
     def repeat() -> None:
-        while not done.wait(0.05):
+        while not done.wait(0.1):
             request_all()
 
-    wait_for(is_serving, "the published port on all nodes")
+    wait_for(is_serving, "the published port and the route on all nodes")
     with ThreadPoolExecutor(1) as pool:
         requests = pool.submit(repeat)
         try:
@@ -120,67 +101,146 @@ def uninterrupted_traffic(playground: Playground) -> Iterator[None]:
         requests.result()
 
 
-def restart(playground: Playground, node: int) -> None:
-    """Restarts orchd, and waits until all helper processes but the keeper have been replaced."""
-    run_dir = playground.node_layout(node).run_dir
-
-    def helpers() -> set[int]:
-        found = {*network_process_ids(run_dir / "network").values(), playground.process("supervisor", node).pid}
-        return found if len(found) == 3 else set()
-
-    old, keeper = wait_for(helpers, "three helper processes"), playground.process("keeper", node)
-    daemon = playground.process("orchd", node)
-    os.kill(daemon.pid, signal.SIGTERM)
-    wait_for(lambda: not daemon.is_alive(), "orchd to exit")
-    playground.restart_daemon(node)
-    wait_for(lambda: len(helpers() - old) == 3, "a new supervisor, network process and proxy")
-    assert keeper.is_alive()
+def nodes(playground: Playground) -> dict[int, Node]:
+    found = (item.node for item in playground.objects(OBJECT_KIND_NODE))
+    return {playground.node_layout(node.description.hostname).number: node for node in found}
 
 
-@pytest.mark.timeout(240)
-@pytest.mark.long
-def test_upgrade_with_running_tasks(tmp_path: Path, busybox: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tasks, traffic, logs, exec and exit codes survive an upgrade. New features wait for an upgraded node."""
-    installation = Installation(tmp_path / "installation")
-    monkeypatch.setattr(playground_driver, "ORCH", installation.orch)
-    playground = Playground(f"upgrade-{os.getpid()}", unique_subnet(7), tmp_path, workers=1)
-    with running_playground(playground):
-        # On a busy machine, a restart of orchd can outlast the default heartbeat grace.
-        playground.orch("cluster", "update", "--dispatcher-heartbeat", "30s")
-        build_test_image(playground, Path(busybox))
-        playground.deploy("app", STACK, "--detach")
-        web = playground.wait_running("app_web", 2)
-        before = task_processes([*web, *playground.wait_running("app_proxied", 1)])
+def upgraded(playground: Playground) -> set[int]:
+    return {number for number, node in nodes(playground).items() if node.description.engine.version == VERSION}
+
+
+def ready_since(playground: Playground) -> dict[int, int]:
+    return {number: node.status.since_unix_ms for number, node in nodes(playground).items()}
+
+
+def helpers(playground: Playground) -> set[int]:
+    """Returns the worker's network process and proxy."""
+    return set(network_process_ids(playground.node_layout(WORKER).run_dir / "network").values())
+
+
+def elect_one_of(playground: Playground, managers: set[int]) -> None:
+    """Makes leaders resign until one of the given managers leads. orchd restarts them."""
+
+    def is_elected() -> bool:
+        wait_for(lambda: playground.info().tolerates, "all managers", 60)
+        leader = playground.leader()
+        if leader not in managers:
+            process = playground.process("manager", leader)
+            os.kill(process.pid, signal.SIGTERM)
+            wait_for(lambda: not process.is_alive(), "the leader to exit")
+            wait_for(lambda: is_listening(playground.node_layout(leader).manager_socket), "its return", 60)
+        return leader in managers
+
+    wait_for(is_elected, f"a leader among {managers}", 120)
+
+
+def check_healing(playground: Playground) -> None:
+    """The worker gets a replacement for a task that dies, with the data of its volume."""
+    (task,) = playground.wait_running("app_db", 1)
+    os.kill(task.status.container.pid, signal.SIGKILL)
+    wait_for(lambda: {each.id for each in playground.running("app_db")} - {task.id}, "a new task", 60)
+    assert playground.orch("exec", "app_db", "cat", "/data/rows").stdout == "kept\n"
+
+
+def check_old_leader(playground: Playground, old: int) -> None:
+    """It still takes changes, also through a new manager."""
+    elect_one_of(playground, {old})
+    playground.orch("config", "create", "halfway", "-", stdin="text", node=min(MANAGERS - {old}))
+    status = playground.orch("status", ok=False).stdout
+    assert f"node-{old} ({OLD_VERSION}), node-{WORKER} ({OLD_VERSION})" in status
+    assert "orch node upgrade" in status
+    assert "paused" not in status
+
+
+def check_new_leader(playground: Playground, hosts: OldHosts, old: int) -> None:
+    """It pauses changes, goes on healing, and writes only what the old release can read."""
+    elect_one_of(playground, MANAGERS - {old})
+    follower = playground.process("manager", old)
+    with old_command(hosts):
+        assert f"node-{old} ({OLD_VERSION})" in playground.orch("stack", "rm", "app", ok=False, node=old).stderr
+    assert "changes are paused" in playground.orch("status", ok=False).stdout
+    playground.orch("cluster", "update", "--dispatcher-heartbeat", "4s")
+    check_healing(playground)
+    backup = playground.folder / "halfway.backup"
+    playground.orch("cluster", "backup", str(backup), node=playground.leader())
+    subprocess.run([hosts.python, "-I", "-c", READ_BACKUP, backup], check=True)
+    assert "app_db" in playground.orch("service", "ls", node=old).stdout
+    assert follower.is_alive()
+    assert playground.info().cluster.schema_version == 1
+
+
+def check_old_worker(playground: Playground, hosts: OldHosts) -> None:
+    """With converted state, an old worker and an old client work. Only the new command continues the upgrade."""
+    assert upgraded(playground) == MANAGERS
+    assert playground.info().cluster.schema_version == SCHEMA_VERSION
+    assert f"it runs {OLD_VERSION}" in playground.orch("node", "promote", f"node-{WORKER}", ok=False).stderr
+    assert f"node-{WORKER} ({OLD_VERSION})" in playground.orch("status", ok=False).stdout
+    with old_command(hosts):
+        playground.orch("config", "rm", "halfway")
+        check_healing(playground)
+        assert f"runs {VERSION}, which is newer" in hosts.upgrade().stderr
+
+
+def check_old_containers(playground: Playground) -> None:
+    """Containers that the old release has started keep their DNS, logs, exec and exit codes."""
+    web = playground.running("app_web")
+    for task in web:
+        playground.orch("exec", task.id, "sh", "-c", "wget -qO- http://web/ > /proc/1/fd/1")
+
+    def has_all_lines() -> bool:
+        lines = playground.orch("logs", "app_web").stdout
+        return lines.count("before") == lines.count("hello") == len(web)
+
+    wait_for(has_all_lines, "log lines from before and after the upgrade")
+    for task in web:
+        os.kill(task.status.container.pid, signal.SIGUSR1)
+    wait_for(
+        lambda: [task.status.container.exit_code for task in playground.tasks("app_web")].count(23) == len(web),
+        "the exit codes of the old containers",
+    )
+    playground.wait_running("app_web", len(web))
+    assert playground.get(8080) == "hello\n"
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.promise
+@pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is missing (Debian: haproxy)")
+def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str) -> None:
+    """No container stops, no request fails and no node counts as down, wherever the upgrade is interrupted."""
+    playground = Playground(f"upgrade-{os.getpid()}", unique_subnet(7), tmp_path, managers=3, workers=1)
+    hosts = OldHosts(playground)
+    with ExitStack() as stack:
+        with old_command(hosts):
+            stack.enter_context(running_playground(playground))
+            build_test_image(playground, Path(busybox))
+            playground.deploy("app", STACK)
+            playground.orch("exec", "app_db", "sh", "-c", "echo kept > /data/rows")
+        assert {node.description.engine.version for node in nodes(playground).values()} == {OLD_VERSION}
+        before = task_processes([*playground.wait_running("app_web", 4), *playground.wait_running("app_proxied", 1)])
+        since, old_helpers = ready_since(playground), helpers(playground)
 
         with uninterrupted_traffic(playground):
-            installation.upgrade()
-            restart(playground, 1)
-            wait_for(lambda: playground.info().nodes_by_state["ready"] == 2, "both nodes")
-            playground.deploy("new", NEW_FEATURE, "--detach")
-            wait_for(
-                lambda: any("driver_opts" in str(task.status) for task in playground.tasks("new_scratch")),
-                "a task that waits for the upgrade of the worker",
-            )
-            restart(playground, 2)
-            (scratch,) = playground.wait_running("new_scratch", 1)
+            # The second run begins while the manager of the first is still restarting.
+            for _ in range(2):
+                result = hosts.upgrade(interrupt=True)
+                assert result.status == -signal.SIGKILL, result
+            wait_for(lambda: len(upgraded(playground)) == 2, "two new managers", 60)
+            (old,) = MANAGERS - upgraded(playground)
+            check_old_leader(playground, old)
+            check_new_leader(playground, hosts, old)
 
-        assert playground.orch("node", "ls").stdout.count(NEXT_VERSION) == 2
-        assert before.items() <= task_processes(playground.running()).items(), playground.log_tail(100)
-        script = "grep -q '/scratch tmpfs' /proc/mounts && wget -qO- http://web/"
-        assert playground.orch("exec", scratch.id, "sh", "-c", script).stdout == "hello\n"
-        for task in web:
-            playground.orch("exec", task.id, "sh", "-c", "wget -qO- http://web/ > /proc/1/fd/1")
+            assert "no space left" in hosts.upgrade(fail_on=f"node-{WORKER}").stderr
+            check_old_worker(playground, hosts)
 
-        def has_all_lines() -> bool:
-            lines = playground.orch("logs", "app_web").stdout
-            return lines.count("before") == lines.count("hello") == 2
+            before |= task_processes(playground.running("app_db"))
+            result = hosts.upgrade()
+            assert f"All nodes run orch {VERSION}." in result.stdout, result
+            playground.deploy("app", STACK)
 
-        wait_for(has_all_lines, "log lines from before and after the upgrade")
-        for task in web:
-            os.kill(task.status.container.pid, signal.SIGUSR1)
-        wait_for(
-            lambda: [task.status.container.exit_code for task in playground.tasks("app_web")].count(23) == 2,
-            "the exit codes of the old containers",
-        )
-        playground.wait_running("app_web", 2)
-        assert playground.get(8080) == "hello\n"
+        assert task_processes(playground.running()) == before, playground.log_tail(100)
+        assert ready_since(playground) == since
+        assert len(helpers(playground) - old_helpers) == 2
+        assert "upgrade" not in playground.orch("status", ok=False).stdout
+        check_healing(playground)
+        check_old_containers(playground)

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from cluster.old_release import NEXT_VERSION
 from cluster.playground_driver import wait_for
-from cluster.test_upgrade import NEXT_VERSION
 from guest.hosts import Host, booted
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
@@ -94,7 +94,7 @@ def start_site(host: Host, busybox: Path) -> None:
 def upgrade(host: Host) -> None:
     """An upgrade to the same code under a higher version number keeps the containers."""
     before = host.run("pgrep httpd")
-    host.run(f"sed -i '/^VERSION/s/[0-9][0-9.]*/{NEXT_VERSION}/' orch/proto/orch_proto/version.py")
+    host.run(f"sed -i '/^VERSION/s/[0-9][0-9a-z.]*/{NEXT_VERSION}/' orch/proto/orch_proto/version.py")
     output = host.run(INSTALL)
     assert "upgraded" in output
     assert "cluster init" not in output

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from cluster import load
+from cluster.old_release import NEXT_VERSION
 from cluster.playground_driver import wait_for
-from cluster.test_upgrade import NEXT_VERSION
 from guest.hosts import Host, booted
 from guest.test_rolling_reboot import PORT, deploy
 
@@ -134,7 +134,7 @@ def refuse_unsafe_upgrades(first: Host, second: Host, third: Host) -> None:
     first.run("orch node promote node2 && orch node update --label-rm orch.ssh node3")
     wait_for(lambda: re.search("Ready +Active +Reachable", first.run("orch node ls")), "a second manager", LIMIT_S)
     first.run("orch cluster lock")
-    first.run(f"sed -i '/^VERSION/s/[0-9][0-9.]*/{NEXT_VERSION}/' orch/proto/orch_proto/version.py")
+    first.run(f"sed -i '/^VERSION/s/[0-9][0-9a-z.]*/{NEXT_VERSION}/' orch/proto/orch_proto/version.py")
     assert "orch node upgrade" in first.run("orch/deploy/install.sh --no-start", timeout_s=LIMIT_S)
     assert "cannot add nodes" in sudo_orch(first, f"node add {NOBODY}", ok=False)
     assert "no quorum" in sudo_orch(first, "node upgrade", ok=False)
