@@ -17,6 +17,7 @@ import pytest
 import orch
 from compatibility.fixtures import PASSWORD, RELEASES, Release, as_json, by_kind, losses, read_history
 from etcd_server import EtcdServer
+from orch_cli.hosts.steps import wait_until_converted
 from orch_consensus.engine import Observer
 from orch_consensus.errors import ApplyFailed
 from orch_etcd import directory as etcd_directory
@@ -121,8 +122,9 @@ def test_backup(release: Release, tmp_path: Path) -> None:
     assert is_issued_by(restored.identity.certificate_pem, [worker.roots_pem])
 
 
-def test_manager_serves_the_state(release: Release, tmp_path: Path) -> None:
-    """A manager serves the recorded events and audit records, and finds nothing to change in the same stack file."""
+@pytest.mark.parametrize("source", ["directory", "backup"])
+def test_manager_serves_the_state(release: Release, tmp_path: Path, source: str) -> None:
+    """A manager converts the state, serves its history, and finds nothing to change in the same stack file."""
     state = release.unpack("node-1", tmp_path) / "state"
     identity = IdentityStore(state).load()
     assert identity is not None
@@ -130,6 +132,11 @@ def test_manager_serves_the_state(release: Release, tmp_path: Path) -> None:
 
     async def scenario(run_dir: Path) -> None:
         directory, key = state / "manager", parse_key(release.expected["unlock_key"])
+        if source == "backup":
+            with (release.directory / "cluster.backup").open("rb") as file:
+                restored = restore.restore(read_backup(file), release.expected["unix_ms"])
+            directory = tmp_path / "restored"
+            await restore.write(restored, directory, "", DatastoreSpec(), overwrite=False)
         options = ManagerOptions(
             run_dir, directory / "audit", identity.name, VERSION, unlock_key=key, state_dir=directory
         )
@@ -139,8 +146,10 @@ def test_manager_serves_the_state(release: Release, tmp_path: Path) -> None:
             while not running.done() and not is_listening(run_dir / "manager.sock"):
                 await asyncio.wait([running], timeout=0.01)
             async with orch.connect(f"unix://{run_dir}/manager.sock") as client:
-                assert all(release.expected["history"].values())
-                assert not list(losses(release.expected["history"], await read_history(client)))
+                await wait_until_converted(client)
+                if source == "directory":
+                    assert all(release.expected["history"].values())
+                    assert not list(losses(release.expected["history"], await read_history(client)))
                 plan = await client.stacks.plan(stack, resolve_image="changed")
                 assert [as_json(change) for change in plan.changes if change.change != CHANGE_KIND_NONE] == []
         finally:

@@ -1,4 +1,4 @@
-"""The protocol keeps everything that a release has declared."""
+"""The protocol keeps the messages that any release has stored, and what an upgrade from the last one needs."""
 
 from collections.abc import Callable
 from typing import Any
@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorSet
 
-from compatibility.descriptors import broken_declarations, current
+from compatibility.descriptors import STORED, UPGRADE_CALLS, broken_storage, broken_upgrade, current
 from compatibility.fixtures import RELEASES, Release
+from orch_model.compatibility import version_key
 
 
 def test_a_release_is_recorded() -> None:
@@ -15,11 +16,26 @@ def test_a_release_is_recorded() -> None:
     assert "0.1.0" in map(str, RELEASES)
 
 
+def protocol_of(release: Release) -> FileDescriptorSet:
+    return FileDescriptorSet.FromString((release.directory / "protocol.binpb").read_bytes())
+
+
 @pytest.mark.parametrize("release", RELEASES, ids=str)
-def test_released_declarations_are_unchanged(release: Release) -> None:
-    """No field, enum value or method is removed, renumbered, retyped or renamed."""
-    released = FileDescriptorSet.FromString((release.directory / "protocol.binpb").read_bytes())
-    assert not broken_declarations(released, current())
+def test_stored_messages_are_unchanged(release: Release) -> None:
+    """None of their fields and enum values is removed, renumbered, retyped or renamed."""
+    assert not broken_storage(protocol_of(release), current())
+
+
+def test_the_last_release_can_be_upgraded() -> None:
+    """Its nodes and managers understand this version until it is their turn."""
+    last = max(RELEASES, key=lambda release: version_key(str(release)))
+    assert not broken_upgrade(protocol_of(last), current())
+
+
+def test_the_guarded_names_exist() -> None:
+    """A misspelt name would guard nothing."""
+    descriptors = current()
+    assert all(find(descriptors, name) for name in (*STORED, *UPGRADE_CALLS))
 
 
 def find(descriptors: FileDescriptorSet, path: str) -> Any:
@@ -38,7 +54,7 @@ def _listed(value: Any) -> Any:
 def changed(path: str, edit: Callable[[Any], object]) -> list[str]:
     later = current()
     edit(find(later, path))
-    return broken_declarations(current(), later)
+    return sorted({*broken_storage(current(), later), *broken_upgrade(current(), later)})
 
 
 @pytest.mark.parametrize(
@@ -53,12 +69,11 @@ def changed(path: str, edit: Callable[[Any], object]) -> list[str]:
         ("Annotations.LabelsEntry.value", "type", FieldDescriptorProto.TYPE_BYTES),
         ("TaskState.TASK_STATE_READY", "name", "TASK_STATE_PREPARED"),
         ("TaskState.TASK_STATE_READY", "number", 385),
-        ("VolumeTransfer.Kind.KIND_MOVE", "number", 9),
         ("Control.Get", "name", "Read"),
         ("Control.Get", "input_type", ".orch.v1.ListRequest"),
         ("Control.Get", "output_type", ".orch.v1.ListResponse"),
         ("Control.Get", "client_streaming", True),
-        ("Control.Watch", "server_streaming", False),
+        ("Control.Backup", "server_streaming", False),
     ],
 )
 def test_a_change_is_found(path: str, attribute: str, value: object) -> None:
@@ -67,9 +82,23 @@ def test_a_change_is_found(path: str, attribute: str, value: object) -> None:
     assert f"orch.v1.{path}" in broken
 
 
-@pytest.mark.parametrize(("path", "members"), [("Meta", "field"), ("TaskState", "value"), ("Control", "method")])
+@pytest.mark.parametrize(("path", "members"), [("Meta", "field"), ("TaskState", "value"), ("Raft", "method")])
 def test_a_removal_is_found_and_an_addition_is_not(path: str, members: str) -> None:
-    """A later version may only add."""
+    """A later version may only add to what is guarded."""
     (broken,) = changed(path, lambda declaration: getattr(declaration, members).pop())
     assert f"orch.v1.{path}." in broken
     assert not changed(path, lambda declaration: getattr(declaration, members).add(name="added"))
+
+
+def test_the_rest_of_the_protocol_may_change() -> None:
+    """So may a field of an upgrade's call, if its number is never used again. A stored field stays for conversions."""
+
+    def retire(message: Any) -> None:
+        number = message.field.pop().number
+        message.reserved_range.add(start=number, end=number + 1)
+
+    assert not changed("Control.ShareNetwork", lambda method: setattr(method, "name", "Other"))
+    assert not changed("ApplyStackRequest", lambda message: message.field.pop())
+    assert changed("UpdateRequest", lambda message: message.field.pop())
+    assert not changed("UpdateRequest", retire)
+    assert changed("Meta", retire)
