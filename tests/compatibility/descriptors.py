@@ -15,7 +15,7 @@ import orch_proto
 STORED = (
     "StoreChanges", "StoreSnapshotHeader", "RegistryLogin", "BackupPart", "ClusterEvent", "EventCoverage",
     "RaftMembership", "RaftMembershipChange", "DatastoreAccess", "StagedMigration",
-    "AssignmentSet", "AssignedPolicy", "UsageResult",
+    "AssignmentSet", "AssignedPolicy", "UsageResult", "AuditRecord",
 )  # fmt: skip
 #: What nodes of two releases call on each other, and what `orch node upgrade` and its advice call on an old manager.
 UPGRADE_CALLS = (
