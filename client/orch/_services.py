@@ -16,7 +16,7 @@ from orch._convergence.pods import pod_members
 from orch._convergence.removal import RELEASE_TIMEOUT_S, require_removed, wait_for_release
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
 from orch._objects import Objects, WriteResult, as_filters, of_services, repeat_if_out_of_date
-from orch._registries import credentials_for
+from orch._registries import local_logins
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.control_pb2 import (
     CreateRequest,
@@ -33,7 +33,7 @@ from orch_proto.control_pb2 import (
 )
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Service
-from orch_proto.specs_pb2 import SecretSpec, ServiceSpec
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import InvalidArgument, NotFound, rpc_errors
 from orch_support.clock import now_unix_ms
 
@@ -75,7 +75,7 @@ class Services(Objects[Service]):
             AlreadyExists: the name is taken.
             FailedPrecondition: a port is taken, or a policy or quota forbids the service.
         """
-        request = CreateRequest(spec=Spec(service=spec), credentials=await _credentials(spec, registry_auth))
+        request = CreateRequest(spec=Spec(service=spec), logins=await _logins(spec, registry_auth))
         await wait_for_release(self._connection, [spec], timeout_s)
         return await self._create(request, spec.annotations.name, APPLY_TIMEOUT_S)
 
@@ -99,7 +99,7 @@ class Services(Objects[Service]):
             id=service.id,
             version_index=service.meta.version_index,
             spec=Spec(service=spec),
-            credentials=await _credentials(spec, registry_auth),
+            logins=await _logins(spec, registry_auth),
         )
         await self._wait_for_ports(service, spec, timeout_s)
         return await self._update(request, service.spec.annotations.name, APPLY_TIMEOUT_S)
@@ -197,7 +197,7 @@ class Services(Objects[Service]):
             version_index=0 if isinstance(service, str) else stored.meta.version_index,
             rollback=True,
             force=force,
-            credentials=await _credentials(stored.previous_spec, registry_auth),
+            logins=await _logins(stored.previous_spec, registry_auth),
         )
         await self._wait_for_ports(stored, stored.previous_spec, RELEASE_TIMEOUT_S)
         return await self._update(request, stored.spec.annotations.name, APPLY_TIMEOUT_S)
@@ -335,6 +335,7 @@ def _is_paused(progress: Progress) -> bool:
     return any(each.verdict in (ServiceConvergence.PAUSED, ServiceConvergence.BLOCKED) for each in progress.services)
 
 
-async def _credentials(spec: ServiceSpec, auth: bool | RegistryLogin) -> SecretSpec | None:  # noqa: FBT001
-    found = await credentials_for(spec, None if auth is True else auth) if auth else []
-    return next(iter(found), None)
+async def _logins(spec: ServiceSpec, auth: bool | RegistryLogin) -> list[RegistryLogin]:  # noqa: FBT001
+    if isinstance(auth, RegistryLogin):
+        return [auth]
+    return await local_logins([spec]) if auth else []

@@ -34,7 +34,7 @@ from orch._deployments import (
 from orch._images.handle import BuildStatus, Images
 from orch._images.transfer import TransferProgress
 from orch._objects import Objects, as_filters
-from orch._registries import credentials_for
+from orch._registries import local_logins
 from orch._services import APPLY_TIMEOUT_S, Services
 from orch._stack_files import load_stack
 from orch._tasks.handle import Tasks
@@ -435,7 +435,7 @@ async def _request(stack: LoadedStack, *, prune: bool, resolve_image: str, regis
         request_id=os.urandom(16).hex(),
     )
     if registry_auth:
-        request.spec.secrets.extend(await credentials_for(stack.spec))
+        request.logins.extend(await local_logins(stack.spec.services))
     # The manager checks this too, but a much larger request would not reach it.
     for problem in stack_size_problems(request.spec):
         raise InvalidArgument(f"cannot deploy stack {stack.spec.name}", problem, "fix the stack file and try again")

@@ -210,6 +210,9 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
     "GetUnlockKey": _write(Callers.ADMINS),  # audited, like a backup
     "UnlockKey": _write(Callers.ADMINS),
     "Migrate": _write(Callers.ADMINS),
+    "SetLogin": _write(Callers.DEPLOYERS),
+    "ListLogins": _read(),
+    "RemoveLogin": _write(Callers.DEPLOYERS),
     "AddDestination": _write(Callers.ADMINS),
     "ListDestinations": _read(Callers.ADMINS),
     "RemoveDestination": _write(Callers.ADMINS),

@@ -357,6 +357,12 @@ def _migrate(request: control.MigrateRequest, _find: Finder) -> AuditAction:
     return AuditAction(f"migrate the state to {endpoints or 'the embedded engine'}")
 
 
+def _remove_login(request: control.RemoveLoginRequest, _find: Finder) -> AuditAction:
+    kind, subject = request.WhichOneof("owner"), f"registry {request.registry}"
+    owner = f"{kind} {getattr(request, kind)}" if kind else "the cluster"
+    return AuditAction(f"remove the login of {owner} for {subject}", subject)
+
+
 def _on_destination(verb: str, unnamed: str) -> _Describer:
     def describer(request: Any, _find: Finder) -> AuditAction:
         is_name = request.name and "/" not in request.name  # users also give the URL here, which is a secret
@@ -392,6 +398,9 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Control/GetUnlockKey": "show the unlock key",
     "Control/UnlockKey": lambda request, _: AuditAction(_UNLOCK_KEY_ACTIONS.get(request.action, "change autolock")),
     "Control/Migrate": _migrate,
+    "Control/SetLogin": "store the cluster's login for [registry {0.login.registry}]",
+    "Control/ListLogins": "list the registry logins",
+    "Control/RemoveLogin": _remove_login,
     "Control/AddDestination": _on_destination("add", "a notification destination"),
     "Control/ListDestinations": "list the notification destinations",
     "Control/RemoveDestination": _on_destination("remove", "a notification destination"),

@@ -191,6 +191,7 @@ class ApplyStackRequest(_message.Message):
     ROLLBACK_FIELD_NUMBER: _builtins.int
     IF_ABSENT_FIELD_NUMBER: _builtins.int
     INACTIVE_SERVICES_FIELD_NUMBER: _builtins.int
+    LOGINS_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     author: _builtins.str
     """The manager sets this to the caller's name."""
@@ -220,6 +221,10 @@ class ApplyStackRequest(_message.Message):
     def inactive_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the services that are in the file, but in no active profile. `prune` keeps them and what they use."""
 
+    @_builtins.property
+    def logins(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.RegistryLogin]:
+        """Stored for the stack if the request succeeds. They are not part of its versions, and a plan does not compare them."""
+
     def __init__(
         self,
         *,
@@ -235,10 +240,11 @@ class ApplyStackRequest(_message.Message):
         rollback: Global___StackRollback | None = ...,
         if_absent: _builtins.bool = ...,
         inactive_services: _abc.Iterable[_builtins.str] | None = ...,
+        logins: _abc.Iterable[_node_pb2.RegistryLogin] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["rollback", b"rollback", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "confirm_grants", b"confirm_grants", "if_absent", b"if_absent", "if_version", b"if_version", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "confirm_grants", b"confirm_grants", "if_absent", b"if_absent", "if_version", b"if_version", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "logins", b"logins", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -889,6 +895,150 @@ class DestinationsResponse(_message.Message):
 Global___DestinationsResponse: _TypeAlias = DestinationsResponse  # noqa: Y015
 
 @_typing.final
+class SetLoginRequest(_message.Message):
+    """---- registry logins -------------------------------------------------------------------------------"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOGIN_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def login(self) -> _node_pb2.RegistryLogin: ...
+    def __init__(
+        self,
+        *,
+        login: _node_pb2.RegistryLogin | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["login", b"login"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["login", b"login"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetLoginRequest: _TypeAlias = SetLoginRequest  # noqa: Y015
+
+@_typing.final
+class SetLoginResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetLoginResponse: _TypeAlias = SetLoginResponse  # noqa: Y015
+
+@_typing.final
+class ListLoginsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListLoginsRequest: _TypeAlias = ListLoginsRequest  # noqa: Y015
+
+@_typing.final
+class ListLoginsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOGINS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def logins(self) -> _containers.RepeatedCompositeFieldContainer[Global___LoginSummary]: ...
+    def __init__(
+        self,
+        *,
+        logins: _abc.Iterable[Global___LoginSummary] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["logins", b"logins"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListLoginsResponse: _TypeAlias = ListLoginsResponse  # noqa: Y015
+
+@_typing.final
+class LoginSummary(_message.Message):
+    """A login without its credentials. It is the cluster's unless it names a stack or a service."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REGISTRY_FIELD_NUMBER: _builtins.int
+    STACK_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    UPDATED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    registry: _builtins.str
+    stack: _builtins.str
+    service: _builtins.str
+    updated_at_unix_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        registry: _builtins.str = ...,
+        stack: _builtins.str = ...,
+        service: _builtins.str = ...,
+        updated_at_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["registry", b"registry", "service", b"service", "stack", b"stack", "updated_at_unix_ms", b"updated_at_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LoginSummary: _TypeAlias = LoginSummary  # noqa: Y015
+
+@_typing.final
+class RemoveLoginRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REGISTRY_FIELD_NUMBER: _builtins.int
+    STACK_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    registry: _builtins.str
+    stack: _builtins.str
+    service: _builtins.str
+    def __init__(
+        self,
+        *,
+        registry: _builtins.str = ...,
+        stack: _builtins.str = ...,
+        service: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["owner", b"owner", "service", b"service", "stack", b"stack"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["owner", b"owner", "registry", b"registry", "service", b"service", "stack", b"stack"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_owner: _TypeAlias = _typing.Literal["stack", "service"]  # noqa: Y015
+    _WhichOneofArgType_owner: _TypeAlias = _typing.Literal["owner", b"owner"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_owner) -> _WhichOneofReturnType_owner | None: ...
+
+Global___RemoveLoginRequest: _TypeAlias = RemoveLoginRequest  # noqa: Y015
+
+@_typing.final
+class RemoveLoginResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveLoginResponse: _TypeAlias = RemoveLoginResponse  # noqa: Y015
+
+@_typing.final
 class GetRequest(_message.Message):
     """---- objects ---------------------------------------------------------------------------------------
 
@@ -1207,22 +1357,22 @@ class CreateRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SPEC_FIELD_NUMBER: _builtins.int
-    CREDENTIALS_FIELD_NUMBER: _builtins.int
+    LOGINS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def spec(self) -> Global___Spec: ...
     @_builtins.property
-    def credentials(self) -> _specs_pb2.SecretSpec:
-        """Registry credentials for a service. They are stored only if the request succeeds."""
+    def logins(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.RegistryLogin]:
+        """Services only: stored for the service's stack, or else for the service, if the request succeeds."""
 
     def __init__(
         self,
         *,
         spec: Global___Spec | None = ...,
-        credentials: _specs_pb2.SecretSpec | None = ...,
+        logins: _abc.Iterable[_node_pb2.RegistryLogin] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["logins", b"logins", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1264,7 +1414,7 @@ class UpdateRequest(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     ROLLBACK_FIELD_NUMBER: _builtins.int
     RESTART_FIELD_NUMBER: _builtins.int
-    CREDENTIALS_FIELD_NUMBER: _builtins.int
+    LOGINS_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     PAUSE_FIELD_NUMBER: _builtins.int
     RESUME_FIELD_NUMBER: _builtins.int
@@ -1290,8 +1440,8 @@ class UpdateRequest(_message.Message):
     @_builtins.property
     def spec(self) -> Global___Spec: ...
     @_builtins.property
-    def credentials(self) -> _specs_pb2.SecretSpec:
-        """Registry credentials for a service. They are stored only if the request succeeds."""
+    def logins(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.RegistryLogin]:
+        """Services only: stored for the service's stack, or else for the service, if the request succeeds."""
 
     def __init__(
         self,
@@ -1302,16 +1452,16 @@ class UpdateRequest(_message.Message):
         spec: Global___Spec | None = ...,
         rollback: _builtins.bool = ...,
         restart: _builtins.bool = ...,
-        credentials: _specs_pb2.SecretSpec | None = ...,
+        logins: _abc.Iterable[_node_pb2.RegistryLogin] | None = ...,
         force: _builtins.bool = ...,
         pause: _builtins.bool = ...,
         resume: _builtins.bool = ...,
         promote: _builtins.bool = ...,
         run: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "force", b"force", "id", b"id", "kind", b"kind", "pause", b"pause", "promote", b"promote", "restart", b"restart", "resume", b"resume", "rollback", b"rollback", "run", b"run", "spec", b"spec", "version_index", b"version_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "id", b"id", "kind", b"kind", "logins", b"logins", "pause", b"pause", "promote", b"promote", "restart", b"restart", "resume", b"resume", "rollback", b"rollback", "run", b"run", "spec", b"spec", "version_index", b"version_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -155,6 +155,21 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.MigrateRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.MigrateResponse.FromString,
                 _registered_method=True)
+        self.SetLogin = channel.unary_unary(
+                '/orch.v1.Control/SetLogin',
+                request_serializer=orch__proto_dot_control__pb2.SetLoginRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.SetLoginResponse.FromString,
+                _registered_method=True)
+        self.ListLogins = channel.unary_unary(
+                '/orch.v1.Control/ListLogins',
+                request_serializer=orch__proto_dot_control__pb2.ListLoginsRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.ListLoginsResponse.FromString,
+                _registered_method=True)
+        self.RemoveLogin = channel.unary_unary(
+                '/orch.v1.Control/RemoveLogin',
+                request_serializer=orch__proto_dot_control__pb2.RemoveLoginRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.RemoveLoginResponse.FromString,
+                _registered_method=True)
         self.AddDestination = channel.unary_unary(
                 '/orch.v1.Control/AddDestination',
                 request_serializer=orch__proto_dot_control__pb2.AddDestinationRequest.SerializeToString,
@@ -369,6 +384,25 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SetLogin(self, request, context):
+        """Stores the cluster's login for a registry, in place of an earlier one.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListLogins(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveLogin(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def AddDestination(self, request, context):
         """Adds a destination for notifications. Adding a URL again changes nothing.
         """
@@ -558,6 +592,21 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.Migrate,
                     request_deserializer=orch__proto_dot_control__pb2.MigrateRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.MigrateResponse.SerializeToString,
+            ),
+            'SetLogin': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetLogin,
+                    request_deserializer=orch__proto_dot_control__pb2.SetLoginRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.SetLoginResponse.SerializeToString,
+            ),
+            'ListLogins': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListLogins,
+                    request_deserializer=orch__proto_dot_control__pb2.ListLoginsRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.ListLoginsResponse.SerializeToString,
+            ),
+            'RemoveLogin': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveLogin,
+                    request_deserializer=orch__proto_dot_control__pb2.RemoveLoginRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.RemoveLoginResponse.SerializeToString,
             ),
             'AddDestination': grpc.unary_unary_rpc_method_handler(
                     servicer.AddDestination,
@@ -1258,6 +1307,87 @@ class Control:
             '/orch.v1.Control/Migrate',
             orch__proto_dot_control__pb2.MigrateRequest.SerializeToString,
             orch__proto_dot_control__pb2.MigrateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetLogin(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/SetLogin',
+            orch__proto_dot_control__pb2.SetLoginRequest.SerializeToString,
+            orch__proto_dot_control__pb2.SetLoginResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListLogins(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/ListLogins',
+            orch__proto_dot_control__pb2.ListLoginsRequest.SerializeToString,
+            orch__proto_dot_control__pb2.ListLoginsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveLogin(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/RemoveLogin',
+            orch__proto_dot_control__pb2.RemoveLoginRequest.SerializeToString,
+            orch__proto_dot_control__pb2.RemoveLoginResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -75,6 +75,10 @@ class ControlStub:
     UnlockKey: _grpc.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]
     Migrate: _grpc.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]
     """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
+    SetLogin: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetLoginRequest, _control_pb2.SetLoginResponse]
+    """Stores the cluster's login for a registry, in place of an earlier one."""
+    ListLogins: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListLoginsRequest, _control_pb2.ListLoginsResponse]
+    RemoveLogin: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveLoginRequest, _control_pb2.RemoveLoginResponse]
     AddDestination: _grpc.UnaryUnaryMultiCallable[_control_pb2.AddDestinationRequest, _control_pb2.DestinationsResponse]
     """Adds a destination for notifications. Adding a URL again changes nothing."""
     ListDestinations: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListDestinationsRequest, _control_pb2.DestinationsResponse]
@@ -135,6 +139,10 @@ class ControlAsyncStub(ControlStub):
     UnlockKey: _aio.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]  # type: ignore[assignment]
     Migrate: _aio.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]  # type: ignore[assignment]
     """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
+    SetLogin: _aio.UnaryUnaryMultiCallable[_control_pb2.SetLoginRequest, _control_pb2.SetLoginResponse]  # type: ignore[assignment]
+    """Stores the cluster's login for a registry, in place of an earlier one."""
+    ListLogins: _aio.UnaryUnaryMultiCallable[_control_pb2.ListLoginsRequest, _control_pb2.ListLoginsResponse]  # type: ignore[assignment]
+    RemoveLogin: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveLoginRequest, _control_pb2.RemoveLoginResponse]  # type: ignore[assignment]
     AddDestination: _aio.UnaryUnaryMultiCallable[_control_pb2.AddDestinationRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
     """Adds a destination for notifications. Adding a URL again changes nothing."""
     ListDestinations: _aio.UnaryUnaryMultiCallable[_control_pb2.ListDestinationsRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
@@ -336,6 +344,28 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.MigrateResponse, _abc.Awaitable[_control_pb2.MigrateResponse]]:
         """Moves the state to another engine, and returns when all managers use it. It is safe to repeat."""
+
+    @_abc_1.abstractmethod
+    def SetLogin(
+        self,
+        request: _control_pb2.SetLoginRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.SetLoginResponse, _abc.Awaitable[_control_pb2.SetLoginResponse]]:
+        """Stores the cluster's login for a registry, in place of an earlier one."""
+
+    @_abc_1.abstractmethod
+    def ListLogins(
+        self,
+        request: _control_pb2.ListLoginsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListLoginsResponse, _abc.Awaitable[_control_pb2.ListLoginsResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RemoveLogin(
+        self,
+        request: _control_pb2.RemoveLoginRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.RemoveLoginResponse, _abc.Awaitable[_control_pb2.RemoveLoginResponse]]: ...
 
     @_abc_1.abstractmethod
     def AddDestination(

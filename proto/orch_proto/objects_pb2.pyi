@@ -2359,6 +2359,43 @@ class IssuerKeys(_message.Message):
 Global___IssuerKeys: _TypeAlias = IssuerKeys  # noqa: Y015
 
 @_typing.final
+class Login(_message.Message):
+    """Stored credentials for one registry. No spec can refer to this kind, and no call of a user but Backup returns it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    META_FIELD_NUMBER: _builtins.int
+    OWNER_ID_FIELD_NUMBER: _builtins.int
+    REGISTRY_FIELD_NUMBER: _builtins.int
+    CREDENTIALS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """"OWNER_ID/REGISTRY" """
+    owner_id: _builtins.str
+    """The ID of a stack or of a service without a stack, or "cluster"."""
+    registry: _builtins.str
+    credentials: _builtins.bytes
+    """A serialised RegistryLogin."""
+    @_builtins.property
+    def meta(self) -> _types_pb2.Meta: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        meta: _types_pb2.Meta | None = ...,
+        owner_id: _builtins.str = ...,
+        registry: _builtins.str = ...,
+        credentials: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "id", b"id", "meta", b"meta", "owner_id", b"owner_id", "registry", b"registry"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Login: _TypeAlias = Login  # noqa: Y015
+
+@_typing.final
 class Object(_message.Message):
     """---- any object ------------------------------------------------------------------------------------"""
 
@@ -2377,6 +2414,7 @@ class Object(_message.Message):
     NOTIFICATIONS_FIELD_NUMBER: _builtins.int
     HOST_CERTIFICATE_FIELD_NUMBER: _builtins.int
     ISSUER_KEYS_FIELD_NUMBER: _builtins.int
+    LOGIN_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def cluster(self) -> Global___Cluster: ...
     @_builtins.property
@@ -2403,6 +2441,8 @@ class Object(_message.Message):
     def host_certificate(self) -> Global___HostCertificate: ...
     @_builtins.property
     def issuer_keys(self) -> Global___IssuerKeys: ...
+    @_builtins.property
+    def login(self) -> Global___Login: ...
     def __init__(
         self,
         *,
@@ -2419,12 +2459,13 @@ class Object(_message.Message):
         notifications: Global___Notifications | None = ...,
         host_certificate: Global___HostCertificate | None = ...,
         issuer_keys: Global___IssuerKeys | None = ...,
+        login: Global___Login | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "login", b"login", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "login", b"login", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "stack", "service", "task", "network", "secret", "config", "volume", "volume_copy", "notifications", "host_certificate", "issuer_keys"]  # noqa: Y015
+    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "stack", "service", "task", "network", "secret", "config", "volume", "volume_copy", "notifications", "host_certificate", "issuer_keys", "login"]  # noqa: Y015
     _WhichOneofArgType_object: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_object) -> _WhichOneofReturnType_object | None: ...
 

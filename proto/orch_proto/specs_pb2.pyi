@@ -1189,8 +1189,8 @@ class SecretSpec(_message.Message):
     data: _builtins.bytes
     """Never returned by the control API."""
     registry: _builtins.str
-    """If set, the data is a RegistryLogin for this registry. It is sent to nodes whose tasks use images from that
-    registry, and tasks cannot mount it.
+    """If set, the data is a RegistryLogin for this registry. Nodes receive a Login in this form, and 0.1.0 stored it so.
+    Clients cannot set it.
     """
     templated: _builtins.bool
     """The data is a template that nodes render for each task."""

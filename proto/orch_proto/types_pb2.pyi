@@ -48,6 +48,7 @@ class _ObjectKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ObjectKind
     """Only in the store, too."""
     OBJECT_KIND_HOST_CERTIFICATE: _ObjectKind.ValueType  # 410
     OBJECT_KIND_ISSUER_KEYS: _ObjectKind.ValueType  # 411
+    OBJECT_KIND_LOGIN: _ObjectKind.ValueType  # 412
     OBJECT_KIND_IMAGE: _ObjectKind.ValueType  # 640
     """Only in a node's events."""
 
@@ -69,6 +70,7 @@ OBJECT_KIND_NOTIFICATIONS: ObjectKind.ValueType  # 360
 """Only in the store, too."""
 OBJECT_KIND_HOST_CERTIFICATE: ObjectKind.ValueType  # 410
 OBJECT_KIND_ISSUER_KEYS: ObjectKind.ValueType  # 411
+OBJECT_KIND_LOGIN: ObjectKind.ValueType  # 412
 OBJECT_KIND_IMAGE: ObjectKind.ValueType  # 640
 """Only in a node's events."""
 Global___ObjectKind: _TypeAlias = ObjectKind  # noqa: Y015

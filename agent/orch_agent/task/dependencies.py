@@ -54,6 +54,8 @@ def from_bytes(data: bytes) -> TaskDependencies:
         google.protobuf.message.DecodeError: the data is not valid.
     """
     items = [change.assignment for change in dispatcher.AssignmentSet.FromString(data).changes]
+    # 0.1.0 saved a registry login with a task that mounted it.
+    items = [item for item in items if not item.secret.spec.registry]
     return TaskDependencies(
         networks={item.network.id: item.network for item in items if item.HasField("network")},
         secrets={item.secret.id: item.secret for item in items if item.HasField("secret")},

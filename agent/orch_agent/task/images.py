@@ -87,7 +87,7 @@ class TaskImages:
         try:
             await self._pull(
                 desired,
-                find_login(name, task.stack_id, self._assigned_objects().secrets.values(), task.service_name),
+                find_login(name, task.stack_id, self._assigned_objects().logins.values(), task.service_name),
                 task_platform(task),
             )
         except ImageError as error:

@@ -13,28 +13,35 @@ from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.units import format_ago
-from orch_model.images.registries import DEFAULT_REGISTRY, stack_of
+from orch_model.images.registries import DEFAULT_REGISTRY
 
 CREDENTIALS: Final = Listing(
-    columns=(("Registry", "REGISTRY"), ("Stack", "STACK"), ("UpdatedAt", "UPDATED")),
+    columns=(("Registry", "REGISTRY"), ("Stack", "STACK"), ("Service", "SERVICE"), ("UpdatedAt", "UPDATED")),
     quiet="Registry",
-    extra=(("Name", "NAME"),),
 )
 _PASSWORD_BYTES: Final = 64 * 1024
 
 
 def _configure_registry(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("registry", metavar="REGISTRY", nargs="?", default=DEFAULT_REGISTRY, help="HOST or HOST:PORT")
-    parser.add_argument("--cluster", action="store_true", help="apply to the whole cluster (required)")
 
 
 def _configure_login(parser: argparse.ArgumentParser) -> None:
     _configure_registry(parser)
+    parser.add_argument("--cluster", action="store_true", help="apply to the whole cluster (required)")
     parser.add_argument("-u", "--username", default="", help="user name (prompted for if omitted)")
     parser.add_argument("--password-stdin", action="store_true", help="read the password from standard input")
 
 
-def _registry(arguments: argparse.Namespace, verb: str) -> str:
+def _configure_logout(parser: argparse.ArgumentParser) -> None:
+    _configure_registry(parser)
+    owner = parser.add_mutually_exclusive_group()
+    owner.add_argument("--cluster", action="store_true", help="remove the credentials of the whole cluster")
+    owner.add_argument("--stack", metavar="STACK", help="remove those that a stack was deployed with")
+    owner.add_argument("--service", metavar="SERVICE", help="remove those of a service without a stack")
+
+
+def _registry(arguments: argparse.Namespace, verb: str, *, has_owner: bool = False) -> str:
     """Returns the normalised registry name.
 
     Raises:
@@ -45,7 +52,7 @@ def _registry(arguments: argparse.Namespace, verb: str) -> str:
         raise UsageError(
             f"{arguments.registry!r} is not a valid registry", "expected a host name", "use HOST or HOST:PORT"
         )
-    if not arguments.cluster:
+    if not arguments.cluster and not has_owner:
         raise UsageError(
             f"cannot log {verb.removeprefix('log')} without --cluster",
             "for a single node, orch uses the credentials of Docker or Podman",
@@ -84,29 +91,30 @@ async def _login(arguments: argparse.Namespace, registry: str, username: str, pa
 
 
 async def _run_logout(arguments: argparse.Namespace) -> int:
-    registry = _registry(arguments, "logout")
+    owner = arguments.stack or arguments.service
+    registry = _registry(arguments, "logout", has_owner=bool(owner))
     async with connect(arguments) as cluster:
-        await cluster.registries.logout(registry)
-    print(f"Removed the cluster's credentials for {registry}")
+        await cluster.registries.logout(registry, stack=arguments.stack, service=arguments.service)
+    print(f"Removed {owner or 'the cluster'}'s credentials for {registry}")
     return EXIT_OK
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
-        secrets = await cluster.registries.list()
+        logins = await cluster.registries.list()
     rows = [
         {
-            "Registry": secret.spec.registry,
-            "Stack": stack_of(secret.spec.annotations.name) or "(all)",
-            "UpdatedAt": format_ago(secret.meta.updated_at_unix_ms),
-            "Name": secret.spec.annotations.name,
+            "Registry": login.registry,
+            "Stack": login.stack if login.stack or login.service else "(all)",
+            "Service": login.service,
+            "UpdatedAt": format_ago(login.updated_at_unix_ms),
         }
-        for secret in secrets
+        for login in logins
     ]
     print_listing(CREDENTIALS, sorted(rows, key=lambda row: (natural_key(row["Registry"]), row["Stack"])), arguments)
     return EXIT_OK
 
 
 LOGIN: Final = CommandHandler(_configure_login, _run_login)
-LOGOUT: Final = CommandHandler(_configure_registry, _run_logout)
+LOGOUT: Final = CommandHandler(_configure_logout, _run_logout)
 LS: Final = CommandHandler(add_list_options, _run_ls)

@@ -36,7 +36,7 @@ def _objects(cluster: orch.Client, arguments: argparse.Namespace) -> orch.DataOb
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    """Lists secrets or configs by name, without registry credentials and earlier contents."""
+    """Lists secrets or configs by name, without earlier contents."""
     filters = parse_filters(arguments.filter, _FILTERS)
     async with connect(arguments) as cluster:
         items = await _objects(cluster, arguments).list(*filters, brief=True)

@@ -43,6 +43,7 @@ _READS: Final = frozenset(
         "PageAddress",
         "CheckSessions",
         "ListUsers",
+        "ListLogins",
         "ListDestinations",
         "GetUnlockKey",
     }

@@ -274,7 +274,7 @@ _OTHER_SPECS: Final[_Table] = {
 _REQUESTS: Final[_Table] = {
     "ApplyStackRequest": {
         **_allowed("spec source author prune if_version resolve_image images_to_build request_id"),
-        **_allowed("confirm_grants rollback if_absent inactive_services"),
+        **_allowed("confirm_grants rollback if_absent inactive_services logins"),
     },
     "StackSpec": {
         **_allowed("name external_networks external_secrets external_configs kept_secrets kept_configs"),
@@ -288,9 +288,11 @@ _REQUESTS: Final[_Table] = {
     "DiffStackRequest": _allowed("name from_version to_version"),
     "ListTrafficRequest": _allowed("service"),
     "RemoveStackRequest": _allowed("name"),
-    "CreateRequest": _allowed("spec credentials"),
-    "UpdateRequest": _allowed("kind id version_index spec rollback restart pause resume promote run credentials force"),
+    "CreateRequest": _allowed("spec logins"),
+    "UpdateRequest": _allowed("kind id version_index spec rollback restart pause resume promote run logins force"),
     "RemoveRequest": _allowed("kind reference force container_only volumes rejoin"),
+    "ListLoginsRequest": {},
+    "RemoveLoginRequest": _allowed("registry stack service"),
     "RebalanceRequest": _allowed("targets dry_run"),
     "ScaleServicesRequest": _allowed("scales"),
     "ServiceScale": _allowed("service replicas version_index"),

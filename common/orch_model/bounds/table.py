@@ -43,6 +43,7 @@ from orch_proto import defaults
 from orch_proto.defaults import KIB, MIB
 from orch_support.units import MAX_INT64
 
+_LOGINS: Final = Many(32)
 _CONTROL: Final[Table] = {
     "ApplyStackRequest": {
         "source": Data(defaults.REQUEST_BYTES),
@@ -50,6 +51,7 @@ _CONTROL: Final[Table] = {
         "if_version": SERIAL,
         **fields(WORD, "resolve_image request_id"),
         **fields(Many(defaults.STACK_OBJECTS, REFERENCE), "images_to_build inactive_services"),
+        "logins": _LOGINS,
     },
     "StackRollback": {"to_version": SERIAL},
     "DiffStackRequest": {"name": REFERENCE, **fields(SERIAL, "from_version to_version")},
@@ -57,8 +59,10 @@ _CONTROL: Final[Table] = {
     "GetRequest": {"reference": REFERENCE},
     "ListRequest": {"filters": Many(64), **fields(NAME, "page_token changed_since")},
     "Filter": {"key": WORD, "values": Many(defaults.FILTER_VALUES, PATH)},
-    "UpdateRequest": {"id": REFERENCE, "version_index": UINT64},
+    "CreateRequest": {"logins": _LOGINS},
+    "UpdateRequest": {"id": REFERENCE, "version_index": UINT64, "logins": _LOGINS},
     "RemoveRequest": {"reference": REFERENCE},
+    "RemoveLoginRequest": fields(REFERENCE, "registry stack service"),
     "AddDestinationRequest": {"url": PATH, "name": WORD},
     "DestinationRequest": {"name": PATH},
     "ListTrafficRequest": {"service": REFERENCE},

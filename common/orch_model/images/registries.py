@@ -1,4 +1,4 @@
-"""Registry names, and the names of the secrets that hold registry credentials."""
+"""Registry names, and the names under which nodes receive registry logins."""
 
 from __future__ import annotations
 
@@ -21,20 +21,10 @@ def registry_of(image: str) -> str:
     return DEFAULT_REGISTRY
 
 
-def login_name(registry: str, stack: str = "") -> str:
-    """Returns the name of the secret with a registry's credentials, for a stack or for the whole cluster."""
-    prefix = f"{stack}_{_LOGIN_PREFIX}" if stack else _LOGIN_PREFIX
+def login_name(registry: str, owner: str = "") -> str:
+    """Returns the name of a login of a stack or service, or by default of the whole cluster."""
+    prefix = f"{owner}_{_LOGIN_PREFIX}" if owner else _LOGIN_PREFIX
     plain = re.sub(r"[^A-Za-z0-9.-]", "_", registry).strip("_")
     if len(prefix) + len(plain) > defaults.SECRET_NAME_LENGTH:
         plain = hashlib.sha256(registry.encode()).hexdigest()[:12]
     return prefix + plain
-
-
-def stack_of(name: str) -> str:
-    """Returns the stack that a credentials secret belongs to, or an empty string if it is cluster-wide."""
-    return name.rpartition(f"_{_LOGIN_PREFIX}")[0]
-
-
-def is_cluster_login(name: str) -> bool:
-    """Returns whether a secret with this name holds cluster-wide registry credentials."""
-    return name.startswith(_LOGIN_PREFIX)

@@ -13,15 +13,12 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, TypeVar
 
-from google.protobuf.message import DecodeError
-
 from orch_manager.admission import network_drivers
 from orch_manager.admission.hostnames import SAMPLE_NODE, sample_task
 from orch_manager.control_loops.allocator.addresses import AllocationError, check_subnet
 from orch_model.access.paths import path_problems
 from orch_model.access.task_access import API_ROLES, socket_access
 from orch_model.generic_resources import reservation_problems
-from orch_model.images.registries import login_name, stack_of
 from orch_model.ingress.rules import invalid_route_reason, mismatches
 from orch_model.ingress.syntax import route_name
 from orch_model.limits import STACK_NAME, spec_size_problems, stack_size_problems
@@ -37,7 +34,6 @@ from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import first_unknown_placeholder, inserted_label_bytes, placeholder_length
 from orch_model.volumes.drivers import REDACTED, VOLUME_NAME
 from orch_proto import defaults
-from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.specs_pb2 import (
     ConfigSpec,
     ContainerSpec,
@@ -318,26 +314,12 @@ def _object_name(name: str, label: str, limit: int) -> Problems:
 
 def secret(spec: SecretSpec) -> Problems:
     """Yields the problems with a secret."""
-    # Credentials add their registry to the name of a stack or service.
-    yield from _object_name(spec.annotations.name, "secret", defaults.SECRET_NAME_LENGTH * (2 if spec.registry else 1))
+    yield from _object_name(spec.annotations.name, "secret", defaults.SECRET_NAME_LENGTH)
     if not spec.data:
         yield NO_CONTENT
     yield from _template(spec)
     if spec.registry:
-        yield from _credentials(spec)
-
-
-def _credentials(spec: SecretSpec) -> Problems:
-    name = spec.annotations.name
-    if name != login_name(spec.registry, stack_of(name)):
-        yield f"'{name}' is not a valid name for {spec.registry} credentials: use orch login --cluster"
-    try:
-        login = RegistryLogin.FromString(spec.data)
-    except DecodeError:
-        yield "it does not contain registry credentials"
-        return
-    if login.registry != spec.registry or not (login.identity_token or (login.username and login.password)):
-        yield f"it does not contain credentials for {spec.registry}"
+        yield "a secret cannot hold a registry login: upgrade this client, and use orch login or --with-registry-auth"
 
 
 def _template(spec: SecretSpec | ConfigSpec) -> Problems:

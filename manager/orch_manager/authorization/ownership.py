@@ -14,12 +14,11 @@ from orch_manager.state.queries import Predicate, name_of, predicate
 from orch_manager.store.schema import InternalObject, Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import covered_stacks, is_anonymous_within, prefix_covers
-from orch_model.images.registries import is_cluster_login
 from orch_model.network.ingress import INGRESS_NAME
 from orch_model.volumes.drivers import RESERVED_PREFIXES
 from orch_proto.control_pb2 import Filter
 from orch_proto.node_pb2 import NodeCallResult
-from orch_proto.objects_pb2 import Cluster, Network, Node, Secret, Service, Stack, Task, Volume
+from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task, Volume
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial, PermissionDenied
 
@@ -56,8 +55,6 @@ def owns_name(reader: StoreReader, prefix: str, kind: Kind, name: str) -> bool:
 
 def covers_name(reader: StoreReader, prefix: str, kind: Kind, name: str) -> bool:
     """Returns whether an object that is not part of a stack is within a prefix."""
-    if kind is Secret and is_cluster_login(name):
-        return False
     if kind is Network and name == INGRESS_NAME:
         return False
     if kind is Volume and name.startswith(RESERVED_PREFIXES):

@@ -69,6 +69,7 @@ _FILTERED: Final = (
     "Control/Watch",
     "Control/Events",
     "Control/ObjectEvents",
+    "Control/ListLogins",
     "Control/ListTraffic",
     "Control/Rebalance",
 )
@@ -131,6 +132,7 @@ class StackScope:
             "Control/Create": self._create,
             "Control/Update": self._update,
             "Control/Remove": self._remove,
+            "Control/RemoveLogin": self._remove_login,
             "Control/ScaleServices": self._scale,
             "Control/PlanScale": self._scale,
             "Control/PlanUpdate": self._update,
@@ -170,8 +172,6 @@ class StackScope:
         self._services(prefix, spec.services)
 
     def _create(self, prefix: str, request: control.CreateRequest) -> None:
-        if request.HasField("credentials"):
-            self._definition(prefix, request.credentials)
         field = request.spec.WhichOneof("spec") or ""
         spec = getattr(request.spec, field)
         self._definition(prefix, spec)
@@ -180,8 +180,6 @@ class StackScope:
             self._services(prefix, [spec])
 
     def _update(self, prefix: str, request: control.UpdateRequest) -> None:
-        if request.HasField("credentials"):
-            self._definition(prefix, request.credentials)
         current = resolve(self._reader, kind_of(request.kind), request.id)
         self._require_object(prefix, current)
         if field := request.spec.WhichOneof("spec"):
@@ -196,6 +194,14 @@ class StackScope:
 
     def _remove(self, prefix: str, request: control.RemoveRequest) -> None:
         self._require_object(prefix, resolve(self._reader, kind_of(request.kind), request.reference))
+
+    def _remove_login(self, prefix: str, request: control.RemoveLoginRequest) -> None:
+        if request.HasField("stack"):
+            self._require_object(prefix, resolve(self._reader, Stack, request.stack))
+        elif request.HasField("service"):
+            self._require_object(prefix, resolve(self._reader, Service, request.service))
+        else:
+            raise out_of_scope(prefix, f"the cluster's login for {request.registry}")
 
     def _scale(self, prefix: str, request: control.ScaleServicesRequest) -> None:
         for scale in request.scales:

@@ -6,13 +6,10 @@ from itertools import islice
 from typing import Any, Final
 
 from orch_manager.admission import validation
-from orch_manager.state.registry_credentials import credentials_owner
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.cluster_settings import cluster_problems, policy_problems
-from orch_model.images.registries import login_name
 from orch_model.limits import spec_size_problems
-from orch_proto.control_pb2 import CreateRequest, UpdateRequest
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import AlreadyExists, InvalidArgument, OutOfDate
@@ -48,16 +45,6 @@ def has_same_settings(old: StoreObject, new: StoreObject) -> bool:
         if service.spec.HasField("autoscale") and service.spec.mode.replicated.replicas:
             service.spec.mode.replicated.replicas = 1
     return old == new
-
-
-def check_credentials(request: CreateRequest | UpdateRequest, spec: object, what: str) -> None:
-    """Refuses registry credentials that are not valid, or are not those of the service."""
-    if not request.HasField("credentials"):
-        return
-    credentials, owner = request.credentials, credentials_owner(spec) if isinstance(spec, ServiceSpec) else ""
-    if not owner or credentials.annotations.name != login_name(credentials.registry, owner):
-        raise InvalidArgument(what, "the registry credentials do not belong to the service or its stack")
-    check_spec("secret", credentials, what)
 
 
 def check_name_is_free(reader: StoreReader, spec: ServiceSpec, what: str) -> None:

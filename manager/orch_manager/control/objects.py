@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -15,14 +16,14 @@ from orch_manager.admission.routes import RequestContext, check_domain_grants
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
 from orch_manager.admission.standalone import is_starting, model_of
 from orch_manager.authorization.lookup import resolve
-from orch_manager.authorization.protection import Protection
+from orch_manager.authorization.protection import Protection, stack_label
 from orch_manager.authorization.scope import rechecked
 from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
+from orch_manager.control.logins import check_logins
 from orch_manager.control.node_data import apply_availability, check_node_removal
 from orch_manager.control.nodes import NEW_TOKEN_WARNING, NodeRules, keep_for_rejoin, removal_problem
 from orch_manager.control.object_checks import (
-    check_credentials,
     check_name_is_free,
     check_spec,
     check_version,
@@ -45,9 +46,9 @@ from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state.containers import remove_container
+from orch_manager.state.logins import CLUSTER, credentials_for, write_logins
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.queries import kind_of, label_of, name_of
-from orch_manager.state.registry_credentials import check_mountable, credentials_for, credentials_owner, own_credentials
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
@@ -62,8 +63,8 @@ from orch_proto.control_pb2 import (
     UpdateRequest,
 )
 from orch_proto.node_pb2 import RegistryLogin
-from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task, Volume
-from orch_proto.specs_pb2 import SecretSpec, ServiceSpec, VolumeSpec
+from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Stack, Task, Volume
+from orch_proto.specs_pb2 import ServiceSpec, VolumeSpec
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from orch_support import loggers
@@ -117,16 +118,17 @@ class ObjectApi:
         noun = "container" if request.spec.service.task.HasField("standalone") else label
         what = f"cannot create {noun} {spec.annotations.name}"
         await in_thread(self._store, partial(check_spec, label, spec, what))
-        await in_thread(self._store, partial(check_credentials, request, spec, what))
+        _check_logins(request.logins, _KINDS[label], what)
         warnings: list[str] = []
         if label == "service":
-            spec, warnings = await self._prepare_service(spec, None, request.credentials, what)
+            spec, warnings = await self._prepare_service(spec, None, request.logins, what)
         object_id, origin = self._ids.new(), RequestOrigin(current_author())
 
         def write(transaction: Transaction) -> StoreObject:
             item = self._write_new(transaction, label, spec, object_id, what)
             self._membership.record(transaction, None, item, origin)
-            self._write_credentials(transaction, request.credentials, what)
+            if isinstance(item, Service):
+                write_logins(transaction, item.stack_id or item.id, request.logins)
             return item
 
         with translate_errors(what):
@@ -162,15 +164,6 @@ class ObjectApi:
         transaction.create(item)
         return item
 
-    def _write_credentials(self, transaction: Transaction, spec: SecretSpec, what: str) -> None:
-        if not spec.registry:
-            return
-        stored = next(iter(transaction.find(Secret, name=spec.annotations.name)), None)
-        if stored is None or pruning.is_marked(stored):
-            self._write_new(transaction, "secret", spec, self._ids.new(), what)
-        elif stored.spec != spec:
-            self._write_update(transaction, UpdateRequest(), transaction.edit(Secret, stored.id), spec=spec, what=what)
-
     def _audit_grants(self, written: StoreObject, before: StoreObject | None) -> None:
         if isinstance(written, Service):
             audit_grants(
@@ -187,12 +180,12 @@ class ObjectApi:
         return written
 
     async def _prepare_service(
-        self, desired: ServiceSpec, current: Service | None, credentials: SecretSpec, what: str
+        self, desired: ServiceSpec, current: Service | None, logins: Sequence[RegistryLogin], what: str
     ) -> tuple[ServiceSpec, list[str]]:
         """Returns the completed spec with its images pinned, and any warnings."""
 
         def check() -> tuple[ServiceSpec, list[str]]:
-            spec = completed_spec(self._store, desired, current, partial(self._find_stored, what))
+            spec = completed_spec(self._store, desired, current, self._find_stored)
             if current is None:
                 check_name_is_free(self._store, spec, what)
             Protection(self._store, current_call().caller).check_pins(
@@ -202,7 +195,7 @@ class ObjectApi:
             return spec, admit_services(self._store, [write], what, RequestContext(self._clock.unix_ms()))
 
         def login(image: str) -> RegistryLogin | None:
-            return credentials_for(self._store, image, stack=credentials_owner(spec), pending_secrets=[credentials])
+            return credentials_for(self._store, image, owner_id=self._login_owner_id(spec, current), pending=logins)
 
         # Fail early on errors that do not depend on images.
         spec, warnings = await in_thread(self._store, check)
@@ -226,10 +219,14 @@ class ObjectApi:
         warnings += await check_host_ports(self._calls, ports_to_try(self._store, [spec]), what)
         return spec, facts.warnings + warnings
 
-    def _find_stored(self, what: str, kind: Any, object_id: str, name: str) -> tuple[str, str]:
+    def _login_owner_id(self, spec: ServiceSpec, current: Service | None) -> str:
+        """Returns whose stored logins apply to a service that is about to be written."""
+        if stacks := self._store.find(Stack, name=stack_label(spec)):
+            return stacks[0].id
+        return CLUSTER if current is None else current.stack_id or current.id
+
+    def _find_stored(self, kind: Any, object_id: str, name: str) -> tuple[str, str]:
         found = resolve(self._store, kind, object_id or name)
-        if isinstance(found, Secret):
-            check_mountable(found, what)
         return found.id, name_of(found)
 
     # ---- update --------------------------------------------------------------------------------------
@@ -246,8 +243,7 @@ class ObjectApi:
         if request.pause or request.resume or request.promote or request.run:
             return await self._steer_update(request, current), []
         what = _cannot_update(request, current)
-        owner = request.spec.service if request.spec.HasField("service") else getattr(current, "spec", None)
-        await in_thread(self._store, partial(check_credentials, request, owner, what))
+        _check_logins(request.logins, kind, what)
         spec: Any = None
         image_warnings: list[str] = []
         if request.rollback or request.restart:
@@ -259,7 +255,7 @@ class ObjectApi:
             spec = self._new_spec(request.spec, kind, what)
             await in_thread(self._store, partial(check_spec, label_of(kind), spec, what, is_update=True))
             if kind is Service:
-                spec, image_warnings = await self._prepare_service(spec, current, request.credentials, what)
+                spec, image_warnings = await self._prepare_service(spec, current, request.logins, what)
         origin = RequestOrigin(current_author())
 
         def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:
@@ -271,7 +267,8 @@ class ObjectApi:
             check_version(current if has_same_settings(current, item) else item, request.version_index, what)
             new, more = self._write_update(transaction, request, item, spec=spec, what=what)
             self._membership.record(transaction, old, new, origin)
-            self._write_credentials(transaction, request.credentials, what)
+            if isinstance(new, Service):
+                write_logins(transaction, new.stack_id or new.id, request.logins)
             return new, warnings + more
 
         with translate_errors(what):
@@ -327,9 +324,7 @@ class ObjectApi:
             return write_spec(
                 transaction, item, spec, what, membership=self._membership, now_ms=now_ms, rollback=rollback
             )
-        if isinstance(item, Secret) and item.spec.registry and spec.registry == item.spec.registry and spec.data:
-            item.spec.CopyFrom(spec)  # credentials can change in place because no running task uses them
-        elif isinstance(item, (Secret, Config)) and spec.data and spec.data != item.spec.data:
+        if isinstance(item, (Secret, Config)) and spec.data and spec.data != item.spec.data:
             raise InvalidArgument(
                 what, "its content cannot change, only its labels", "create a new one with another name"
             )
@@ -450,8 +445,6 @@ class ObjectApi:
                 edited = transaction.edit(Service, item.id)
                 edited.pending_delete = True
                 transaction.update(edited)
-                for secret in own_credentials(transaction, item):
-                    transaction.delete(Secret, secret.id)
             elif isinstance(item, Network | Secret | Config) and users_of(transaction, item):
                 transaction.update(pruning.marked(item))
             else:
@@ -474,6 +467,12 @@ class ObjectApi:
             )
         _log.info("object.removed", kind=label_of(kind), name=name, id=object_id)
         return object_id, name, warnings + self._nodes.warnings(self._store, node, None)
+
+
+def _check_logins(logins: Sequence[RegistryLogin], kind: Kind, what: str) -> None:
+    if logins and kind is not Service:
+        raise InvalidArgument(what, f"a {label_of(kind)} cannot have registry logins", "leave them out")
+    check_logins(logins, what)
 
 
 def _cannot_update(request: UpdateRequest, current: StoreObject) -> str:

@@ -18,6 +18,7 @@ from orch_manager.control.autolock import change_key, current_key, format_key
 from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.destinations import DestinationApi
 from orch_manager.control.listing import Lister
+from orch_manager.control.logins import list_logins, remove_login, set_login
 from orch_manager.control.objects import ObjectApi
 from orch_manager.control.rebalance import rebalance
 from orch_manager.control.sharing import share_network
@@ -34,8 +35,8 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.events.reader import EventReader
 from orch_manager.migration.migrator import Migrator
+from orch_manager.state.logins import add_credentials
 from orch_manager.state.queries import kind_of, redacted
-from orch_manager.state.registry_credentials import add_credentials
 from orch_manager.state.task_states import last_placed
 from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.store import Store
@@ -283,6 +284,26 @@ class ControlService(ControlServicer):
         """Moves the state to another engine."""
         del context
         return await self._migration.migrate(request)
+
+    # ---- registry logins -----------------------------------------------------------------------------
+
+    async def SetLogin(self, request: control.SetLoginRequest, context: _Context) -> control.SetLoginResponse:
+        """Stores a login for the whole cluster."""
+        del context
+        await set_login(self._store, request.login)
+        return control.SetLoginResponse()
+
+    async def ListLogins(self, request: control.ListLoginsRequest, context: _Context) -> control.ListLoginsResponse:
+        """Lists the logins."""
+        del request
+        await self._barrier(stale=is_stale(context))
+        return control.ListLoginsResponse(logins=list_logins(self._store))
+
+    async def RemoveLogin(self, request: control.RemoveLoginRequest, context: _Context) -> control.RemoveLoginResponse:
+        """Removes a login."""
+        del context
+        await remove_login(self._store, request)
+        return control.RemoveLoginResponse()
 
     # ---- notifications -------------------------------------------------------------------------------
 

@@ -19,8 +19,8 @@ from orch_manager.relay.merge import LineMerger
 from orch_manager.relay.permits import NodePermits
 from orch_manager.state import task_states
 from orch_manager.state.image_sources import record_source
+from orch_manager.state.logins import add_credentials
 from orch_manager.state.queries import name_of
-from orch_manager.state.registry_credentials import add_credentials
 from orch_manager.store.store import Store
 from orch_model.log_cursor import LogCursor
 from orch_model.nodes import FILE_CALLS

@@ -28,6 +28,7 @@ from orch_proto.objects_pb2 import (
     Cluster,
     Config,
     HostCertificate,
+    Login,
     Network,
     Node,
     Secret,
@@ -75,7 +76,9 @@ class Distributor:
         self.drains.doubt([node.id for node in self.store.all(Node) if node.status.state != NODE_STATE_DOWN])
         self.resync()
         try:
-            with self.store.watch(Task, Service, Network, Node, Secret, Config, Cluster, HostCertificate) as watch:
+            with self.store.watch(
+                Task, Service, Network, Node, Secret, Config, Cluster, HostCertificate, Login
+            ) as watch:
                 self._watch = watch
                 async with TaskGroup() as group:
                     group.create_task(self._follow(watch), name="dispatcher-changes")

@@ -45,6 +45,7 @@ class Method:
 _HERE: Final = (
     "Control/Get",
     "Control/List",
+    "Control/ListLogins",
     "Control/Watch",
     "Control/Events",
     "Control/ObjectEvents",
@@ -96,6 +97,8 @@ _LEADER_WRITES: Final = (
     "Control/Rebalance",
     "Control/ShareNetwork",
     "Control/UnlockKey",
+    "Control/SetLogin",
+    "Control/RemoveLogin",
     "Control/AddDestination",
     "Control/RemoveDestination",
     "Control/TestDestinations",

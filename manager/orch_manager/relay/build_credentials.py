@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from orch_manager.relay.permits import NodePermits
-from orch_manager.state.registry_credentials import credentials_for
+from orch_manager.state.logins import credentials_for
 from orch_manager.store.tables import StoreReader
 from orch_model.images.registries import registry_of
 from orch_proto.dispatcher_pb2 import BuildLoginRequest

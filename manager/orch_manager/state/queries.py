@@ -21,6 +21,7 @@ from orch_proto.objects_pb2 import (
     Cluster,
     HostCertificate,
     IssuerKeys,
+    Login,
     Network,
     Node,
     Notifications,
@@ -64,7 +65,7 @@ def name_of(item: StoreObject) -> str:
         return item.annotations.name
     if isinstance(item, Node):
         return item.spec.annotations.name or item.description.hostname
-    if isinstance(item, Notifications | HostCertificate | IssuerKeys):
+    if isinstance(item, Notifications | HostCertificate | IssuerKeys | Login):
         return item.id
     return item.volume if isinstance(item, VolumeCopy) else item.spec.annotations.name
 

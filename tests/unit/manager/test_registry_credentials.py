@@ -7,8 +7,8 @@ import pytest
 from followers import Follower
 from orch_manager.admission import validation
 from orch_manager.state import task_states
+from orch_manager.state.logins import check_mountable, credentials_for
 from orch_manager.state.queries import redacted
-from orch_manager.state.registry_credentials import check_mountable, credentials_for
 from orch_manager.store.tables import State
 from orch_model.images.registries import login_name, registry_of, stack_of
 from orch_proto import defaults

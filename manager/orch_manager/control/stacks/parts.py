@@ -14,7 +14,6 @@ from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.snapshots import content_ids
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
-from orch_manager.state.registry_credentials import check_mountable
 from orch_manager.state.volume_copies import current_copies
 from orch_manager.state.volume_options import with_passwords
 from orch_manager.store.schema import SCHEMA, StoreObject, copy_of
@@ -107,8 +106,6 @@ class StackParts:
                 if found is None or pruning.is_marked(found):
                     advice = f"create it first: orch {label} create {name}"
                     raise NotFound(self._what, f"{label} {name} is declared external and does not exist", advice)
-                if kind is Secret:
-                    check_mountable(found, self._what)
                 known[name] = found.id
 
     def own(self, kind: Any, name: str) -> Any:

@@ -53,13 +53,10 @@ def marked_networks(reader: StoreReader, stack_id: str, declared: Collection[str
 
 
 def marked_contents(owned: Collection[Secret | Config], declared: Collection[str]) -> Iterator[Secret | Config]:
-    """Yields marked copies of the secrets or configs whose names are not ``declared``, and of their old versions.
-
-    Registry logins stay: no stack file declares them, and nodes need them to pull the stack's images.
-    """
+    """Yields marked copies of the secrets or configs whose names are not ``declared``, and of their old versions."""
     for item in owned:
         name, labels = item.spec.annotations.name, item.spec.annotations.labels
-        if name in declared or PRUNED_LABEL in labels or (isinstance(item, Secret) and item.spec.registry):
+        if name in declared or PRUNED_LABEL in labels:
             continue
         if SUPERSEDED_LABEL in labels and any(
             superseded_name(declared_name, item.id) == name for declared_name in declared

@@ -15,6 +15,7 @@ from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.protection import Protection
 from orch_manager.authorization.scope import check_again, rechecked
 from orch_manager.clock import Clock, IdSource
+from orch_manager.control.logins import check_logins
 from orch_manager.control.stacks.deploy import DeploymentPlanner
 from orch_manager.control.stacks.dry_run import DryRun
 from orch_manager.control.stacks.images import Pin, ResolvedImages, check_restorable, pins_of, resolve_images
@@ -27,7 +28,7 @@ from orch_manager.control.threads import in_thread
 from orch_manager.control.volume_inventory import VolumeInventory
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.state.registry_credentials import credentials_for
+from orch_manager.state.logins import CLUSTER, credentials_for, write_logins
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -94,6 +95,7 @@ class StackApi:
                 transaction.update(item)
             for item in deployment.creates:
                 transaction.create(item)
+            write_logins(transaction, deployment.stack_id, request.logins)
             return deployment
 
         with translate_errors(what):
@@ -205,6 +207,7 @@ class StackApi:
                 author=request.author,
                 if_version=request.if_version,
                 request_id=request.request_id,
+                logins=request.logins,
             )
             check_again(self._store, completed)
             return completed, version
@@ -223,6 +226,7 @@ class StackApi:
         read_only: bool = False,
     ) -> ResolvedImages:
         """Validates the stack, checks it against the current state, and queries the nodes for images and ports."""
+        check_logins(request.logins, what)
         if restored is not None:  # it is valid and pinned
             services = self._store.find(Service, stack_id=resolve(self._store, Stack, request.spec.name).id)
             tasks = (spec.task for spec in request.spec.services)
@@ -230,7 +234,8 @@ class StackApi:
         images, running, retained = await in_thread(
             self._store, lambda: ({}, {}, {}) if restored else self._check(request, what, unbuilt, read_only=read_only)
         )
-        login = partial(credentials_for, self._store, stack=request.spec.name, pending_secrets=request.spec.secrets)
+        owner_id = next((stack.id for stack in self._store.find(Stack, name=request.spec.name)), CLUSTER)
+        login = partial(credentials_for, self._store, owner_id=owner_id, pending=request.logins)
         facts = await resolve_images(
             self._calls,
             images,

@@ -49,7 +49,7 @@ def content_ids(version: StackVersion, kind: Any) -> Any:
 
 
 def is_declared(item: Part) -> bool:
-    """Returns whether an object corresponds to a stack file entry. Credentials and objects being removed do not."""
+    """Returns whether an object corresponds to a stack file entry. Objects being removed do not."""
     if isinstance(item, Service) and item.spec.task.standalone.like_service_id:
         return False  # a one-off command is not a new version of its stack
     if isinstance(item, Service | Network):

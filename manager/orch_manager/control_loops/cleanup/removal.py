@@ -17,7 +17,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.labels import KEPT_FOR_ROLLBACK, PRUNED_LABEL, is_obsolete
 from orch_model.network.ingress import uses_ingress
-from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task, Volume, VolumeCopy
+from orch_proto.objects_pb2 import Config, Login, Network, Node, Secret, Service, Stack, Task, Volume, VolumeCopy
 
 
 class RemovalLoop:
@@ -65,7 +65,8 @@ class RemovalLoop:
         for service_id in list(self._services):
             service = transaction.get(Service, service_id)
             if service is not None and service.pending_delete and not self._has_tasks(transaction, service_id):
-                if not _leave_copies(transaction, service) or not transaction.can_stage(Service, service_id):
+                is_released = _leave_copies(transaction, service) and _drop_logins(transaction, service_id)
+                if not is_released or not transaction.can_stage(Service, service_id):
                     return None
                 attempt(service, transaction.stage_delete, Service, service_id)
             del self._services[service_id]
@@ -141,7 +142,10 @@ class RemovalLoop:
             self._delete_unless_held(transaction, network, user_id)
 
     def _remove_rest(self, transaction: Transaction, stack: Stack) -> None:
-        """Deletes a stack with its networks, secrets and configs. Volumes are kept because they hold user data."""
+        """Deletes a stack with its logins, networks, secrets and configs. Volumes are kept: they hold user data."""
+        if not _drop_logins(transaction, stack.id):
+            self._dirty = True
+            return
         users = {key: each.id for each in transaction.all(Service) for key in tolerate(each, used_ids, each.spec) or ()}
         retained = False
         for kind in (Network, Secret, Config):
@@ -170,6 +174,15 @@ def _leave_copies(transaction: Transaction, service: Service) -> bool:
             if not transaction.has_room():
                 return False
             transaction.stage(edited)
+    return True
+
+
+def _drop_logins(transaction: Transaction, owner_id: str) -> bool:
+    """Deletes the logins of a removed stack or service. Returns whether they all fitted."""
+    for login in transaction.find(Login, owner_id=owner_id):
+        if not transaction.has_room():
+            return False
+        transaction.stage_delete(Login, login.id)
     return True
 
 

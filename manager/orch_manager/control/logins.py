@@ -1,0 +1,70 @@
+"""Serves the calls that store, list and remove registry logins. No response holds credentials."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from orch_manager.authorization.lookup import resolve
+from orch_manager.authorization.ownership import is_visible
+from orch_manager.authorization.scope import rechecked
+from orch_manager.errors import translate_errors
+from orch_manager.state.logins import CLUSTER, find_owner, login_id, unconverted_logins, write_logins
+from orch_manager.state.queries import name_of
+from orch_manager.store.store import Store
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_proto.control_pb2 import LoginSummary, RemoveLoginRequest
+from orch_proto.node_pb2 import RegistryLogin
+from orch_proto.objects_pb2 import Login, Service, Stack
+from orch_rpc.errors import InvalidArgument, NotFound
+
+
+def check_logins(logins: Iterable[RegistryLogin], what: str) -> None:
+    """Raises InvalidArgument unless each login has a registry and credentials."""
+    for login in logins:
+        if not login.registry or "/" in login.registry or not login.registry.isprintable():
+            raise InvalidArgument(what, "a login does not name a valid registry", "use HOST or HOST:PORT")
+        if not (login.identity_token or (login.username and login.password)):
+            advice = "give a user name and a password, or an identity token"
+            raise InvalidArgument(what, f"the login for {login.registry} is incomplete", advice)
+
+
+async def set_login(store: Store, login: RegistryLogin) -> None:
+    """Stores a login for the whole cluster. Raises InvalidArgument if it is not valid."""
+    what = "cannot store the login"
+    check_logins([login], what)
+    with translate_errors(what):
+        await store.update(lambda transaction: write_logins(transaction, CLUSTER, [login]), reason="set login")
+
+
+def list_logins(reader: StoreReader) -> Iterator[LoginSummary]:
+    """Yields the logins that the caller may see. Users with a stack prefix do not see the cluster's."""
+    for login in (*reader.all(Login), *unconverted_logins(reader)):
+        owner = find_owner(reader, login.owner_id)
+        if is_visible(reader, owner or login):
+            yield LoginSummary(
+                registry=login.registry,
+                stack=name_of(owner) if isinstance(owner, Stack) else "",
+                service=name_of(owner) if isinstance(owner, Service) else "",
+                updated_at_unix_ms=login.meta.updated_at_unix_ms,
+            )
+
+
+async def remove_login(store: Store, request: RemoveLoginRequest) -> None:
+    """Removes a login. Raises NotFound if it or its owner does not exist."""
+    what = f"cannot log out of {request.registry}"
+
+    def write(transaction: Transaction) -> None:
+        owner_id, owner = CLUSTER, "the cluster"
+        if request.HasField("stack"):
+            owner_id, owner = resolve(transaction, Stack, request.stack).id, f"stack {request.stack}"
+        elif request.HasField("service"):
+            owner_id, owner = resolve(transaction, Service, request.service).id, f"service {request.service}"
+        object_id = login_id(owner_id, request.registry)
+        if transaction.get(Login, object_id) is None:
+            advice = "`orch registry ls` lists the stored credentials"
+            raise NotFound(what, f"{owner} has no credentials for it", advice)
+        transaction.delete(Login, object_id)
+
+    with translate_errors(what):
+        await store.update(rechecked(request, write), reason="remove login", in_thread=True)

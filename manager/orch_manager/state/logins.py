@@ -1,0 +1,105 @@
+"""Registry logins. Nodes receive them to pull images, but no spec can refer to one. See decision 13."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from orch_manager.state.queries import name_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_model.images.registries import login_name, registry_of
+from orch_model.labels import is_obsolete
+from orch_proto.node_pb2 import ImagePullCall, ImagePushCall, ImageResolveCall, RegistryLogin
+from orch_proto.objects_pb2 import Login, Secret, Service, Stack
+
+#: The `Login.owner_id` of the logins that apply wherever a stack or service has none.
+CLUSTER: Final = "cluster"
+
+
+def login_id(owner_id: str, registry: str) -> str:
+    """Returns the ID of an owner's login for a registry. No secret has such an ID."""
+    return f"{owner_id}/{registry}"
+
+
+def find_owner(reader: StoreReader, owner_id: str) -> Stack | Service | None:
+    """Returns the stack or service with this ID, or None for the cluster."""
+    return reader.get(Stack, owner_id) or reader.get(Service, owner_id)
+
+
+def get_login(reader: StoreReader, object_id: str) -> Login | None:
+    """Returns a login by its ID, also while it waits for its conversion."""
+    return reader.get(Login, object_id) or _unconverted_login(reader, object_id)
+
+
+def login_for(reader: StoreReader, image: str, owner_id: str) -> Login | None:
+    """Returns the owner's login for an image's registry, or else the cluster's. If None, nodes use their own."""
+    registry = registry_of(image)
+    return get_login(reader, login_id(owner_id, registry)) or get_login(reader, login_id(CLUSTER, registry))
+
+
+def credentials_for(
+    reader: StoreReader, image: str, *, owner_id: str = CLUSTER, pending: Iterable[RegistryLogin] = ()
+) -> RegistryLogin | None:
+    """Returns the credentials for an image. The `pending` ones of a request in progress take precedence."""
+    for credentials in pending:
+        if credentials.registry == registry_of(image):
+            return credentials
+    login = login_for(reader, image, owner_id)
+    return RegistryLogin.FromString(login.credentials) if login is not None else None
+
+
+def add_credentials(reader: StoreReader, call: ImagePullCall | ImagePushCall | ImageResolveCall) -> None:
+    """Adds the cluster's credentials to a call, unless the caller has sent its own for that registry."""
+    if call.login.registry != registry_of(call.reference):
+        call.ClearField("login")
+        if login := credentials_for(reader, call.reference):
+            call.login.CopyFrom(login)
+
+
+def write_logins(transaction: Transaction, owner_id: str, logins: Iterable[RegistryLogin]) -> None:
+    """Stores logins in place of those that the owner has for the same registries."""
+    for login in logins:
+        object_id, credentials = login_id(owner_id, login.registry), login.SerializeToString(deterministic=True)
+        stored = transaction.get(Login, object_id)
+        if stored is None:
+            transaction.create(Login(id=object_id, owner_id=owner_id, registry=login.registry, credentials=credentials))
+        elif stored.credentials != credentials:
+            edited = transaction.edit(Login, object_id)
+            edited.credentials = credentials
+            transaction.update(edited)
+
+
+def as_assigned(reader: StoreReader, login: Login) -> Secret:
+    """Returns a login in the form in which nodes of every version receive it."""
+    owner = find_owner(reader, login.owner_id)
+    secret = Secret(id=login.id, meta=login.meta, stack_id=owner.id if isinstance(owner, Stack) else "")
+    secret.spec.annotations.name = login_name(login.registry, name_of(owner) if owner else "")
+    secret.spec.registry, secret.spec.data = login.registry, login.credentials
+    return secret
+
+
+# ---- the state of 0.1.0, where a login is a secret that is named after its owner ---------------------
+
+
+def unconverted_logins(reader: StoreReader) -> list[Login]:
+    """Returns the logins that are still stored as secrets, without those that were replaced or have no owner."""
+    registries = sorted({secret.spec.registry for secret in reader.all(Secret) if secret.spec.registry})
+    owner_ids = [CLUSTER, *(stack.id for stack in reader.all(Stack))]
+    owner_ids += [service.id for service in reader.all(Service) if not service.stack_id]
+    found = (_unconverted_login(reader, login_id(owner, registry)) for registry in registries for owner in owner_ids)
+    return [login for login in found if login is not None]
+
+
+def _unconverted_login(reader: StoreReader, object_id: str) -> Login | None:
+    owner_id, _, registry = object_id.partition("/")
+    owner = find_owner(reader, owner_id)
+    if owner is None and owner_id != CLUSTER:
+        return None
+    for secret in reader.find(Secret, name=login_name(registry, name_of(owner) if owner else "")):
+        # A stack and a service can have the same name.
+        is_owners = owner is None or isinstance(owner, Stack) == bool(secret.stack_id)
+        if is_owners and secret.spec.registry == registry and not is_obsolete(secret):
+            data = secret.spec.data
+            return Login(id=object_id, meta=secret.meta, owner_id=owner_id, registry=registry, credentials=data)
+    return None
