@@ -10,6 +10,7 @@ import pytest
 
 from cluster.node_registry import busybox_image, registry_on_first_node
 from cluster.playground_driver import Playground, on_node
+from orch_model.images.registries import login_name
 from unit.images.registries import DOCKER_REGISTRY, USER, RealRegistry
 
 pytestmark = pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-registry")
@@ -55,7 +56,7 @@ def test_a_deploy_pulls_and_pins_missing_images(clean: Playground, registry: Rea
     clean.orch("image", "rm", "--force", f"{registry.host}/app:1")
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_registry_credentials_are_cluster_wide(clean: Playground, busybox: str) -> None:
     """Credentials are verified, never shown, and used to deploy, pull, push and build. A deploy can supply its own."""
     with registry_on_first_node(clean, requires_login=True) as registry:
@@ -73,13 +74,12 @@ def test_registry_credentials_are_cluster_wide(clean: Playground, busybox: str) 
         clean.orch("image", "tag", name, f"{registry.host}/other:1")
         clean.orch("push", f"{registry.host}/other:1")
         assert not clean.orch("secret", "ls", "-q").stdout
-        secret_name = clean.orch("registry", "ls", "--format", "{{.Name}}").stdout.strip()
-        shown = clean.orch("secret", "inspect", secret_name).stdout
-        assert registry.host in shown
-        assert USER[1] not in shown
+        assert clean.orch("registry", "ls", "-q").stdout.split() == [registry.host]
+        secret_name = login_name(registry.host)
+        assert "cannot find secret" in clean.orch("secret", "inspect", secret_name, ok=False).stderr
         mounts = f"services:\n  a: {{image: {name}, secrets: [s]}}\nsecrets: {{s: {{external: true, name: NAME}}}}\n"
         refused = clean.deploy("thief", mounts.replace("NAME", secret_name), ok=False)
-        assert "no task can read" in refused.stderr
+        assert "does not exist" in refused.stderr
         clean.orch("stack", "rm", "private")
         clean.orch("image", "rm", "--force", name, f"{registry.host}/other:1")
         source = clean.folder / "source"
@@ -96,8 +96,9 @@ def test_registry_credentials_are_cluster_wide(clean: Playground, busybox: str) 
             "deploy", "--with-registry-auth", "--name", "brings", clean.file(text), env={"DOCKER_CONFIG": str(docker)}
         )
         assert "converged" in supplied.stdout
-        clean.orch("stack", "rm", "brings")
+        clean.orch("logout", "--stack", "brings", registry.host)
         assert clean.orch("registry", "ls", "-q").stdout == ""
+        clean.orch("stack", "rm", "brings")
         # An image pulled for a task has no tag, so the next deploy queries the registry again.
         (remaining,) = clean.orch(
             "image", "ls", f"{registry.host}/app", "--format", "{{.ID}} {{.Tag}}"

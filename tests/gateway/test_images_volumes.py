@@ -12,15 +12,14 @@ from pathlib import Path
 import pytest
 from aiohttp import test_utils, web
 
+import orch
 from cluster.node_registry import busybox_image, registry_on_first_node
 from cluster.playground_driver import Playground, on_node, wait_for
 from gateway.clients import ApiClient, DockerCli
 from orch import Principal
 from orch_gateway.backend import Backend, Upstreams
 from orch_gateway.docker.app import add_docker_api
-from orch_model.images.registries import stack_of
 from orch_model.labels import NAMESPACE_LABEL
-from orch_proto.types_pb2 import OBJECT_KIND_SECRET
 from orch_rpc.callers import UserRole
 from unit.images.archives import entry, tar
 from unit.images.registries import DOCKER_REGISTRY, USER
@@ -157,8 +156,16 @@ def test_disk_usage_measures_volumes(docker: DockerCli, api: ApiClient) -> None:
     docker("volume", "rm", "sized")
 
 
-def credential_names(playground: Playground) -> list[str]:
-    return playground.orch("registry", "ls", "--format", "{{.Name}}").stdout.split()
+def login_owners(playground: Playground) -> list[str]:
+    return playground.orch("registry", "ls", "--format", "{{.Stack}}{{.Service}}").stdout.split()
+
+
+def login_times(playground: Playground) -> list[int]:
+    async def read() -> list[int]:
+        async with orch.connect(str(playground.node.manager_socket)) as cluster:
+            return [login.updated_at_unix_ms for login in await cluster.registries.list()]
+
+    return asyncio.run(read())
 
 
 @pytest.mark.long
@@ -168,26 +175,26 @@ def test_credentials_belong_to_a_service_or_stack(clean: Playground, docker: Doc
     stack = clean.file(f"services: {{web: {{image: '{name}', init: true}}}}")
     docker("login", registry, "-u", USER[0], "--password-stdin", stdin=USER[1])
     assert docker("service", "create", "-d", "--with-registry-auth", f"{name}-absent", ok=False).status == 1
-    assert not credential_names(clean)
+    assert not login_owners(clean)
     docker("service", "create", "-d", "--with-registry-auth", "--init", "--name", service, name)
     clean.wait_running(service, 1)
-    api, stored = ApiClient(clean.node.docker_socket), clean.objects(OBJECT_KIND_SECRET)
+    api, stored = ApiClient(clean.node.docker_socket), login_times(clean)
     current = api.get(f"/services/{service}")
     assert api.request("POST", "/services/create", current["Spec"], auth_header("other")).status == 409
-    assert clean.objects(OBJECT_KIND_SECRET) == stored
+    assert login_times(clean) == stored
     path = f"/services/{service}/update?version={current['Version']['Index']}"
     assert api.request("POST", path, current["Spec"], auth_header("other")).status == 200
-    assert clean.objects(OBJECT_KIND_SECRET) != stored
-    assert list(map(stack_of, credential_names(clean))) == [service]
+    assert login_times(clean) != stored
+    assert login_owners(clean) == [service]
     image_id = docker("images", "-aq", f"{registry}/app").stdout.strip()
     docker("service", "rm", service)
     wait_for(lambda: docker("rmi", image_id, ok=False).status == 0, "the image's removal")
     for _ in range(2):
         docker("stack", "deploy", "--with-registry-auth", "-c", stack, "private")
         clean.wait_running("private_web", 1)
-    assert list(map(stack_of, credential_names(clean))) == ["private"]
+    assert login_owners(clean) == ["private"]
     docker("stack", "rm", "private")
-    wait_for(lambda: not credential_names(clean), "the removal of the credentials")
+    wait_for(lambda: not login_owners(clean), "the removal of the credentials")
     docker("logout", registry)
     wait_for(lambda: docker("rmi", image_id, ok=False).status == 0, "the image's removal")
 
@@ -215,5 +222,5 @@ def test_a_limited_user_stays_within_the_prefix(playground: Playground, api: Api
             assert (await client.post("/volumes/create", json={"Name": "shop_own"})).status == 201
 
     asyncio.run(scenario())
-    assert credential_names(playground) == []
+    assert login_owners(playground) == []
     assert api.request("DELETE", "/volumes/shop_own").status == 204

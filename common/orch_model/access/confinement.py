@@ -291,7 +291,7 @@ _REQUESTS: Final[_Table] = {
     "CreateRequest": _allowed("spec logins"),
     "UpdateRequest": _allowed("kind id version_index spec rollback restart pause resume promote run logins force"),
     "RemoveRequest": _allowed("kind reference force container_only volumes rejoin"),
-    "ListLoginsRequest": {},
+    "SetLoginRequest": _allowed("login"),
     "RemoveLoginRequest": _allowed("registry stack service"),
     "RebalanceRequest": _allowed("targets dry_run"),
     "ScaleServicesRequest": _allowed("scales"),

@@ -132,6 +132,7 @@ class StackScope:
             "Control/Create": self._create,
             "Control/Update": self._update,
             "Control/Remove": self._remove,
+            "Control/SetLogin": self._set_login,
             "Control/RemoveLogin": self._remove_login,
             "Control/ScaleServices": self._scale,
             "Control/PlanScale": self._scale,
@@ -194,6 +195,9 @@ class StackScope:
 
     def _remove(self, prefix: str, request: control.RemoveRequest) -> None:
         self._require_object(prefix, resolve(self._reader, kind_of(request.kind), request.reference))
+
+    def _set_login(self, prefix: str, request: control.SetLoginRequest) -> None:
+        raise out_of_scope(prefix, f"the cluster's login for {request.login.registry}")
 
     def _remove_login(self, prefix: str, request: control.RemoveLoginRequest) -> None:
         if request.HasField("stack"):

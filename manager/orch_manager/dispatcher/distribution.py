@@ -41,6 +41,7 @@ from orch_support.cancellation import TaskGroup
 
 #: How many assignment sets with tasks are built in one turn of the event loop.
 _SETS_PER_TURN: Final = 8
+_WATCHED: Final = (Task, Service, Network, Node, Secret, Config, Cluster, HostCertificate, Login)
 
 
 class Distributor:
@@ -76,9 +77,7 @@ class Distributor:
         self.drains.doubt([node.id for node in self.store.all(Node) if node.status.state != NODE_STATE_DOWN])
         self.resync()
         try:
-            with self.store.watch(
-                Task, Service, Network, Node, Secret, Config, Cluster, HostCertificate, Login
-            ) as watch:
+            with self.store.watch(*_WATCHED) as watch:
                 self._watch = watch
                 async with TaskGroup() as group:
                     group.create_task(self._follow(watch), name="dispatcher-changes")

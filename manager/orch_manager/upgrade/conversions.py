@@ -11,16 +11,28 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from orch_manager.state.logins import unconverted_logins
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import SCHEMA_VERSION, schema_of
-from orch_proto.objects_pb2 import Cluster
+from orch_proto.objects_pb2 import Cluster, Secret
 
 Conversion = Callable[[Transaction], None]
 
+
+def convert_logins(transaction: Transaction) -> None:
+    """Replaces the secrets that hold registry logins. A spec that refers to one then refers to nothing."""
+    for login in unconverted_logins(transaction):
+        login.ClearField("meta")
+        transaction.create(login)
+    for secret in transaction.all(Secret):
+        if secret.spec.registry:
+            transaction.delete(Secret, secret.id)
+
+
 #: For each schema version, the conversions that lead to it from the version before, in order.
 CONVERSIONS: Final[Mapping[int, Sequence[Conversion]]] = {
-    2: (),
+    2: (convert_logins,),
 }
 
 

@@ -8,11 +8,11 @@ import pytest
 
 from orch_manager.relay.build_credentials import build_credentials
 from orch_manager.relay.permits import NodePermits
+from orch_manager.state.logins import CLUSTER, login_id
 from orch_manager.store.tables import State
-from orch_model.images.registries import login_name
 from orch_proto.dispatcher_pb2 import BuildLoginRequest
 from orch_proto.node_pb2 import ImageBuildCall, ImageFetchCall, RegistryLogin, RelayCall
-from orch_proto.objects_pb2 import Node, Secret
+from orch_proto.objects_pb2 import Login, Node
 from orch_proto.specs_pb2 import NodeRole
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind
@@ -27,11 +27,8 @@ def state() -> State:
     created = State()
     created.put(Node(id="boss", role=NodeRole.NODE_ROLE_MANAGER))
     created.put(Node(id="hand", role=NodeRole.NODE_ROLE_WORKER))
-    secret = Secret(id="login")
-    secret.spec.annotations.name = login_name(HOST)
-    secret.spec.registry = HOST
-    secret.spec.data = RegistryLogin(registry=HOST, username="ann", password="pw").SerializeToString()
-    created.put(secret)
+    credentials = RegistryLogin(registry=HOST, username="ann", password="pw").SerializeToString()
+    created.put(Login(id=login_id(CLUSTER, HOST), owner_id=CLUSTER, registry=HOST, credentials=credentials))
     return created
 
 

@@ -255,10 +255,10 @@ def test_an_anonymous_volume_passes_only_to_containers_of_its_owner(
         StackScope(state)(replace(LIMITED, stack_prefix="shop"), "Control/Create", request)
 
 
-@pytest.mark.parametrize(("prefix", "name"), [("shop", "shop_key"), ("shop", "ingress"), ("login", "login.docker.io")])
+@pytest.mark.parametrize(("prefix", "name"), [("shop", "shop_key"), ("shop", "ingress")])
 def test_a_matching_name_does_not_open_a_foreign_secret(prefix: str, name: str) -> None:
-    """Another stack's secret and the cluster's registry login can be neither used, defined nor removed."""
-    state = state_with((Secret, "shop_key", "bank"), (Secret, "ingress", ""), (Secret, "login.docker.io", ""))
+    """Another stack's secret can be neither used, defined nor removed."""
+    state = state_with((Secret, "shop_key", "bank"), (Secret, "ingress", ""))
     create = control.CreateRequest()
     create.spec.secret.annotations.name = name
     for method, request in (
@@ -281,17 +281,6 @@ def test_privileges_that_an_admin_deployed_stay_out_of_reach() -> None:
         ("Exec", control.ExecRequest(start=control.ExecStart(target="t"))),
     ):
         with pytest.raises(PermissionDenied, match="privileged"):
-            StackScope(state)(LIMITED, f"Control/{method}", request)
-
-
-def test_credentials_that_come_with_a_service_are_in_scope() -> None:
-    """A request for the user's own service cannot replace the login of another stack."""
-    state, spec = State(), control.Spec(service=service())
-    state.put(Service(id="web", spec=service()))
-    update = control.UpdateRequest(kind=ObjectKind.OBJECT_KIND_SERVICE, id="web", spec=spec)
-    for method, request in (("Create", control.CreateRequest(spec=spec)), ("Update", update)):
-        request.credentials.annotations.name = "blog_login.registry.example"
-        with pytest.raises(PermissionDenied, match="blog_login"):
             StackScope(state)(LIMITED, f"Control/{method}", request)
 
 

@@ -104,7 +104,7 @@ def test_a_limited_user_publishes_only_ports_in_range(owner: str, port: int, ref
 
 
 def test_a_login_without_a_stack_does_not_replace_the_cluster_login() -> None:
-    """A limited user can create such a secret, and a node must not pull other stacks' images with it."""
+    """A limited user can store one with a service, and a node must not pull other stacks' images with it."""
     secrets = [Secret(), Secret()]
     for index, name in enumerate(("login.docker.io", "shop_login.docker.io")):
         secret = secrets[index]
