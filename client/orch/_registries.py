@@ -57,7 +57,11 @@ class Registries:
         Raises:
             NotFound: there are none.
         """
-        request = RemoveLoginRequest(registry=registry, stack=stack, service=service)
+        request = RemoveLoginRequest(registry=registry)
+        if stack is not None:
+            request.stack = stack
+        elif service is not None:
+            request.service = service
         with rpc_errors(f"log out of {registry}"):
             await self._connection.control.RemoveLogin(request)
 
