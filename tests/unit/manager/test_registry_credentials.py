@@ -15,7 +15,7 @@ from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_manager.upgrade.conversions import convert
 from orch_model.images.registries import login_name, registry_of
-from orch_model.labels import PRUNED_LABEL
+from orch_model.labels import PRUNED_LABEL, SUPERSEDED_LABEL
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ASSIGNMENT_SET_TYPE_COMPLETE, AssignmentSet
 from orch_proto.node_pb2 import RegistryLogin
@@ -150,6 +150,14 @@ def test_a_node_mounts_no_login_that_0_1_0_has_sent_or_saved() -> None:
     assert not select_dependencies(task, agent.assigned).secrets
     assert not from_bytes(to_bytes(TaskDependencies(secrets={login.id: login}))).secrets
     assert find_login(IMAGE, "", agent.assigned.logins.values())
+
+
+def test_a_node_prefers_the_successor_of_a_replaced_login() -> None:
+    """A leader of 0.1.0 sends both while tasks of both deploys run."""
+    new, old = old_login("new", f"shop_{NAME}", "shop"), old_login("old", f"shop_{NAME}.old", "shop")
+    old.spec.annotations.labels[SUPERSEDED_LABEL] = new.id
+    for logins in ([new, old], [old, new]):
+        assert find_login(IMAGE, "shop", logins) == RegistryLogin.FromString(new.spec.data)
 
 
 def test_deploy_uses_its_own_credentials(state: PendingState) -> None:
