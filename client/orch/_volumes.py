@@ -15,6 +15,7 @@ from orch._node_calls import NodeResult, ask_nodes, call_nodes
 from orch._nodes import Nodes
 from orch._objects import Objects
 from orch._volume_transfers import outputs, results
+from orch_model.volumes.copies import keep_refusal, must_keep
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, is_local_driver
 from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import NodeResponse, VolumeTransfer
@@ -111,24 +112,27 @@ class Volumes:
         responses = await call_nodes(self._connection, call, "remove unused volumes", node)
         return [NodeResult(each.node_id, each.node_hostname, each.result.volume_prune) for each in responses]
 
-    async def remove(self, name: str, *, missing_ok: bool = False, node: str = "") -> builtins.list[str]:
+    async def remove(
+        self, name: str, *, missing_ok: bool = False, node: str = "", even_if_kept: bool = False
+    ) -> builtins.list[str]:
         """Deletes a volume and its data from one node, or from all nodes unless a task on any of them uses it.
 
         Args:
             name: the volume.
             missing_ok: succeed if it does not exist.
             node: only this node.
+            even_if_kept: with `node`, also delete a diverged or left-behind copy, which may have the newest data.
 
         Returns:
             The host names of the unreachable nodes. They may still have a copy.
 
         Raises:
             NotFound: no reachable node has it.
-            FailedPrecondition: it is in use, or a node failed to remove it.
+            FailedPrecondition: it is in use, a copy is diverged or left behind, or a node failed to remove it.
         """
         what = f"cannot remove the volume {name}"
         if node:
-            if not await self._remove_copy(name, node) and not missing_ok:
+            if not await self._remove_copy(name, node, names_copy=even_if_kept) and not missing_ok:
                 raise NotFound(what, f"node {node} does not have it", _LIST_ADVICE)
             return []
         responses = await self._ask(calls.VolumeListCall(name=name), "")
@@ -141,6 +145,9 @@ class Volumes:
         if not copies and not missing_ok and not any(volume.name == name for volume in _volumes(responses)):
             raise NotFound(what, "no reachable node has it" if silent else "no node has it", _LIST_ADVICE)
         _require_unused(copies, what)
+        for copy in _volumes(responses):
+            if copy.name == name and must_keep(copy.state):
+                raise FailedPrecondition(what, *keep_refusal(name, copy.node_hostname or copy.node_id, copy.state))
         failures = []
         for copy in copies:
             try:
@@ -190,7 +197,7 @@ class Volumes:
             name: the volume.
             archive: an open file or its chunks. It may be compressed.
             node: where to put the data. The default is the volume's node, or for a new volume the manager's.
-            replaces: the node whose copy the new one supersedes. Required if there are several and `node` has none.
+            replaces: the node whose copy the new one replaces. Required if there are several and `node` has none.
             force: replace existing data. The tasks that use it are stopped and started again.
             on_progress: receives the progress.
 
@@ -213,7 +220,8 @@ class Volumes:
             name: the volume. The other volumes of its users move with it.
             node: the node to move it to.
             source: the node whose copy to move. Required if there are several.
-            force: replace data that the volume has on `node`. A superseded copy is replaced without it.
+            force: replace data that the volume has on `node`. A superseded copy is replaced without it, and a
+                diverged or left-behind one never.
             on_progress: receives the progress.
 
         Returns:
@@ -231,9 +239,9 @@ class Volumes:
     async def _ask(self, call: calls.VolumeListCall, node: str) -> builtins.list[NodeResponse]:
         return await call_nodes(self._connection, NodeCall(volume_list=call), "list the volumes", node)
 
-    async def _remove_copy(self, name: str, node: str) -> bool:
+    async def _remove_copy(self, name: str, node: str, *, names_copy: bool = False) -> bool:
         """Removes a node's copy, and returns whether it had one."""
-        call = NodeCall(volume_remove=calls.VolumeRemoveCall(name=name))
+        call = NodeCall(volume_remove=calls.VolumeRemoveCall(name=name, names_copy=names_copy))
         action = f"remove the volume {name}"
         (response,) = await ask_nodes(self._connection, call, action, node)
         error = response.result.error

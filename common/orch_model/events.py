@@ -29,6 +29,8 @@ _PHRASES: Final = {
     "shutdown": "stopped",
     "idle": "is idle",
     "moving": "is being replaced",
+    "diverged": "was marked as diverged",
+    "left behind": "was left behind",
     "woken": "was woken",
     "rejected": "was rejected",
     "out of memory": "ran out of memory",

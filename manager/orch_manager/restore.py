@@ -17,12 +17,13 @@ from orch_consensus.engine import Member, term_after_restore
 from orch_manager import engines
 from orch_manager.ca.roots import issue_to_node, trusted_roots
 from orch_manager.control.autolock import current_key
+from orch_manager.state.volume_copies import SUPERSEDED, diverged_state
 from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State
 from orch_proto.datastore_pb2 import DatastoreSpec
-from orch_proto.objects_pb2 import Cluster, Node
+from orch_proto.objects_pb2 import Cluster, Node, VolumeCopy
 from orch_proto.specs_pb2 import NodeRole
 from orch_rpc.backups import Backup
 from orch_rpc.certificates import new_key, new_request
@@ -62,6 +63,9 @@ def restore(backup: Backup, now_unix_ms: int) -> Restored:
     if cluster is None:
         raise InvalidArgument("cannot use the backup", "it contains no cluster", "use another backup")
     cluster.ClearField("page_sessions")  # some may have been ended since
+    for item in items:
+        if isinstance(item, VolumeCopy) and item.state == SUPERSEDED:
+            item.state = diverged_state(cluster)  # the volume may have moved back since
     own = next((item for item in items if isinstance(item, Node) and item.id == backup.header.node_id), None)
     node = own if own is not None else Node(id=backup.header.node_id)
     key = new_key()

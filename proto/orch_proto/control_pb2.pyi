@@ -2696,7 +2696,7 @@ class ClusterInfoResponse(_message.Message):
 
     @_builtins.property
     def left_behind_volumes(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.VolumeCopy]:
-        """The first few that the caller may see. They include the volumes with the files of forgotten containers."""
+        """The first few that the caller may see. They include diverged copies, and the files of forgotten containers."""
 
     @_builtins.property
     def faulted_networks(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Network]: ...
@@ -3239,7 +3239,7 @@ class VolumeTransfer(_message.Message):
     kind: Global___VolumeTransfer.Kind.ValueType
     name: _builtins.str
     source: _builtins.str
-    """The node whose copy is read or superseded. Required only if there are several."""
+    """The node whose copy is read or replaced. Required only if there are several."""
     target: _builtins.str
     """The node that gets the data. If it is empty, the leader chooses."""
     force: _builtins.bool

@@ -600,6 +600,7 @@ class LocalVolume(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     IS_EMPTY_FIELD_NUMBER: _builtins.int
     SUPERSEDED_BELOW_FIELD_NUMBER: _builtins.int
+    IS_KEPT_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
@@ -619,6 +620,8 @@ class LocalVolume(_message.Message):
     is_empty: _builtins.bool
     superseded_below: _builtins.int
     """The node refuses tasks that expect a generation below this one."""
+    is_kept: _builtins.bool
+    """The node deletes it only for a VolumeRemoveCall with names_copy."""
     state: _types_pb2.VolumeCopyState.ValueType
     """The manager sets the remaining fields. The state is unspecified for a volume that ties no task to its node."""
     is_held: _builtins.bool
@@ -661,6 +664,7 @@ class LocalVolume(_message.Message):
         size_bytes: _builtins.int | None = ...,
         is_empty: _builtins.bool = ...,
         superseded_below: _builtins.int = ...,
+        is_kept: _builtins.bool = ...,
         state: _types_pb2.VolumeCopyState.ValueType = ...,
         replicas: _abc.Iterable[_builtins.str] | None = ...,
         users: _abc.Iterable[_builtins.str] | None = ...,
@@ -670,7 +674,7 @@ class LocalVolume(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_held", b"is_held", "is_missing", b"is_missing", "is_unseen", b"is_unseen", "labels", b"labels", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "state", b"state", "superseded_below", b"superseded_below", "used_by", b"used_by", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_held", b"is_held", "is_kept", b"is_kept", "is_missing", b"is_missing", "is_unseen", b"is_unseen", "labels", b"labels", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "state", b"state", "superseded_below", b"superseded_below", "used_by", b"used_by", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
     _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015
@@ -759,24 +763,28 @@ Global___VolumeCreateCall: _TypeAlias = VolumeCreateCall  # noqa: Y015
 
 @_typing.final
 class VolumeSupersedeCall(_message.Message):
-    """Notes on the node's disk that a copy is superseded. Only the leader sends it."""
+    """Notes on the node's disk whether a copy has been replaced, and whether it must be kept. Only the leader sends it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
     BELOW_FIELD_NUMBER: _builtins.int
+    IS_KEPT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     below: _builtins.int
     """See LocalVolume.superseded_below."""
+    is_kept: _builtins.bool
+    """See LocalVolume.is_kept."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         below: _builtins.int = ...,
+        is_kept: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["below", b"below", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["below", b"below", "is_kept", b"is_kept", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -907,10 +915,13 @@ class VolumeRemoveCall(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     IS_LOCAL_FIELD_NUMBER: _builtins.int
+    NAMES_COPY_FIELD_NUMBER: _builtins.int
     STACK_PREFIX_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     is_local: _builtins.bool
     """Set by the server: no manager knows of this removal."""
+    names_copy: _builtins.bool
+    """The user has named this node's copy, so it is deleted even if it is diverged or left behind."""
     stack_prefix: _builtins.str
     """Set by the manager for a limited user: the volume must be an anonymous one of theirs."""
     def __init__(
@@ -918,11 +929,12 @@ class VolumeRemoveCall(_message.Message):
         *,
         name: _builtins.str = ...,
         is_local: _builtins.bool = ...,
+        names_copy: _builtins.bool = ...,
         stack_prefix: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_local", b"is_local", "name", b"name", "stack_prefix", b"stack_prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_local", b"is_local", "name", b"name", "names_copy", b"names_copy", "stack_prefix", b"stack_prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2492,7 +2504,7 @@ class TransferredVolume(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     source: _builtins.str
-    """The node that was read, or whose copy is now superseded. Empty if there is none."""
+    """The node that was read, or whose copy was replaced. Empty if there is none."""
     target: _builtins.str
     """The node that was written. Empty for an export."""
     size_bytes: _builtins.int

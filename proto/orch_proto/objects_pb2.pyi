@@ -1350,7 +1350,7 @@ class Task(_message.Message):
     @_builtins.property
     def expected_volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The volumes whose data was on the node when the task was assigned, each with the generation of that copy.
-        The node rejects the task if one of them is missing or superseded.
+        The node rejects the task if one of them is missing or has been replaced.
         Until it is assigned, the volumes of the move or import that has restarted it.
         """
 
@@ -1837,21 +1837,25 @@ class VolumeHold(_message.Message):
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     TARGET_NODE_ID_FIELD_NUMBER: _builtins.int
     IS_NEW_FIELD_NUMBER: _builtins.int
+    IS_IMPORT_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     target_node_id: _builtins.str
-    """The node that a move copies to. Empty for an import."""
+    """The node that gets the new data. Empty for an import to this copy's node."""
     is_new: _builtins.bool
     """The record was created only for this hold, and is dropped if the import fails."""
+    is_import: _builtins.bool
+    """The new data comes from an archive."""
     def __init__(
         self,
         *,
         operation_id: _builtins.str = ...,
         target_node_id: _builtins.str = ...,
         is_new: _builtins.bool = ...,
+        is_import: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_new", b"is_new", "operation_id", b"operation_id", "target_node_id", b"target_node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_import", b"is_import", "is_new", b"is_new", "operation_id", b"operation_id", "target_node_id", b"target_node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

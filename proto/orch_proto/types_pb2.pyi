@@ -87,9 +87,11 @@ class _VolumeCopyStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Volum
     VOLUME_COPY_STATE_UNUSED: _VolumeCopyState.ValueType  # 2
     """It was created without a choice of node, and no task has mounted it."""
     VOLUME_COPY_STATE_SUPERSEDED: _VolumeCopyState.ValueType  # 3
-    """A move or a restore has replaced it. No task mounts it."""
+    """Another copy has received all its data. No task mounts it."""
     VOLUME_COPY_STATE_LEFT_BEHIND: _VolumeCopyState.ValueType  # 4
     """A forced drain has let its users start elsewhere without it."""
+    VOLUME_COPY_STATE_DIVERGED: _VolumeCopyState.ValueType  # 5
+    """It was replaced while it may have had newer writes. No task mounts it."""
 
 class VolumeCopyState(_VolumeCopyState, metaclass=_VolumeCopyStateEnumTypeWrapper): ...
 
@@ -99,9 +101,11 @@ VOLUME_COPY_STATE_CURRENT: VolumeCopyState.ValueType  # 1
 VOLUME_COPY_STATE_UNUSED: VolumeCopyState.ValueType  # 2
 """It was created without a choice of node, and no task has mounted it."""
 VOLUME_COPY_STATE_SUPERSEDED: VolumeCopyState.ValueType  # 3
-"""A move or a restore has replaced it. No task mounts it."""
+"""Another copy has received all its data. No task mounts it."""
 VOLUME_COPY_STATE_LEFT_BEHIND: VolumeCopyState.ValueType  # 4
 """A forced drain has let its users start elsewhere without it."""
+VOLUME_COPY_STATE_DIVERGED: VolumeCopyState.ValueType  # 5
+"""It was replaced while it may have had newer writes. No task mounts it."""
 Global___VolumeCopyState: _TypeAlias = VolumeCopyState  # noqa: Y015
 
 class _TaskState:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
+import tarfile
+from pathlib import Path
 
 import pytest
 
 from cluster.playground_driver import Playground, wait_for
+from gateway.clients import ApiClient
 
 pytestmark = pytest.mark.promise
 
@@ -38,3 +42,51 @@ def test_a_container_finds_its_data_or_says_why_not(trio: Playground) -> None:
     assert not trio.orch(*run, "test:1", "ls", "/data").stdout
     trio.orch("volume", "rm", "notes")
     assert not listed(trio, "notes")
+
+
+@pytest.mark.promise
+@pytest.mark.timeout(240)
+def test_only_a_command_that_names_it_deletes_the_newer_data_of_a_returned_node(
+    trio: Playground, tmp_path: Path
+) -> None:
+    """A backup is imported while the node is away. Its copy is reported, survives all else, and the advice works."""
+    run, backup = ("run", "--rm", "-v", "ledger:/data", "test:1"), str(tmp_path / "backup.tar")
+    directory = trio.node_layout(2).state_dir / "volumes/ledger"
+    trio.orch("volume", "create", "--node", "node-2", "--label", "ledger=1", "ledger")
+    trio.orch(*run, "touch", "/data/old")
+    trio.orch("volume", "export", "ledger", backup)
+    trio.orch(*run, "touch", "/data/new")
+    wait_for(lambda: not any(task.spec.HasField("standalone") for task in trio.tasks()), "the containers' removal")
+    trio.playground("kill", "node-2", "--signal", "TERM")
+    try:
+        wait_for(lambda: "Down" in trio.orch("node", "ls").stdout, "the node to be down", 60)
+        trio.orch("volume", "import", "--node", "node-3", "--force", "ledger", backup)
+    finally:
+        trio.recover()
+    wait_for((directory / "kept").exists, "the node to note that its copy must be kept")
+
+    remove = "orch volume rm --node node-2 ledger"
+    for command in (
+        ("move", "ledger", "node-2"),
+        ("move", "--force", "ledger", "node-2"),
+        ("import", "--force", "--node", "node-2", "ledger", backup),
+        ("rm", "--force", "ledger"),
+    ):
+        assert remove in trio.orch("volume", *command, ok=False).stderr
+    trio.orch("volume", "prune", "--all", "--force", "--filter", "label=ledger")
+    assert ApiClient(trio.node_layout(2).docker_socket).request("DELETE", "/volumes/ledger?force=1").status == 409
+    assert listed(trio, "ledger") == ["node-2 diverged", "node-3 current"]
+    assert trio.orch(*run, "ls", "/data").stdout == "old\n"
+    assert "volume ledger imported" in trio.orch("events", "--no-follow", "-f", "name=ledger").stdout
+
+    save, status = "orch volume export --from node-2 ledger", " ".join(trio.orch("status", ok=False).stdout.split())
+    for text in ("volume ledger has a diverged copy on node-2", save, remove):
+        assert text in status
+    assert "out of date" not in trio.orch(*shlex.split(save)[1:], str(tmp_path / "newer.tar")).stderr
+    with tarfile.open(tmp_path / "newer.tar") as archive:
+        assert "new" in [Path(name).name for name in archive.getnames()]
+    trio.orch(*shlex.split(remove)[1:])
+    assert not directory.exists()
+    assert "ledger" not in trio.orch("status", ok=False).stdout
+    trio.orch("volume", "move", "ledger", "node-2")
+    trio.orch("volume", "rm", "ledger")

@@ -164,7 +164,8 @@ class SimulatedAgent:
             response.volume_create.name = call.volume_create.name
         elif call.HasField("volume_supersede"):
             note = call.volume_supersede
-            next(v for v in self.volumes.volumes if v.name == note.name).superseded_below = note.below
+            volume = next(v for v in self.volumes.volumes if v.name == note.name)
+            volume.superseded_below, volume.is_kept = note.below, note.is_kept
         elif call.HasField("ports_try"):
             for port in call.ports_try.ports:
                 response.ports_try.trials.add(holder=self.port_holders.get(port.published_port, ""))

@@ -288,7 +288,9 @@ async def test_a_move_switches_in_one_write(cluster: SimulatedCluster) -> None:
     await asyncio.sleep(10)
     assert tasks(cluster)[0].status.message == "waiting: volume data is being moved from node2 to node1"
     assert not is_unplaced(tasks(cluster)[0])
-    await cluster.store.update(lambda tx: record_restored(tx, "data", "node1", replaces=["node2"]), reason="switch")
+    await cluster.store.update(
+        lambda tx: record_restored(tx, "data", "node1", replaces=["node2"], is_contained=True), reason="switch"
+    )
     await cluster.converge()
     assert places(cluster) == ["node1"]
     assert copies(cluster) == {"node1": (CURRENT, ["shop_db.1"]), "node2": (SUPERSEDED, [])}

@@ -10,7 +10,7 @@ import pytest
 from orch_cli.output.plan import change_lines
 from orch_manager.state import task_states
 from orch_manager.state.queries import kind_of
-from orch_manager.state.volume_copies import CURRENT, LEFT_BEHIND, SUPERSEDED, UNUSED, record_created, record_restored
+from orch_manager.state.volume_copies import CURRENT, DIVERGED, LEFT_BEHIND, UNUSED, record_created, record_restored
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import NodeCall, VolumeListCall
 from orch_proto.objects_pb2 import Task, VolumeCopy
@@ -182,11 +182,11 @@ async def test_a_task_tells_its_node_which_data_to_expect(cluster: SimulatedClus
     await cluster.store.update(lambda tx: record_restored(tx, "data", "node1", replaces=["node2"]), reason="import")
     await deploy(cluster, also_mounting(database(), "new"))
     assert (places(cluster), dict(tasks(cluster)[0].expected_volumes)) == (["node1"], {"data": 1})
-    assert copies(cluster)["node2"] == (SUPERSEDED, [])
+    assert copies(cluster)["node2"] == (DIVERGED, [])
 
 
 @simulated
-async def test_a_returning_node_does_not_keep_a_task_on_a_superseded_copy(cluster: SimulatedCluster) -> None:
+async def test_a_returning_node_does_not_keep_a_task_on_a_diverged_copy(cluster: SimulatedCluster) -> None:
     """That holds even if the task that should use the restored copy cannot start yet."""
     await deploy(cluster, database(on="node2"))
     cluster.agents[2].connected = False

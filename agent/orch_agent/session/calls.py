@@ -202,10 +202,13 @@ class NodeCallHandler:
             case "volume_prune":
                 result.volume_prune.CopyFrom(self._prune_volumes(call.volume_prune))
             case "volume_supersede":
-                self._volumes.supersede(call.volume_supersede.name, call.volume_supersede.below)
+                note = call.volume_supersede
+                self._volumes.supersede(note.name, note.below, is_kept=note.is_kept)
             case "volume_remove":
                 self._check_owner(call.volume_remove)
-                self._volumes.remove(call.volume_remove.name, users=self._volume_users)
+                self._volumes.remove(
+                    call.volume_remove.name, users=self._volume_users, even_if_kept=call.volume_remove.names_copy
+                )
                 if call.volume_remove.is_local:
                     self._volumes.note_removal(call.volume_remove.name)
                 result.volume_remove.SetInParent()
@@ -231,6 +234,7 @@ class NodeCallHandler:
             used_by=self._volume_users(volume.name),
             is_empty=self._volumes.is_empty(volume.name),
             superseded_below=self._volumes.superseded_below(volume.name),
+            is_kept=self._volumes.is_kept(volume.name),
         )
 
     def _list_volumes(self, call: calls.VolumeListCall) -> calls.VolumeListResult:

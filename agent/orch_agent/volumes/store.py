@@ -18,6 +18,7 @@ from orch_images import files
 from orch_images.layers.merged import PathProblem, copy_from_image
 from orch_images.model import timestamp
 from orch_model.events import StoreEventSink
+from orch_model.volumes.copies import export_command
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_support import loggers
 from orch_support.loggers import report_damage
@@ -30,6 +31,8 @@ _POPULATING = "populating"
 #: Exists once a task has mounted the volume empty. That task may write to it during a later copy from an image.
 _MOUNTED_EMPTY = "mounted-empty"
 _SUPERSEDED = "superseded"
+#: Exists while the copy is diverged or left behind.
+_KEPT = "kept"
 #: Has an empty file for each volume that was removed without a manager.
 _REMOVED = ".removed"
 _REMOVALS_KEPT = 1000
@@ -44,7 +47,7 @@ class VolumeNotFound(VolumeError):  # noqa: N818 - named for the condition, as i
 
 
 class VolumeInUse(VolumeError):  # noqa: N818
-    """Raised on an attempt to remove a volume that a task has mounted."""
+    """Raised on an attempt to remove a volume that a task has mounted, or that must be kept."""
 
 
 class InvalidVolumeName(VolumeError):  # noqa: N818
@@ -139,21 +142,30 @@ class VolumeStore:
             )
         if generation is not None and generation < self.superseded_below(name):
             raise VolumeError(
-                f"volume {name} was moved away from {node} after the managers' backup; find the newer copy with "
-                f"orch volume ls, then run: orch volume create --node NODE {name} && {forget}"
+                f"volume {name} was moved away from {node} or replaced after the managers' backup; save this copy with "
+                f"{export_command(name, node)}, find the other with orch volume ls, then run: "
+                f"orch volume create --node NODE {name} && {forget}"
             )
 
-    def supersede(self, name: str, below: int) -> None:
-        """Notes that the generations of a volume below a number are superseded."""
+    def supersede(self, name: str, below: int, *, is_kept: bool = False) -> None:
+        """Notes that the generations of a volume below a number were replaced, and whether it must be kept."""
         self.inspect(name)
+        if is_kept:
+            write_file(self._directory(name) / _KEPT, b"")
+        else:
+            (self._directory(name) / _KEPT).unlink(missing_ok=True)
         write_file(self._directory(name) / _SUPERSEDED, str(below).encode())
 
     def superseded_below(self, name: str) -> int:
         """Returns the number that `supersede` has noted, or 0."""
         try:
             return int((self._directory(name) / _SUPERSEDED).read_bytes())
-        except (OSError, ValueError):
+        except (OSError, ValueError, InvalidVolumeName):
             return 0
+
+    def is_kept(self, name: str) -> bool:
+        """Returns whether `supersede` has noted that a volume must be kept."""
+        return (self._directory(name) / _KEPT).exists()
 
     def note_removal(self, name: str) -> None:
         """Remembers that a user removed a volume without a manager, so that it does not count as lost."""
@@ -191,16 +203,19 @@ class VolumeStore:
                 found.append(self._read(name, self._root / name))
         return tuple(found)
 
-    def remove(self, name: str, *, users: Callable[[str], Sequence[str]] | None = None) -> None:
+    def remove(
+        self, name: str, *, users: Callable[[str], Sequence[str]] | None = None, even_if_kept: bool = False
+    ) -> None:
         """Removes a volume and its data.
 
         Args:
             name: the volume's name.
             users: returns the tasks that mount a volume. Omit it if the volume's only task has finished.
+            even_if_kept: the user has named this copy.
 
         Raises:
             VolumeNotFound: the volume does not exist.
-            VolumeInUse: a task has mounted it, or a file system is mounted in it.
+            VolumeInUse: a task has mounted it, it must be kept, or a file system is mounted in it.
         """
         directory = self._directory(name)
         trash = self._root / f".staging-{secrets.token_hex(8)}"
@@ -210,6 +225,11 @@ class VolumeStore:
             using = users(name) if users is not None else ()
             if using:
                 raise VolumeInUse(f"volume {name} is in use by {', '.join(using)}; remove its users first")
+            if self.is_kept(name) and not even_if_kept:
+                raise VolumeInUse(
+                    f"this copy of volume {name} may have data that no other has; "
+                    "run orch status on a manager to see how to save and remove it"
+                )
             _refuse_mounts(directory)
             directory.rename(trash)
             self.on_event("destroy", name, labels)

@@ -136,7 +136,8 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
 
         async def handle(name: str) -> None:
-            silent.update(await cluster.volumes.remove(name, missing_ok=arguments.force, node=arguments.node))
+            node, force = arguments.node, arguments.force
+            silent.update(await cluster.volumes.remove(name, missing_ok=force, node=node, even_if_kept=bool(node)))
             print(name, flush=True)
 
         status = await for_each(arguments.names, handle)

@@ -44,7 +44,7 @@ def _configure_import(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-i", "--input", default="", metavar="FILE", help="the same as FILE (default: stdin)")
     parser.add_argument("--node", default="", help="the node to write to (default: where the volume is)")
     parser.add_argument(
-        "--replaces", default="", metavar="NODE", help="with --node: the copy to supersede, if there are several"
+        "--replaces", default="", metavar="NODE", help="with --node: the copy to replace, if there are several"
     )
     parser.add_argument(
         "-f", "--force", action="store_true", help="replace existing data, and restart the tasks that use it"

@@ -354,7 +354,7 @@ _CALLS: Final[_Table] = {
         "options": lambda call: _volume_options("", call.options),
     },
     # The manager sets `stack_prefix` and `keep`, and allows only anonymous volumes.
-    "VolumeRemoveCall": _allowed("name is_local stack_prefix"),
+    "VolumeRemoveCall": _allowed("name is_local names_copy stack_prefix"),
     "VolumePruneCall": {**_allowed("all filter keep stack_prefix"), **_forbidden("only", "name patterns")},
     "PruneFilter": _allowed("labels excluded_labels until_unix_ms"),
     "TaskStatsCall": _allowed("task_ids"),

@@ -15,10 +15,12 @@ from orch_model.status.route_problems import route_problems
 from orch_model.status.service_problems import service_problems
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.upgrade_problems import upgrade_problems
+from orch_model.volumes.copies import export_command
 from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import defaults
 from orch_proto.objects_pb2 import NODE_STOP_REASON_LEAVE, RELEASE_OUTCOME_FAILED, Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
+from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED
 from orch_support.text import counted
 
 __all__ = ["NO_LEADER", "ClusterProblem", "Settled", "Severity", "find_problems"]
@@ -225,20 +227,27 @@ def _ignored_devices(snapshot: Snapshot) -> Iterator[ClusterProblem]:
 def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     services = snapshot.services.values() if snapshot.info.left_behind_volumes else ()
     stacks = {each.spec.annotations.name: snapshot.stack_name(each) for each in services}
+    users = {mount.source: snapshot.stack_name(each) for each in services for mount in each.spec.task.container.mounts}
     for copy in snapshot.info.left_behind_volumes:
         node = snapshot.node_name(copy.node_id)
         target = f"{quote(node)} {quote(copy.volume)}"
+        summary = f"was left behind on {node}"
+        if copy.state == VOLUME_COPY_STATE_DIVERGED:
+            summary = f"has a diverged copy on {node}"
+            cause = "that copy was replaced, for example by an import, and may have data that no other has"
+        elif copy.volume.startswith(ORPHAN_PREFIX):
+            cause = "it has the files of a container that the cluster no longer knows"
+        else:
+            cause = "its users went on without this data, for example after a forced drain"
         yield ClusterProblem(
             f"volume/{copy.id}",
             _WARNING,
             "volume",
             copy.volume,
-            f"was left behind on {node}",
-            "it has the files of a container that the cluster no longer knows"
-            if copy.volume.startswith(ORPHAN_PREFIX)
-            else "its users went on without this data, for example after a forced drain",
+            summary,
+            cause,
             f"When the node is up, save the data if you need it. Then run `orch volume rm --node {target}`.",
-            f"orch volume export --from {target} {quote(copy.volume)}.tar",
+            export_command(copy.volume, node),
             since_unix_ms=copy.meta.updated_at_unix_ms,
-            stack=next((stacks.get(each.service_name, "") for each in copy.replicas), ""),
+            stack=next((stacks.get(each.service_name, "") for each in copy.replicas), users.get(copy.volume, "")),
         )

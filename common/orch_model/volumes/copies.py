@@ -1,10 +1,31 @@
-"""How the copies of a volume are shown."""
+"""Which copies of a volume must be kept, and how copies are shown."""
 
 from __future__ import annotations
 
+import shlex
+
 from orch_model.enums import enum_word
 from orch_proto.node_pb2 import LocalVolume
-from orch_proto.types_pb2 import VolumeCopyState
+from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED, VOLUME_COPY_STATE_LEFT_BEHIND, VolumeCopyState
+
+
+def must_keep(state: VolumeCopyState.ValueType) -> bool:
+    """Returns whether only `orch volume rm --node` may delete a copy: it is out of use, but may have newer data."""
+    return state in (VOLUME_COPY_STATE_DIVERGED, VOLUME_COPY_STATE_LEFT_BEHIND)
+
+
+def export_command(volume: str, node: str) -> str:
+    """Returns the command that saves a copy. The file has the node's name, so that it replaces no backup."""
+    return shlex.join(["orch", "volume", "export", "--from", node, volume, f"{volume}-{node}.tar"])
+
+
+def keep_refusal(volume: str, node: str, state: VolumeCopyState.ValueType) -> tuple[str, str]:
+    """Returns why a copy that must be kept is not deleted, and what to do."""
+    history = "has diverged" if state == VOLUME_COPY_STATE_DIVERGED else "was left behind"
+    return (
+        f"the copy of {volume} on {node} {history}, and may have data that no other has",
+        f"save it: {export_command(volume, node)}; then remove it: orch volume rm --node {node} {volume}",
+    )
 
 
 def copy_state(volume: LocalVolume) -> str:

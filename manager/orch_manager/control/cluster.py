@@ -25,10 +25,10 @@ from orch_manager.members.view import MemberView, members_of
 from orch_manager.state.census import Census
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
-from orch_manager.state.volume_copies import LEFT_BEHIND
 from orch_manager.store.store import Store
 from orch_model.nodes import node_problems, node_status
 from orch_model.services.modes import is_standalone
+from orch_model.volumes.copies import must_keep
 from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Volume, VolumeCopy
@@ -222,7 +222,7 @@ class ClusterApi:
         copies = (
             copy
             for copy in self._store.all(VolumeCopy)
-            if copy.state == LEFT_BEHIND or copy.volume.startswith(ORPHAN_PREFIX)
+            if must_keep(copy.state) or copy.volume.startswith(ORPHAN_PREFIX)
         )
         return [copy for copy in copies if not prefix or owns_name(self._store, prefix, Volume, copy.volume)]
 

@@ -14,6 +14,7 @@ from orch_manager.state.volume_copies import (
     LEFT_BEHIND,
     copies_of,
     current_copies,
+    kept_copies,
     local_volumes,
     stays_with_volumes,
     volume_sources,
@@ -93,6 +94,8 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
     warnings = _warnings(node, dependents | {name: set() for name in names if name not in dependents})
     if unused := ", ".join(sorted(sole.difference(*dependents.values()))):
         warnings.append(f"these volumes have their data only on {_name(node)}, and will be created empty: {unused}")
+    if not rejoin and (kept := ", ".join(sorted(kept_copies(reader, node.id)))):
+        warnings.append(f"these volumes may have newer data on {_name(node)}, which stays on its disk: {kept}")
     return warnings
 
 

@@ -358,8 +358,7 @@ class ControlService(ControlServicer):
         if request.call.WhichOneof("call") not in READ_ONLY_CALLS:
             caller = current_call().caller
             await in_thread(self._store, lambda: Protection(self._store, caller).check_node_call(request.call))
-        await self._volumes.prepare(request.call, nodes)
-        responses = await self._calls.call_all(nodes, request.call)
+        responses = await self._volumes.send(request.call, nodes)
         if not responses or any(response.result.error.code == "UNAVAILABLE" for response in responses):
             # If the nodes have left for a new leader, this fails, and the call is repeated there.
             await self._confirm_leadership(request.call)

@@ -21,11 +21,15 @@ from orch_manager.state.objects import cluster_rules
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import (
     CURRENT,
+    DIVERGED,
     copy_on,
     forget,
+    has_current_copy,
     held_copies,
+    kept_copies,
     node_name,
     record_created,
+    require_deletable,
     require_room,
 )
 from orch_manager.store.store import Store
@@ -34,7 +38,7 @@ from orch_model.access import privileges
 from orch_model.access.node_policy import Policy, how_to_allow
 from orch_model.services.releases import restorable_specs
 from orch_model.volumes.anonymous import anonymous_prefix, creator_key
-from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, FileSystem, options_problem
+from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, VOLUME_NAME, FileSystem, options_problem
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, VolumeCreateCall, VolumeListCall, VolumePruneCall
@@ -59,20 +63,46 @@ class VolumeCalls:
         self._inventory = inventory
         self._ids = ids
 
-    async def prepare(self, call: NodeCall, nodes: Sequence[Node]) -> None:
-        """Completes a call in place, before it goes to the nodes.
+    async def send(self, call: NodeCall, nodes: Sequence[Node]) -> list[NodeResponse]:
+        """Completes a call in place, and sends it to the nodes.
 
         Raises:
-            OrchError: a new volume's options are invalid, break a node's policy or differ from the existing ones, or a
-                move or an import holds the copy to be removed.
+            OrchError: a new volume's options are invalid, break a node's policy or differ from the existing ones, or
+                the copy to be removed is held or must be kept.
         """
+        await self._prepare(call, nodes)
+        failures = await self._protect_kept_copies(call, nodes)
+        failed = {response.node_id for response in failures}
+        return await self._calls.call_all([node for node in nodes if node.id not in failed], call) + failures
+
+    async def _protect_kept_copies(self, call: NodeCall, nodes: Sequence[Node]) -> list[NodeResponse]:
+        """Refuses a removal, or narrows a prune. Returns the errors of the nodes that did not list their disks."""
+        removal = call.volume_remove
+        # A limited user removes only anonymous volumes, and must learn nothing about others.
+        is_removal = call.HasField("volume_remove") and not removal.names_copy and not removal.stack_prefix
+        if not is_removal and not call.volume_prune.all:
+            return []
+        responses = await self._calls.call_all(nodes, NodeCall(volume_list=VolumeListCall(name=removal.name)))
+        for response in responses:
+            node_id, listed = response.node_id, response.result.volume_list.volumes
+            if is_removal:
+                require_deletable(
+                    self._store, f"cannot remove the volume {removal.name}", removal.name, node_id, listed
+                )
+            else:
+                kept = await in_thread(self._store, partial(kept_copies, self._store, node_id, listed))
+                call.volume_prune.keep.extend(filter(VOLUME_NAME.match, kept))  # a node could send a pattern
+        return [response for response in responses if response.result.HasField("error")]
+
+    async def _prepare(self, call: NodeCall, nodes: Sequence[Node]) -> None:
         if call.WhichOneof("call") in ("volume_create", "volume_prune", "volume_remove"):
             with translate_errors("cannot change the volumes"):
                 await self._store.read_barrier()  # a new leader may not have applied the latest services yet
         if call.HasField("volume_prune"):
             call.volume_prune.stack_prefix = current_call().caller.stack_prefix
             held = {copy.volume for copy in held_copies(self._store)}
-            call.volume_prune.keep[:] = self._mounted_patterns(with_rollbacks=True) | held
+            kept = {volume for node in nodes for volume in kept_copies(self._store, node.id)}
+            call.volume_prune.keep[:] = self._mounted_patterns(with_rollbacks=True) | held | kept
         if call.HasField("volume_remove"):
             call.volume_remove.is_local, call.volume_remove.stack_prefix = False, current_call().caller.stack_prefix
             self._check_not_held(call.volume_remove.name, nodes)
@@ -129,7 +159,7 @@ class VolumeCalls:
                 async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 2000):
                     while self._store.get(Service, run.service_id) and not signal.closed:
                         await signal.wait()
-        await self.prepare(call, [node])
+        await self._prepare(call, [node])
         call.volume_prune.ClearField("stack_prefix")  # the caller owns the container, whatever its name was at first
         responses = await self._calls.call_all([node], call)
         await self.complete(call, responses, node)
@@ -147,6 +177,13 @@ class VolumeCalls:
     async def _prepare_creation(self, call: VolumeCreateCall, nodes: Sequence[Node]) -> None:
         copies = [copy_on(self._store, call.name, node.id) for node in nodes]
         call.is_expected = any(copy is not None and copy.state == CURRENT for copy in copies)
+        is_diverged = any(copy is not None and copy.state == DIVERGED for copy in copies)
+        if call.holds_data and is_diverged and has_current_copy(self._store, call.name):
+            raise FailedPrecondition(
+                f"cannot create volume {call.name}",
+                "the copy on that node has diverged, and another one is current",
+                "to return to it, scale its users to 0, remove the current copy with orch volume rm --node, and repeat",
+            )
         if None in copies:
             require_room(self._store, call.name, f"cannot create volume {call.name}")
         if call.options:

@@ -16,11 +16,12 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.errors import translate_errors
 from orch_manager.state import volume_copies
-from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, UNUSED
+from orch_manager.state.volume_copies import CURRENT, REPLACED, UNUSED
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync
 from orch_model.services.task_counts import is_on_node
+from orch_model.volumes.copies import must_keep
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, ANONYMOUS_PREFIX, VOLUME_NAME
 from orch_proto import defaults
 from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeListCall, VolumeListResult, VolumeSupersedeCall
@@ -43,7 +44,7 @@ class VolumeInventory:
         self._store: Store = registry.store
 
     async def run(self) -> None:
-        """Checks each node that attaches, or whose copy is or was superseded. Runs while this manager leads."""
+        """Checks each node that attaches, or whose copy is or was out of use. Runs while this manager leads."""
         async with TaskGroup() as group:
             due: set[str] = set()
             settling: set[str] = set()
@@ -73,7 +74,7 @@ class VolumeInventory:
                 with self._store.watch(VolumeCopy) as watch:
                     async for event in watch:
                         for copy in () if isinstance(event, Resync) else (event.old, event.new):
-                            if isinstance(copy, VolumeCopy) and copy.state == SUPERSEDED:
+                            if isinstance(copy, VolumeCopy) and copy.state not in (CURRENT, UNUSED):
                                 start(copy.node_id)
             finally:
                 self._registry.on_attach = lambda _node_id: None
@@ -98,7 +99,7 @@ class VolumeInventory:
             if not result.HasField("volume_list"):
                 return
             listed = result.volume_list
-            await self._tell_superseded(node_id, listed)
+            await self._update_notes(node_id, listed)
             changes = _differences(before, listed, names, is_pruned)
             for first in range(0, len(changes), _CHANGES_PER_WRITE):
                 write = partial(_apply, node_id=node_id, changes=changes[first : first + _CHANGES_PER_WRITE])
@@ -107,25 +108,28 @@ class VolumeInventory:
         except OrchError as error:
             _log.debug("volume.inventory_failed", node=node_id, error=error)
 
-    async def _tell_superseded(self, node_id: str, listed: VolumeListResult) -> None:
-        """Has a node note its superseded copies, so that it refuses them even to managers with an older state.
+    async def _update_notes(self, node_id: str, listed: VolumeListResult) -> None:
+        """Has a node note its replaced copies, so that it refuses them even to managers with an older state.
 
-        The note of a copy that has become current again is cleared.
+        It also notes those that must be kept, because a worker removes volumes without asking a manager. The notes of
+        a copy that has become current again are cleared.
         """
         for volume in listed.volumes:
             if (copy := volume_copies.copy_on(self._store, volume.name, node_id)) is None:
                 continue
             is_noted = copy.generation < volume.superseded_below
-            if copy.state == SUPERSEDED and not is_noted:
+            below = volume.superseded_below
+            if copy.state in REPLACED and not is_noted:
                 below = copy.generation + 1
-            elif copy.state == CURRENT and volume.superseded_below and not is_noted:
+            elif copy.state == CURRENT and not is_noted:
                 below = 0
-            else:
+            is_kept = must_keep(volume_copies.actual_state(self._store, node_id, volume))
+            if (below, is_kept) == (volume.superseded_below, volume.is_kept):
                 continue
             # The note for the target of a move could arrive after the new data.
             if any(other.hold.target_node_id == node_id for other in volume_copies.copies_of(self._store, copy.volume)):
                 continue
-            call = VolumeSupersedeCall(name=volume.name, below=below)
+            call = VolumeSupersedeCall(name=volume.name, below=below, is_kept=is_kept)
             with suppress(OrchError):
                 await self._calls.ask(node_id, NodeCall(volume_supersede=call))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from orch_manager.state.volume_copies import SUPERSEDED, UNUSED, copy_on, replica_names
+from orch_manager.state.volume_copies import UNUSED, actual_state, copy_on, replica_names
 from orch_manager.store.tables import StoreReader
 from orch_model.volumes.drivers import LOCAL, redact
 from orch_proto.control_pb2 import NodeResponse
@@ -18,7 +18,7 @@ def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
         volume.options.update(record.spec.driver_options)
         redact(volume.options)
     copy = copy_on(reader, volume.name, node_id) or VolumeCopy()
-    volume.state = SUPERSEDED if volume.superseded_below > copy.generation else copy.state
+    volume.state = actual_state(reader, node_id, volume)
     volume.is_held = copy.HasField("hold")
     volume.replicas[:] = replica_names(copy.replicas)
     live = [entry for entry in copy.replicas if reader.find(Service, name=entry.service_name)]

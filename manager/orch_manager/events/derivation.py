@@ -9,6 +9,7 @@ from orch_manager.events.swarm import swarm_events
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.queries import labels_of, name_of
+from orch_manager.state.volume_copies import DIVERGED, REPLACED
 from orch_manager.store.changes import Committed, Event
 from orch_manager.store.schema import API_KINDS, SCHEMA, StoreObject
 from orch_model.bounds.kinds import as_duration
@@ -21,12 +22,23 @@ from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.services.pods import partner_of, replacement_reason
 from orch_model.status.route_problems import failure_summary
+from orch_model.volumes.copies import must_keep
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, EventLevel
-from orch_proto.objects_pb2 import CertificateStatus, Cluster, Node, Service, Stack, StoreChanges, Task, Volume
+from orch_proto.objects_pb2 import (
+    CertificateStatus,
+    Cluster,
+    Node,
+    Service,
+    Stack,
+    StoreChanges,
+    Task,
+    Volume,
+    VolumeCopy,
+)
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_support import loggers
 
@@ -107,7 +119,7 @@ class EventDeriver:
 
     def _events_of(self, transaction: StoreChanges, change: Event) -> list[ClusterEvent]:
         item = change.new or change.old
-        if item is None or change.kind not in API_KINDS:
+        if item is None or change.kind not in (*API_KINDS, VolumeCopy):
             return []
         facts = list(self._facts(change.old, change.new, by_user=bool(transaction.author)))
         swarm = swarm_events(change, transaction.proposed_at_unix_ms)
@@ -116,7 +128,7 @@ class EventDeriver:
         events = [
             ClusterEvent(
                 timestamp_unix_ms=transaction.proposed_at_unix_ms,
-                kind=SCHEMA[change.kind].number,
+                kind=SCHEMA[Volume if change.kind is VolumeCopy else change.kind].number,
                 object_id=item.id,
                 object_name=name_of(item) or item.id,
                 level=level,
@@ -145,14 +157,24 @@ class EventDeriver:
             attributes["service"], node_id = item.service_name, item.node_id
         elif isinstance(item, Service):
             attributes["service"] = name_of(item)
+        elif isinstance(item, VolumeCopy):
+            node_id = item.node_id
         if node_id:
-            name = name_of(self._known[node_id]) if node_id in self._known else ""
-            attributes |= {"node": node_id, "node_name": name or node_id}
+            attributes |= {"node": node_id, "node_name": self._node_name(node_id)}
         return attributes
+
+    def _node_name(self, node_id: str) -> str:
+        name = name_of(self._known[node_id]) if node_id in self._known else ""
+        return name or node_id
 
     def _facts(self, old: StoreObject | None, new: StoreObject | None, *, by_user: bool) -> Iterator[_Fact]:
         if isinstance(new, Task):
             yield from _task_facts(old if isinstance(old, Task) else Task(), new)
+            return
+        if isinstance(new, VolumeCopy):
+            yield from self._copy_facts(old if isinstance(old, VolumeCopy) else VolumeCopy(), new)
+            return
+        if isinstance(old, VolumeCopy):
             return
         if new is not None and (fault := getattr(new, "fault", "")) != getattr(old, "fault", ""):
             yield (FAILURE, "faulted", fault) if fault else (SUCCESS, "fault cleared", "")
@@ -168,6 +190,20 @@ class EventDeriver:
             yield from _service_facts(old, new, by_user=by_user)
         elif new is not None and getattr(old, "spec", None) != getattr(new, "spec", None):
             yield CHANGE if _is_notable(new, by_user=by_user) else DETAIL, "updated", ""
+
+    def _copy_facts(self, old: VolumeCopy, new: VolumeCopy) -> Iterator[_Fact]:
+        node = self._node_name(new.node_id)
+        # A transfer that fails ends its hold without changing the copy.
+        has_switched = new.generation > old.generation or (new.state != old.state and new.state in REPLACED)
+        if old.HasField("hold") and not new.HasField("hold") and has_switched:
+            target = self._node_name(old.hold.target_node_id or new.node_id)
+            if old.hold.is_import:
+                yield CHANGE, "imported", f"to {target}"
+            else:
+                yield CHANGE, "moved", f"from {node} to {target}"
+        if must_keep(new.state) and new.state != old.state:
+            action = "diverged" if new.state == DIVERGED else "left behind"
+            yield WARNING, action, f"its copy on {node} may have data that no other has"
 
     def _stack_facts(self, old: Stack, new: Stack) -> Iterator[_Fact]:
         version = new.current

@@ -13,15 +13,17 @@ from typing import Final
 from orch_manager.state import task_states
 from orch_manager.state.quotas import all_quotas
 from orch_manager.store.schema import copy_of
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.access.stack_prefix import prefix_covers
+from orch_model.compatibility import schema_of
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import NodeFacts, expand
+from orch_model.volumes.copies import keep_refusal, must_keep
 from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto import defaults
 from orch_proto.node_pb2 import LocalVolume
-from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHold, VolumeReplicas
+from orch_proto.objects_pb2 import Cluster, Node, Service, Task, VolumeCopy, VolumeHold, VolumeReplicas
 from orch_proto.specs_pb2 import TaskSpec
 from orch_proto.types_pb2 import VolumeCopyState
 from orch_rpc.errors import Denial, FailedPrecondition, PolicyRefusal
@@ -30,6 +32,9 @@ CURRENT: Final = VolumeCopyState.VOLUME_COPY_STATE_CURRENT
 UNUSED: Final = VolumeCopyState.VOLUME_COPY_STATE_UNUSED
 SUPERSEDED: Final = VolumeCopyState.VOLUME_COPY_STATE_SUPERSEDED
 LEFT_BEHIND: Final = VolumeCopyState.VOLUME_COPY_STATE_LEFT_BEHIND
+DIVERGED: Final = VolumeCopyState.VOLUME_COPY_STATE_DIVERGED
+#: No task mounts a copy in these states.
+REPLACED: Final = (SUPERSEDED, DIVERGED)
 #: A name with one of these placeholders asks for a separate volume per task or per node.
 _PER_TASK_OR_NODE: Final = re.compile(r"\{\{[^{}]*\.(?:Node\.|Task\.(?:ID|Name))")
 
@@ -85,6 +90,47 @@ def copy_on(reader: StoreReader, volume: str, node_id: str) -> VolumeCopy | None
     return reader.get(VolumeCopy, _copy_id(volume, node_id))
 
 
+def actual_state(reader: StoreReader, node_id: str, found: LocalVolume) -> VolumeCopyState.ValueType:
+    """Returns the state of a copy that a node has listed. After a restore or a rejoin, the record alone is wrong."""
+    copy = copy_on(reader, found.name, node_id) or VolumeCopy()
+    known_below = copy.generation + 1 if copy.state == SUPERSEDED else copy.generation
+    if found.superseded_below > known_below:
+        return DIVERGED  # it was replaced, and nothing shows that its data went along
+    has_unknown_data = (not copy.id or copy.state == UNUSED) and not found.is_empty and not found.used_by
+    return LEFT_BEHIND if has_unknown_data and has_current_copy(reader, found.name) else copy.state
+
+
+def diverged_state(cluster: Cluster) -> VolumeCopyState.ValueType:
+    """Returns how a diverged copy is stored. The state of 0.1.0 calls it superseded until it is converted."""
+    return SUPERSEDED if schema_of(cluster) == 1 else DIVERGED
+
+
+def has_current_copy(reader: StoreReader, volume: str) -> bool:
+    """Returns whether any node holds a volume's data."""
+    return any(copy.state == CURRENT for copy in reader.find(VolumeCopy, volume=volume))
+
+
+def kept_copies(
+    reader: StoreReader, node_id: str, listed: Iterable[LocalVolume] = ()
+) -> dict[str, VolumeCopyState.ValueType]:
+    """Returns the states of a node's copies that must be kept, by volume. `listed` is what its disk has."""
+    states = {copy.volume: copy.state for copy in reader.find(VolumeCopy, node_id=node_id)}
+    states |= {found.name: actual_state(reader, node_id, found) for found in listed}
+    return {volume: state for volume, state in states.items() if must_keep(state)}
+
+
+def require_deletable(
+    reader: StoreReader, what: str, volume: str, node_id: str, listed: Iterable[LocalVolume] = ()
+) -> None:
+    """Checks that a copy may be deleted or overwritten by a command other than `orch volume rm --node`.
+
+    Raises:
+        FailedPrecondition: it must be kept.
+    """
+    if state := kept_copies(reader, node_id, listed).get(volume):
+        raise FailedPrecondition(what, *keep_refusal(volume, node_name(reader, node_id), state))
+
+
 def held_copies(reader: StoreReader) -> list[VolumeCopy]:
     """Returns the copies that a move or an import holds."""
     return reader.find(VolumeCopy, held=True)
@@ -106,10 +152,10 @@ def expected_volumes(reader: StoreReader, task: Task) -> dict[str, int]:
 
 
 def has_lost_its_copy(reader: StoreReader, task: Task) -> bool:
-    """Returns whether a copy that a task mounts on its node is held, superseded or left behind."""
+    """Returns whether a copy that a task mounts on its node is held, replaced or left behind."""
     copies = (copy_on(reader, volume, task.node_id) for volume in local_volumes(task))
     return any(
-        copy is not None and (copy.state in (SUPERSEDED, LEFT_BEHIND) or copy.HasField("hold")) for copy in copies
+        copy is not None and (copy.state in (*REPLACED, LEFT_BEHIND) or copy.HasField("hold")) for copy in copies
     )
 
 
@@ -148,7 +194,7 @@ def record_starts(transaction: Transaction, tasks: Iterable[Task]) -> None:
             key = _copy_id(volume, task.node_id)
             copy = edits[key] = edits.get(key) or _editable(transaction, volume, task.node_id)
             # A node that was unreachable can report a start long after the task was replaced.
-            if copy.state == SUPERSEDED or (copy.state == LEFT_BEHIND and not task_states.should_run(task)):
+            if copy.state in REPLACED or (copy.state == LEFT_BEHIND and not task_states.should_run(task)):
                 continue
             if copy.state == UNUSED:
                 copy.is_shared = not is_replica(task)
@@ -185,11 +231,11 @@ def _add_replica(transaction: Transaction, copy: VolumeCopy, task: Task, edits: 
 def record_created(transaction: Transaction, volume: str, node_id: str, *, holds_data: bool) -> None:
     """Records a copy that a user has created on a node.
 
-    With `holds_data`, the copy becomes current, unless it is superseded by one that still exists.
+    With `holds_data`, the copy becomes current, unless it was replaced by one that still exists.
     """
     copy = _editable(transaction, volume, node_id)
-    if holds_data and copy.state != CURRENT and not (copy.state == SUPERSEDED and _has_data(transaction, volume)):
-        copy.generation += copy.state == SUPERSEDED
+    if holds_data and copy.state != CURRENT and not (copy.state in REPLACED and has_current_copy(transaction, volume)):
+        copy.generation += copy.state in REPLACED
         copy.state, copy.is_shared = CURRENT, not copy.replicas
     _save(transaction, copy)
 
@@ -201,9 +247,9 @@ def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> 
     if copy.state != UNUSED or any(node_id in (other.node_id, other.hold.target_node_id) for other in held):
         return
     if found.superseded_below:
-        copy.state, copy.generation = SUPERSEDED, found.superseded_below - 1
+        copy.state, copy.generation = diverged_state(cluster_of(transaction)), found.superseded_below - 1
     elif not found.is_empty:
-        copy.state, copy.is_shared = LEFT_BEHIND if _has_data(transaction, found.name) else CURRENT, True
+        copy.state, copy.is_shared = LEFT_BEHIND if has_current_copy(transaction, found.name) else CURRENT, True
     _save(transaction, copy)
 
 
@@ -222,6 +268,17 @@ def pass_on(transaction: Transaction, old_node_id: str, new_node_id: str) -> Non
         copy.ClearField("hold")
         transaction.delete(VolumeCopy, stored.id)
         transaction.create(copy)
+
+
+def predecessors_after_loss(reader: StoreReader, lost: VolumeCopy) -> list[VolumeCopy]:
+    """Returns the records that change when a copy is lost: those that it superseded may be all that is left of it."""
+    state = diverged_state(cluster_of(reader))
+    if lost.state in (SUPERSEDED, UNUSED) or state != DIVERGED:
+        return []
+    copies = [copy_of(copy) for copy in copies_of(reader, lost.volume) if copy.state == SUPERSEDED]
+    for copy in copies:
+        copy.state = state
+    return copies
 
 
 def without_service(copy: VolumeCopy, service_name: str) -> VolumeCopy:
@@ -263,14 +320,17 @@ def release(transaction: Transaction, volume: str, node_id: str, operation_id: s
         _save(transaction, copy)
 
 
-def record_restored(transaction: Transaction, volume: str, node_id: str, *, replaces: Iterable[str] = ()) -> None:
+def record_restored(
+    transaction: Transaction, volume: str, node_id: str, *, replaces: Iterable[str] = (), is_contained: bool = False
+) -> None:
     """Makes a node's copy current after it was filled from elsewhere, and ends the holds on the copies involved.
 
     Args:
         transaction: the write.
         volume: the volume's name.
         node_id: the node that has the new data. Replicas that its copy already had stay with it.
-        replaces: the nodes whose copies become superseded. The new copy inherits their replicas.
+        replaces: the nodes whose copies go out of use. The new copy inherits their replicas.
+        is_contained: the new copy has all their data, so they are superseded. Otherwise they have diverged.
     """
     new = _editable(transaction, volume, node_id)
     replaced = [copy_of(old) for other in replaces if other != node_id and (old := copy_on(transaction, volume, other))]
@@ -282,15 +342,11 @@ def record_restored(transaction: Transaction, volume: str, node_id: str, *, repl
     for old in replaced:
         for entry in old.replicas:
             _add_slots(new, entry.service_name, entry.slots)
-        old.state = SUPERSEDED
+        old.state = SUPERSEDED if is_contained else DIVERGED
         old.ClearField("replicas")
         old.ClearField("hold")
         _save(transaction, old)
     _save(transaction, new)
-
-
-def _has_data(reader: StoreReader, volume: str) -> bool:
-    return any(copy.state == CURRENT for copy in reader.find(VolumeCopy, volume=volume))
 
 
 def _copy_id(volume: str, node_id: str) -> str:

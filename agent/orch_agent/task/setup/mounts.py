@@ -135,8 +135,10 @@ def build_mounts(
             case types.MOUNT_TYPE_VOLUME:
                 if not source:
                     source = anonymous_name(container_key(task), target)
-                if source in task.expected_volumes and mount.target not in mounted:
-                    _require_data(volumes, source, task.expected_volumes[source], node)
+                # Just after a rejoin, the managers do not know yet that this node has a replaced copy.
+                is_checked = source in task.expected_volumes or volumes.superseded_below(source)
+                if is_checked and mount.target not in mounted:
+                    _require_data(volumes, source, task.expected_volumes.get(source, 0), node)
                 mounts[target] = volume(mount, source, target, point=mounted.get(mount.target))
             case _:
                 raise TaskFailure(

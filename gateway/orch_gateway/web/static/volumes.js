@@ -7,7 +7,14 @@ import { html, useState } from "./vendor/preact.js";
 
 const USERS_SHOWN = 4;
 const COLUMNS = ["volume", "node", "state", ["size", "num"], "used by", ["advice", "sr"]];
-const LOOKS = { current: "fine", held: "change", missing: "fail", unreachable: "fail", "left-behind": "wait" };
+const LOOKS = {
+  current: "fine",
+  held: "change",
+  missing: "fail",
+  unreachable: "fail",
+  diverged: "wait",
+  "left-behind": "wait",
+};
 const keyOf = (copy) => `${copy.name} ${copy.node}`;
 /** Volumes that tie no task to a node, such as anonymous ones, come last. */
 const inOrder = (a, b) => (a.state === "-") - (b.state === "-") || byName({ name: keyOf(a) }, { name: keyOf(b) });
@@ -15,9 +22,10 @@ const inOrder = (a, b) => (a.state === "-") - (b.state === "-") || byName({ name
 /** Returns what a copy's state means, and the command that helps. */
 function adviceFor({ name, node, state, damage, type }) {
   const remove = `orch volume rm --node ${node} ${name}`;
-  const save = `orch volume export --from ${node} ${name} ${name}.tar`;
+  const save = `orch volume export --from ${node} ${name} ${name}-${node}.tar`;
   const advice = {
-    superseded: ["A move or an import has replaced it. To free its space:", remove],
+    superseded: ["Its data has moved to another node. To free its space:", remove],
+    diverged: ["It was replaced, but may have newer data. To save that:", save],
     "left-behind": ["Its users went on without it. To save its data:", save],
     missing: ["It has vanished from the disk. To restore a backup:", `orch volume import --node ${node} ${name} FILE`],
     unreachable: ["Its data is out of reach until the node is back. To see why:", `orch explain ${node}`],

@@ -12,10 +12,19 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from orch_manager.clock import IdSource
-from orch_manager.control.volume_transfers.planning import Plan, check_users, users
+from orch_manager.control.volume_transfers.planning import Plan, check_replaceable, check_users, users
 from orch_manager.errors import translate_errors
 from orch_manager.state import task_states, volume_copies
-from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, UNUSED, copy_on, held_copies, node_name
+from orch_manager.state.volume_copies import (
+    CURRENT,
+    DIVERGED,
+    REPLACED,
+    SUPERSEDED,
+    UNUSED,
+    copy_on,
+    held_copies,
+    node_name,
+)
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
@@ -93,6 +102,7 @@ class Holds:
                 if _is_outdated(transaction, plan, volume):
                     raise FailedPrecondition(plan.what, "its data is now on another node", "repeat the command")
                 hold = VolumeHold(operation_id=operation_id, is_new=copy is None or copy.hold.is_new)
+                hold.is_import = plan.is_import
                 hold.target_node_id = plan.target if plan.target != plan.source else ""
                 volume_copies.hold(transaction, volume, plan.source, hold)
             live = filter(task_states.should_run, users(transaction, plan.volumes, plan.source, plan.target))
@@ -130,33 +140,39 @@ class Holds:
         """Records what the target's copies will be if the node replaces them and the switch never follows.
 
         Raises:
-            OrchError: the hold has been lost.
+            OrchError: the hold has been lost, or a copy on the target must be kept.
         """
 
         def write(transaction: Transaction) -> None:
             _require_hold(transaction, plan, operation_id)
+            check_replaceable(transaction, plan)
             for volume in plan.volumes:
                 volume_copies.record_created(transaction, volume, plan.target, holds_data=plan.source == plan.target)
                 copy = copy_on(transaction, volume, plan.target)
                 if plan.source != plan.target and copy and not (copy.state == CURRENT and copy.replicas):
                     edited = transaction.edit(VolumeCopy, copy.id)
-                    edited.state = SUPERSEDED
+                    edited.state = DIVERGED if copy.state == CURRENT else SUPERSEDED  # it may keep its own data
                     edited.ClearField("replicas")
                     transaction.update(edited)
 
         await self._write(plan, write)
 
-    async def switch(self, plan: Plan, operation_id: str) -> None:
+    async def switch(self, plan: Plan, operation_id: str, *, is_source_empty: bool = False) -> None:
         """Makes the target's copies current and ends the holds, in one write.
+
+        An import leaves the source's copy diverged, unless it is known to be empty.
 
         Raises:
             OrchError: the hold has been lost, or the outcome is unknown.
         """
+        is_contained = is_source_empty or not plan.is_import
 
         def write(transaction: Transaction) -> None:
             _require_hold(transaction, plan, operation_id)
             for volume in plan.volumes:
-                volume_copies.record_restored(transaction, volume, plan.target, replaces=[plan.source])
+                volume_copies.record_restored(
+                    transaction, volume, plan.target, replaces=[plan.source], is_contained=is_contained
+                )
 
         await self._write(plan, write)
 
@@ -169,7 +185,7 @@ def _is_outdated(transaction: Transaction, plan: Plan, volume: str) -> bool:
     """Returns whether another node has got the data since a plan was made, for example during an upload."""
     states = {copy.node_id: copy.state for copy in volume_copies.copies_of(transaction, volume)}
     if plan.source != plan.target:
-        return states.get(plan.source) == SUPERSEDED
+        return states.get(plan.source) in REPLACED
     return states.get(plan.source) != CURRENT and CURRENT in states.values()
 
 

@@ -11,13 +11,14 @@ from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state import task_states
 from orch_manager.state.objects import cluster_rules
-from orch_manager.state.volume_copies import CURRENT, copy_on, local_volumes, node_name, require_room
+from orch_manager.state.volume_copies import CURRENT, copy_on, local_volumes, node_name, require_deletable, require_room
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_standalone
 from orch_model.services.task_counts import is_on_node
 from orch_model.templates.placeholders import NodeFacts, expand, slot_name
+from orch_model.volumes.copies import keep_refusal, must_keep
 from orch_model.volumes.drivers import file_system_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Task, Volume, VolumeCopy
@@ -32,10 +33,11 @@ class Plan:
     #: The first part of error messages, such as "cannot move volume shop_data".
     what: str
     volumes: tuple[str, ...]
-    #: The ID of the node whose copies become superseded. For an import that supersedes none, the same as `target`.
+    #: The ID of the node whose copies go out of use. For an import that replaces no other, the same as `target`.
     source: str
     target: str
     force: bool
+    is_import: bool = False
 
 
 def users(reader: StoreReader, volumes: Collection[str], *node_ids: str) -> list[Task]:
@@ -165,6 +167,16 @@ def check_users(reader: StoreReader, plan: Plan) -> None:
             raise FailedPrecondition(plan.what, why, "wait until it has finished, or stop it")
 
 
+def check_replaceable(reader: StoreReader, plan: Plan) -> None:
+    """Checks that the target's copies may be overwritten.
+
+    Raises:
+        FailedPrecondition: one must be kept, even with --force.
+    """
+    for volume in plan.volumes:
+        require_deletable(reader, plan.what, volume, plan.target)
+
+
 def check_quota(reader: StoreReader, plan: Plan) -> None:
     """Checks that the quotas allow the new copies.
 
@@ -206,6 +218,8 @@ def suitable_targets(
             obstacles.append((2, f"{name} is {reason}", "add or activate a node"))
         elif any(copy and copy.state == CURRENT for copy in copies):
             obstacles.append((1, f"{name} has a copy of its own", "add a node"))
+        elif kept := next((copy for copy in copies if copy and must_keep(copy.state)), None):
+            obstacles.append((0, *keep_refusal(kept.volume, node_name(reader, kept.node_id), kept.state)))
         elif obstacle := _obstacle(tasks, info):
             obstacles.append((0, *obstacle))
         else:

@@ -21,9 +21,22 @@ from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.errors import translate_errors
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, UNUSED, copies_of, copy_on, current_copies, node_name
+from orch_manager.state.volume_copies import (
+    CURRENT,
+    DIVERGED,
+    REPLACED,
+    SUPERSEDED,
+    UNUSED,
+    actual_state,
+    copies_of,
+    copy_on,
+    current_copies,
+    node_name,
+    require_deletable,
+)
 from orch_manager.store.tables import StoreReader
 from orch_model.services.restart import stop_wait_ms
+from orch_model.volumes.copies import must_keep
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
@@ -32,7 +45,15 @@ from orch_proto.node_pb2 import ImageTransfer, RelayCall, RelayOutput, Transferr
 from orch_proto.objects_pb2 import Node, Task
 from orch_rpc.actions import transfer_name
 from orch_rpc.authorization import current_call
-from orch_rpc.errors import Cancelled, FailedPrecondition, InvalidArgument, NotFound, OrchError, ResourceExhausted
+from orch_rpc.errors import (
+    Cancelled,
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    OrchError,
+    ResourceExhausted,
+    from_call_error,
+)
 from orch_support import loggers
 
 _log = loggers.get("volumes")
@@ -140,6 +161,25 @@ class _Transfer:
         responses = await node_calls.call_all(node_calls.ready_nodes(), listing)
         return [each.node_id for each in responses if any(v.name == name for v in each.result.volume_list.volumes)]
 
+    async def _listed(self, name: str, node_id: str) -> Sequence[calls.LocalVolume]:
+        """Returns what a node's disk has under a name. The record may not know it yet."""
+        result = await self._api.node_calls.ask(node_id, calls.NodeCall(volume_list=calls.VolumeListCall(name=name)))
+        if result.HasField("error"):
+            raise from_call_error(result.error.code, result.error.message)
+        return [volume for volume in result.volume_list.volumes if volume.name == name]
+
+    async def _is_unused_and_empty(self, name: str, node_id: str) -> bool:
+        if (copy := copy_on(self._store, name, node_id)) is None or copy.state != UNUSED:
+            return False
+        try:
+            return all(volume.is_empty for volume in await self._listed(name, node_id))
+        except OrchError:
+            return False
+
+    def _no_current_copy(self, source: str) -> FailedPrecondition:
+        advice = f"to return to its data, export it with --from {self._name(source)}, and import that"
+        return FailedPrecondition(self._what, f"node {self._name(source)} has no current copy", advice)
+
     def _only(self, holders: Sequence[str], option: str = "--from") -> str:
         if len(holders) == 1:
             return holders[0]
@@ -161,7 +201,10 @@ class _Transfer:
         await self._check_access([name], source)
         call = RelayCall(volume_read=calls.VolumeReadCall(name=name))
         async with self._streams.open(self._what, source, call) as (reader, found):
-            if (copy := copy_on(self._store, name, source)) and copy.state not in (CURRENT, UNUSED):
+            copy = copy_on(self._store, name, source)
+            if copy and must_keep(copy.state):
+                await self._warn(f"the copy of {name} on {node} is not in use, but may have data that no other has")
+            elif copy and copy.state == SUPERSEDED:
                 await self._warn(f"the copy of {name} on {node} is no longer in use, and may be out of date")
             if found.is_empty:
                 await self._warn(f"volume {name} on {node} is empty")
@@ -189,12 +232,13 @@ class _Transfer:
         if not source and not target:
             suitable, own = await self._read(planning.suitable_targets, self._what, [name], ""), self._own_node()
             target = own if own in suitable else suitable[0]
-        plan = Plan(self._what, (name,), source or target, target or source, self._request.force)
+        plan = Plan(self._what, (name,), source or target, target or source, self._request.force, is_import=True)
+        await self._read(planning.check_replaceable, plan)  # before any advice to add --force
         if not target:
             await self._read(planning.check_default_target, plan)
         copy = copy_on(self._store, name, plan.source)
         if plan.source != plan.target and not plan.force and not (copy and copy.state == UNUSED):
-            why = f"its data is on {self._name(plan.source)}, and the import would supersede that copy"
+            why = f"its data is on {self._name(plan.source)}, and the import would replace that copy"
             raise FailedPrecondition(self._what, why, _FORCE)
         if not task_states.node_is_up(self._store.get(Node, plan.target)):
             advice = "to restore the volume on another node, add --node NODE --force"
@@ -228,7 +272,8 @@ class _Transfer:
                 # The users have run until now, so a bad archive has cost no downtime.
                 await self._check(plan)
                 replaced = await self._stop_users(plan, operation_id)
-                await self._switch(plan, operation_id, [writer])
+                is_empty = plan.source != plan.target and await self._is_unused_and_empty(name, plan.source)
+                await self._switch(plan, operation_id, [writer], is_source_empty=is_empty)
         await self._finish(plan, {name: staged.size_bytes}, replaced)
 
     # ---- move ----------------------------------------------------------------------------------------
@@ -247,14 +292,14 @@ class _Transfer:
     async def _move(self, name: str, source: str, target: str, *, force: bool) -> None:
         old, new = copy_on(self._store, name, source), copy_on(self._store, name, target)
         is_superseded = old is not None and old.state == SUPERSEDED
-        if (source == target and not is_superseded and source in await self._holders()) or (
+        is_replaced = old is not None and old.state in REPLACED
+        if (source == target and not is_replaced and source in await self._holders()) or (
             is_superseded and new and new.state == CURRENT
         ):
             self._streams.say(f"Volume {name} is already on {self._name(target)}.")
             return
-        if is_superseded or source == target:
-            advice = f"to return to old data, export it with --from {self._name(source)}, and import that"
-            raise FailedPrecondition(self._what, f"node {self._name(source)} has no current copy", advice)
+        if is_replaced or source == target:
+            raise self._no_current_copy(source)
         if await self._read(planning.is_bound_to_node, name, source):
             why = "it belongs to a global service, which has a separate copy on each node"
             raise FailedPrecondition(self._what, why, "export it, and import it with --node NODE --force")
@@ -282,6 +327,9 @@ class _Transfer:
         for name in plan.volumes:
             call = RelayCall(volume_read=calls.VolumeReadCall(name=name, exact=True))
             sources[name] = await stack.enter_async_context(self._streams.open(plan.what, plan.source, call))
+            listed = await self._listed(name, plan.source)
+            if any(actual_state(self._store, plan.source, volume) == DIVERGED for volume in listed):
+                raise self._no_current_copy(plan.source)
         needed_bytes = min(sum(found.size_bytes for _, found in sources.values()), defaults.SIZE_MAX_BYTES)
         for target in targets:
             plan, copies = replace(plan, target=target), []
@@ -317,6 +365,7 @@ class _Transfer:
 
     async def _check(self, plan: Plan) -> None:
         await self._check_access(plan.volumes, plan.source, plan.target)
+        await self._read(planning.check_replaceable, plan)
         await self._read(planning.check_users, plan)
         await self._read(planning.check_quota, plan)
         await self._read(planning.check_target, plan)
@@ -326,6 +375,9 @@ class _Transfer:
         async with AsyncExitStack() as attempt:
             opening = self._streams.open(plan.what, plan.target, RelayCall(volume_write=call))
             writer, present = await attempt.enter_async_context(opening)
+            require_deletable(
+                self._store, plan.what, call.name, plan.target, await self._listed(call.name, plan.target)
+            )
             if not present.is_empty and not call.replace:
                 raise FailedPrecondition(plan.what, f"the copy of {call.name} on {node} is not empty", _FORCE)
             stack.push_async_exit(attempt.pop_all())
@@ -349,11 +401,13 @@ class _Transfer:
                 raise FailedPrecondition(plan.what, f"{planning.names(using)} does not stop", "check it with orch ps")
             await asyncio.sleep(_POLL_S)
 
-    async def _switch(self, plan: Plan, operation_id: str, writers: Sequence[NodeEnd]) -> None:
+    async def _switch(
+        self, plan: Plan, operation_id: str, writers: Sequence[NodeEnd], *, is_source_empty: bool = False
+    ) -> None:
         await self._holds.prepare_switch(plan, operation_id)
         for writer in writers:
             await writer.step()
-        await self._holds.switch(plan, operation_id)
+        await self._holds.switch(plan, operation_id, is_source_empty=is_source_empty)
 
     async def _finish(self, plan: Plan, sizes: dict[str, int], replaced: Sequence[tuple[Task, str]]) -> None:
         """Reports the result, and waits until the tasks that were running run again."""
@@ -374,7 +428,7 @@ class _Transfer:
                 await asyncio.sleep(_POLL_S)
             if task and (task_states.has_failed(task) or (task_states.should_run(task) and not _has_run(task))):
                 problem = f"{planning.names([task])} has not started: {task.status.error or task.status.message}"
-                if not task.slot:  # the task of a global service, whose copy is now superseded
+                if not task.slot:  # the task of a global service, whose copy was replaced
                     await self._warn(problem)
                     continue
                 what = f"volume {', '.join(sizes)} is now on {target}, but its users are not running"

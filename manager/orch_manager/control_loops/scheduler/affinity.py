@@ -16,9 +16,10 @@ from orch_manager.control_loops.scheduler.filters import (
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.control_loops.scheduler.volumes import Site
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import LEFT_BEHIND, SUPERSEDED, UNUSED, is_replica, local_volumes
+from orch_manager.state.volume_copies import DIVERGED, LEFT_BEHIND, SUPERSEDED, UNUSED, is_replica, local_volumes
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_standalone
+from orch_model.volumes.copies import export_command
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Refusal, Task, VolumeCopy
 
@@ -142,14 +143,16 @@ class Affinities:
         """Why a task must not mount what a node has, by node ID."""
         found = {}
         for copy in self._copies:
-            if copy.state == SUPERSEDED or (copy.state == LEFT_BEHIND and self._follows_data):
-                target = f"--node {self._name(copy.node_id)} {copy.volume}"
-                found[copy.node_id] = (
-                    f"superseded copy of volume {copy.volume} (remove it: orch volume rm {target})"
-                    if copy.state == SUPERSEDED
-                    else f"left-behind copy of volume {copy.volume} "
-                    f"(use it: orch volume create {target}; remove it: orch volume rm {target})"
-                )
+            node = self._name(copy.node_id)
+            remove = f"remove it: orch volume rm --node {node} {copy.volume}"
+            if copy.state == SUPERSEDED:
+                found[copy.node_id] = f"superseded copy of volume {copy.volume} ({remove})"
+            elif copy.state == DIVERGED:
+                save = f"save it: {export_command(copy.volume, node)}"
+                found[copy.node_id] = f"diverged copy of volume {copy.volume} ({save}; {remove})"
+            elif copy.state == LEFT_BEHIND and self._follows_data:
+                use = f"use it: orch volume create --node {node} {copy.volume}"
+                found[copy.node_id] = f"left-behind copy of volume {copy.volume} ({use}; {remove})"
         return found | self.held
 
     def preferred(self) -> list[str]:

@@ -1,0 +1,191 @@
+"""A copy that may hold the newest data is deleted only by a command that names it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+
+from orch_manager.control.volume_transfers import planning
+from orch_manager.control.volume_transfers.service import _Transfer
+from orch_manager.control.volume_transfers.streams import TransferStreams
+from orch_manager.state.volume_copies import CURRENT, DIVERGED, LEFT_BEHIND, SUPERSEDED, forget
+from orch_model.events import describe_event
+from orch_proto import control_pb2 as control
+from orch_proto.control_pb2 import VolumeTransfer
+from orch_proto.node_pb2 import NodeCall, VolumeReport
+from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_VOLUME
+from orch_rpc.errors import FailedPrecondition
+from simulation.cluster import SimulatedCluster
+from simulation.test_node_failure import DOWN_S
+from simulation.test_volume_affinity import copies, database, deploy, places, set_node2, simulated
+
+IMPORT, MOVE = VolumeTransfer.KIND_IMPORT, VolumeTransfer.KIND_MOVE
+REMOVAL = "orch volume rm --node node2 data"
+
+
+class WillingNodes(TransferStreams):
+    """Nodes that agree to every step of a transfer, so that only the leader protects a copy."""
+
+    @asynccontextmanager
+    async def open(self, *_arguments: Any) -> AsyncIterator[tuple[Any, VolumeReport]]:
+        end = AsyncMock()
+        end.step.return_value = end.reports.get.return_value = AsyncMock(size_bytes=1, fingerprint="same")
+        yield end, VolumeReport()
+
+
+async def transfer(cluster: SimulatedCluster, kind: Any, target: str, *, name: str = "data", source: str = "") -> None:
+    """Runs a move or an import with --force."""
+    api = cluster.manager.control._transfers
+    streams = WillingNodes(api.registry, api.broker)
+    request = VolumeTransfer(kind=kind, name=name, source=source, target=target, force=True)
+    async for _ in streams.run(_Transfer(api, streams, request).run(AsyncMock())):
+        pass
+    await asyncio.sleep(5)
+
+
+async def call_node2(cluster: SimulatedCluster, **call: Any) -> NodeCall:
+    """Returns the call as the node has got it."""
+    request = control.CallNodesRequest(node="node2", call=NodeCall(**call))
+    await cluster.manager.control.CallNodes(request, None)
+    return request.call
+
+
+def state(cluster: SimulatedCluster, node: str = "node2", volume: str = "data") -> int:
+    return copies(cluster, volume)[node][0]
+
+
+async def diverge(cluster: SimulatedCluster) -> None:
+    """Imports a backup on node1 while node2 is away."""
+    cluster.agents[2].volumes.volumes.add(name="data")
+    cluster.agents[2].connected = False
+    await asyncio.sleep(DOWN_S + 10)
+    await transfer(cluster, IMPORT, "node1")
+    cluster.agents[2].connected = True
+    await asyncio.sleep(70)
+
+
+async def assert_kept(cluster: SimulatedCluster) -> None:
+    """Removes the stack, and tries everything that could delete the copy on node2."""
+    await cluster.manager.control.RemoveStack(control.RemoveStackRequest(name="shop"), None)
+    await asyncio.sleep(30)
+    for kind in (MOVE, IMPORT):
+        with pytest.raises(FailedPrecondition, match=REMOVAL):
+            await transfer(cluster, kind, "node2")
+    with pytest.raises(FailedPrecondition, match=REMOVAL):
+        await call_node2(cluster, volume_remove={"name": "data"})
+    assert "data" in (await call_node2(cluster, volume_prune={"all": True})).volume_prune.keep
+    await call_node2(cluster, volume_remove={"name": "data", "names_copy": True})
+
+
+@simulated
+async def test_the_copy_of_a_returned_node_is_kept_and_reported(cluster: SimulatedCluster) -> None:
+    """A drain does not choose its node either."""
+    await diverge(cluster)
+    await assert_kept(cluster)
+    info = await cluster.manager.control._cluster.leader_view()
+    assert [(copy.id, copy.state) for copy in info.left_behind_volumes] == [("node2/data", DIVERGED)]
+    assert planning.suitable_targets(cluster.store, "cannot move", ["data"], "node1") == ["node0"]
+
+
+@simulated
+async def test_nothing_uses_a_diverged_copy_while_another_is_current(cluster: SimulatedCluster) -> None:
+    """That includes tasks that may run anywhere. Once the other is removed, the user can return to it."""
+    await diverge(cluster)
+    assert not cluster.agents[2].running()
+    with pytest.raises(FailedPrecondition, match="no current copy"):
+        await transfer(cluster, MOVE, "node0", source="node2")
+    with pytest.raises(FailedPrecondition, match="diverged"):
+        await call_node2(cluster, volume_create={"name": "data", "holds_data": True})
+    anywhere = database(replicas=3)
+    anywhere.task.placement.ignore_volume_location = True
+    await deploy(cluster, anywhere)
+    assert "node2" not in places(cluster)
+    await deploy(cluster, database(replicas=0))
+    await cluster.store.update(lambda tx: forget(tx, "node0", ["data"]), reason="remove")
+    await cluster.store.update(lambda tx: forget(tx, "node1", ["data"]), reason="remove")
+    await call_node2(cluster, volume_create={"name": "data", "holds_data": True})
+    await deploy(cluster, database())
+    (disk,) = cluster.agents[2].volumes.volumes
+    assert (places(cluster), disk.superseded_below, disk.is_kept) == (["node2"], 0, False)
+
+
+@simulated
+async def test_a_copy_that_was_left_behind_is_kept(cluster: SimulatedCluster) -> None:
+    """Its node learns that too, because a worker removes volumes without a manager."""
+    disk = cluster.agents[2].volumes.volumes.add(name="data")
+    await set_node2(cluster, "DRAIN", force=True)
+    await set_node2(cluster, "ACTIVE")
+    await assert_kept(cluster)
+    assert (state(cluster), disk.is_kept) == (LEFT_BEHIND, True)
+
+
+@pytest.mark.parametrize(("note", "expected"), [(1, DIVERGED), (0, LEFT_BEHIND)])
+def test_a_copy_without_a_record_is_kept(note: int, expected: int) -> None:
+    """That holds before the leader has recorded it, and whether or not the node knows that it was replaced."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await diverge(cluster)
+        cluster.agents[2].volumes.Clear()
+        await cluster.store.update(lambda tx: forget(tx, "node2", ["data"]), reason="remove node")
+        await asyncio.sleep(5)
+        cluster.agents[2].volumes.volumes.add(name="data", superseded_below=note)
+        await assert_kept(cluster)
+        await cluster.stop()
+        await cluster.start()
+        await asyncio.sleep(5)
+        assert state(cluster) == expected
+
+    simulated(scenario)()
+
+
+@simulated
+async def test_a_copy_that_was_replaced_after_the_managers_backup_is_kept(cluster: SimulatedCluster) -> None:
+    """The record calls it current. It must not be moved over its successor either."""
+    cluster.agents[2].volumes.volumes.add(name="data", superseded_below=1)
+    with pytest.raises(FailedPrecondition, match="no current copy"):
+        await transfer(cluster, MOVE, "node1")
+    for attempt in (transfer(cluster, IMPORT, "node2"), call_node2(cluster, volume_remove={"name": "data"})):
+        with pytest.raises(FailedPrecondition, match=REMOVAL):
+            await attempt
+
+
+@simulated
+async def test_a_superseded_copy_is_kept_once_its_successor_is_lost(cluster: SimulatedCluster) -> None:
+    """It is then all that remains of the data."""
+    await transfer(cluster, MOVE, "node1")
+    assert state(cluster) == SUPERSEDED
+    cluster.agents[1].connected = False
+    await cluster.manager.control._objects.remove(
+        control.RemoveRequest(kind=OBJECT_KIND_NODE, reference="node1", force=True)
+    )
+    await asyncio.sleep(5)
+    await assert_kept(cluster)
+
+
+@simulated
+async def test_an_unused_copy_diverges_only_if_it_has_files(cluster: SimulatedCluster) -> None:
+    """Somebody may have filled it on the host."""
+    for name, expected in (("empty", SUPERSEDED), ("filled", DIVERGED)):
+        await call_node2(cluster, volume_create={"name": name})
+        cluster.agents[2].volumes.volumes.add(name=name, is_empty=name == "empty")
+        await transfer(cluster, IMPORT, "node1", name=name)
+        assert (state(cluster, "node2", name), state(cluster, "node1", name)) == (expected, CURRENT)
+
+
+@simulated
+async def test_moves_and_imports_are_events(cluster: SimulatedCluster) -> None:
+    """They are more than details."""
+    for kind, target in ((MOVE, "node1"), (IMPORT, "node1"), (IMPORT, "node2")):
+        await transfer(cluster, kind, target)
+    events = cluster.manager.control._events.events(control.EventsRequest(min_level=control.EVENT_LEVEL_CHANGE))
+    assert [describe_event(event) async for event in events if event.kind == OBJECT_KIND_VOLUME] == [
+        "moved: from node2 to node1",
+        "imported: to node1",
+        "imported: to node2",
+        "was marked as diverged: its copy on node1 may have data that no other has",
+    ]
