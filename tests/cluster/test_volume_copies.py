@@ -56,7 +56,7 @@ def test_only_a_command_that_names_it_deletes_the_newer_data_of_a_returned_node(
     trio.orch(*run, "touch", "/data/old")
     trio.orch("volume", "export", "ledger", backup)
     trio.orch(*run, "touch", "/data/new")
-    wait_for(lambda: not any(task.spec.HasField("standalone") for task in trio.tasks()), "the containers' removal")
+    wait_for(lambda: not any("ledger" in str(task.spec) for task in trio.tasks()), "the containers' removal")
     trio.playground("kill", "node-2", "--signal", "TERM")
     try:
         wait_for(lambda: "Down" in trio.orch("node", "ls").stdout, "the node to be down", 60)

@@ -12,10 +12,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from orch_manager.state.logins import unconverted_logins
+from orch_manager.state.volume_copies import DIVERGED, SUPERSEDED
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import SCHEMA_VERSION, schema_of
-from orch_proto.objects_pb2 import Cluster, Secret
+from orch_proto.objects_pb2 import Cluster, Secret, VolumeCopy
 
 Conversion = Callable[[Transaction], None]
 
@@ -30,9 +31,18 @@ def convert_logins(transaction: Transaction) -> None:
             transaction.delete(Secret, secret.id)
 
 
+def _keep_superseded_copies(transaction: Transaction) -> None:
+    """0.1.0 also called a copy superseded if an import had replaced it, so any of them may have the newest data."""
+    for copy in transaction.all(VolumeCopy):
+        if copy.state == SUPERSEDED:
+            edited = transaction.edit(VolumeCopy, copy.id)
+            edited.state = DIVERGED
+            transaction.update(edited)
+
+
 #: For each schema version, the conversions that lead to it from the version before, in order.
 CONVERSIONS: Final[Mapping[int, Sequence[Conversion]]] = {
-    2: (convert_logins,),
+    2: (convert_logins, _keep_superseded_copies),
 }
 
 

@@ -1,6 +1,13 @@
 """Determining which volumes a task uses."""
 
-from orch_agent.task.setup.mounts import mounts_volume
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from orch_agent.errors import TaskFailure
+from orch_agent.task.setup.mounts import build_mounts, mounts_volume
+from orch_agent.volumes.store import VolumeInUse, VolumeStore
 from orch_model.templates.placeholders import NodeFacts
 from orch_model.volumes.anonymous import anonymous_name
 from orch_proto.objects_pb2 import Task
@@ -14,3 +21,16 @@ def test_a_task_uses_its_named_and_its_anonymous_volumes() -> None:
     task.spec.container.mounts.add(type=MOUNT_TYPE_BIND, source="etc", target="/etc")
     names = ("data-2", anonymous_name("t1", "/cache"), "data-1", "etc", anonymous_name("t10", "/cache"))
     assert [mounts_volume(task, name, NodeFacts("n1", "one")) for name in names] == [True, True, False, False, False]
+
+
+def test_a_node_protects_a_diverged_copy_that_the_managers_do_not_know(tmp_path: Path) -> None:
+    """No task mounts it, and only a removal that names it deletes it."""
+    volumes, task = VolumeStore(tmp_path), Task(id="t1")
+    volumes.ensure("data")
+    volumes.supersede("data", 1, is_kept=True)
+    task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="data", target="/data")
+    with pytest.raises(TaskFailure, match="orch volume export --from one data"):
+        build_mounts(task, Mock(), (), node=NodeFacts("n1", "one"), volumes=volumes, mounted={}, binds={}, quotas=())
+    with pytest.raises(VolumeInUse, match="data that no other has"):
+        volumes.remove("data")
+    volumes.remove("data", even_if_kept=True)

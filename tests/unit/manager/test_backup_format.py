@@ -14,11 +14,12 @@ from hypothesis import strategies as st
 from orch_consensus.engine import Member, Observer
 from orch_consensus.errors import AlreadyInitialised
 from orch_manager.restore import restore, write
+from orch_manager.state.volume_copies import DIVERGED, SUPERSEDED
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State
 from orch_proto import control_pb2 as control
 from orch_proto.datastore_pb2 import DatastoreSpec
-from orch_proto.objects_pb2 import Cluster, JoinTokens, Node, RootCa, Service
+from orch_proto.objects_pb2 import Cluster, JoinTokens, Node, RootCa, Service, VolumeCopy
 from orch_proto.specs_pb2 import NodeRole
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import bootstrap_cluster, open_storage
@@ -120,3 +121,12 @@ def test_a_backup_does_not_overwrite_a_state(tmp_path: Path) -> None:
     restored = restore(sample_backup(), NOW_MS)
     with pytest.raises(AlreadyInitialised):
         asyncio.run(write(restored, tmp_path / "manager", "10.0.0.9:2377", DatastoreSpec(), overwrite=True))
+
+
+def test_a_restore_keeps_the_copies_that_were_superseded() -> None:
+    """The volume may have moved back after the backup."""
+    state, stream = sample_state(), io.BytesIO()
+    state.put(VolumeCopy(id="one/data", volume="data", node_id="one", state=SUPERSEDED))
+    snapshot_writer(state, 40)(stream)
+    restored = restore(Backup(sample_backup().header, stream.getvalue()), NOW_MS)
+    assert [item.state for item in restored.objects if isinstance(item, VolumeCopy)] == [DIVERGED]
